@@ -31,7 +31,7 @@ from tests.support.server import ServerDied
 from tests.support.soak import in_soak
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, trim, wait_collected
-from tests.system.cluster.kept_keys import SETTINGS, Keys
+from tests.system.cluster.kv_workload import SETTINGS, Keys
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.repairs import wait_whole
 

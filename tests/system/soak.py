@@ -68,17 +68,17 @@ IN_ONE_THREAD = (
 )
 WHOLE_NODES = (
     Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
-    Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_war.py", 1, True),
+    Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_chaos.py", 1, True),
     Search("requests at the documented limits", "tests.system.limits --minutes {minutes} --seed {seed}", 2),
     Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2),
     Search("clusters under faults", "tests.system.cluster --minutes {minutes}", 5),
     Search("clusters whose threads switch anywhere", "tests.system.cluster --switch-threads --minutes {minutes}", 2),
-    Search("leadership transfers", "tests.system.cluster.hand_over --kills --minutes {minutes}", 1),
+    Search("leadership transfers", "tests.system.cluster.leadership_transfer --kills --minutes {minutes}", 1),
     Search("lost clusters and their archives", "tests.archive --minutes {minutes}", 1),
-    Search("KV clients under faults", "tests.system.cluster.kv_war --minutes {minutes}", 2),
-    Search("queries on a node that dies", "tests.system.chaos.stream_war --minutes {minutes}", 1),
-    Search("queries on a node without power", "tests.system.chaos.stream_war --power --minutes {minutes}", 1),
-    Search("queries while leaders die", "tests.system.cluster.stream_war --minutes {minutes}", 2),
+    Search("KV clients under faults", "tests.system.cluster.kv_chaos --minutes {minutes}", 2),
+    Search("queries on a node that dies", "tests.system.chaos.stream_chaos --minutes {minutes}", 1),
+    Search("queries on a node without power", "tests.system.chaos.stream_chaos --power --minutes {minutes}", 1),
+    Search("queries while leaders die", "tests.system.cluster.stream_chaos --minutes {minutes}", 2),
 )
 SEARCHES = (*IN_ONE_THREAD, *WHOLE_NODES)
 

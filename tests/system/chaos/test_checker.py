@@ -9,8 +9,8 @@ import pytest
 
 from tests.system.chaos.checker import check
 from tests.system.chaos.history import Event, FinalPartition, Produce, Receipt, Recorder, RunReceipt, Sent, load
+from tests.system.chaos.sample_histories import BAD, GOOD, Tale
 from tests.system.chaos.story import Story
-from tests.system.chaos.tales import BAD, GOOD, Tale
 
 
 @pytest.mark.parametrize("tale", GOOD, ids=lambda tale: tale.__name__)

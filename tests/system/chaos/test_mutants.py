@@ -8,7 +8,7 @@ import pytest
 
 from tests.support.server import ServerDied
 from tests.system.chaos.disks import missing
-from tests.system.chaos.mistakes import ANSWERS_TOO_EARLY, FORGETS_COMMITS, FORGETS_KEYS, SYNCS_LATER, mutant
+from tests.system.chaos.mutations import ANSWERS_TOO_EARLY, FORGETS_COMMITS, FORGETS_KEYS, SYNCS_LATER, mutant
 from tests.system.chaos.seeded import assert_detected
 from tests.system.chaos.sigkill import run_sigkill_loop
 

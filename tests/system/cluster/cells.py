@@ -10,10 +10,10 @@ from collections.abc import Mapping
 
 import attrs
 
+from tests.system.cluster.corruption_faults import ROT_FAULTS
 from tests.system.cluster.disk_faults import DISK_FAULTS, POWER_FAULTS
 from tests.system.cluster.faults import NETWORK_FAULTS, PROCESS_FAULTS, Fault
 from tests.system.cluster.member_faults import MEMBER_FAULTS
-from tests.system.cluster.rot_faults import ROT_FAULTS
 
 __all__ = ["CELLS", "FAULTS", "Cell"]
 

@@ -20,8 +20,8 @@ from tests.system.chaos.history import Completion, Produce, Receipt, Recorder
 from tests.system.chaos.operations import LogOperations
 from tests.system.chaos.workload import read_everything, set_up_topics
 from tests.system.cluster.cells import FAULTS, Cell
+from tests.system.cluster.checker import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.clients import LOCAL, ClusterTraffic, read_locally
-from tests.system.cluster.judge import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.proxy import open_network
 from tests.system.cluster.scene import Scene

@@ -19,8 +19,8 @@ from tests.system.chaos.checker import Anomaly
 from tests.system.chaos.history import Recorder
 from tests.system.chaos.operations import LogOperations
 from tests.system.chaos.workload import read_everything, set_up_topics
+from tests.system.cluster.checker import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.clients import STARTS, ClusterTraffic, read_locally
-from tests.system.cluster.judge import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.local import Cluster
 
 __all__ = ["Findings", "OneToThree", "grow_and_shrink"]

@@ -8,7 +8,7 @@ import pytest
 
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, metric, trim, wait_collected
-from tests.system.cluster.kept_keys import SETTINGS, Keys
+from tests.system.cluster.kv_workload import SETTINGS, Keys
 from tests.system.cluster.local import Cluster, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

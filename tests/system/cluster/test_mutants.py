@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.server import ServerDied
 from tests.system.chaos.disks import missing
-from tests.system.chaos.mistakes import (
+from tests.system.chaos.mutations import (
     COMMITS_WITHOUT_MAJORITY,
     IGNORES_FAILED_SYNCS,
     IGNORES_STALE_DIRECTORIES,
@@ -28,7 +28,7 @@ from tests.system.cluster.chaos import run_cell
 from tests.system.cluster.deposed_leader import a_deposed_leader_serves_no_stale_reads
 from tests.system.cluster.local import Cluster
 from tests.system.cluster.scenarios import a_leader_without_followers_claims_nothing, a_stale_node_does_not_win
-from tests.system.cluster.test_older_copy import a_stale_directory_does_not_vote
+from tests.system.cluster.test_stale_directory import a_stale_directory_does_not_vote
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())

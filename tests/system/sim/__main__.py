@@ -18,7 +18,7 @@ from collections.abc import Callable
 
 import attrs
 
-from tests.system.sim import corpus, founding
+from tests.system.sim import bootstrap_scenario, corpus
 from tests.system.sim.corpus import Script, failure_of, shrink
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import MUTANTS, applied, kill, stories_that_notice
@@ -98,7 +98,7 @@ def main() -> int:
     options = parser.parse_args()
     if options.mutants:
         return run_mutation_tests(options.mutant_seconds, options.keep)
-    return soak(options.seed, options.minutes, options.keep, founding.run if options.founding else run_seed)
+    return soak(options.seed, options.minutes, options.keep, bootstrap_scenario.run if options.founding else run_seed)
 
 
 if __name__ == "__main__":

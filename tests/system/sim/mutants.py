@@ -24,13 +24,13 @@ from ayder.raft.progress import Progress
 from ayder.raft.raft_log import RaftLog
 from ayder.raft.repair import Repair
 from tests.raft.transcripts import TESTDATA, run_file
-from tests.system.sim.applying import Applying
+from tests.system.sim.applier import Applying
+from tests.system.sim.component_mutants import PART_MUTANTS, unchained
 from tests.system.sim.corpus import Script, run_script
 from tests.system.sim.disk import Disk, Frame
-from tests.system.sim.key_mutants import KEY_MUTANTS, cut_segment, mixed_set, rotten_export
+from tests.system.sim.kv_mutants import KEY_MUTANTS, cut_segment, mixed_set, rotten_export
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.node import SimNode
-from tests.system.sim.part_mutants import PART_MUTANTS, unchained
 from tests.system.sim.world import Failure
 
 __all__ = [

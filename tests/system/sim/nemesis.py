@@ -12,8 +12,8 @@ from functools import partial
 from typing import TYPE_CHECKING
 
 from ayder.model.entries import NodeId
+from tests.system.sim.data_directory_disk import DataDirectoryDisk
 from tests.system.sim.node import SimNode
-from tests.system.sim.whole_disk import WholeDisk
 
 if TYPE_CHECKING:
     from tests.system.sim.world import World
@@ -109,7 +109,7 @@ class Nemesis:
     def _spoil(self) -> None:
         """Corrupt one file on a random node, other than its log."""
         disk = self._world.nodes[self._rng.choice(self._world.names)].disk
-        if isinstance(disk, WholeDisk):
+        if isinstance(disk, DataDirectoryDisk):
             self._world.spoils += disk.spoil(self._rng)
 
     def _lose(self) -> None:

@@ -2,7 +2,7 @@
 
 The disk is either a model or the real log store. Pending commands are proposed as a block when no write is in progress, and
 messages that depend on a write are sent only after its sync. Replication is in ``follower_streams.py``, and applying
-committed entries is in ``applying.py``.
+committed entries is in ``applier.py``.
 
 The code mirrors ``ayder.raft.driver`` and ``ayder.node.node`` with one method per responsibility, so that a mutant can break
 exactly one of them.
@@ -29,14 +29,14 @@ from ayder.raft.progress import Limits
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.interface import StorageFull
 from tests.system.sim.aof_disk import AofDisk, options_for
-from tests.system.sim.applying import Applying
+from tests.system.sim.applier import Applying
+from tests.system.sim.background_tasks import BackgroundTasks, config_for
+from tests.system.sim.data_directory_disk import DataDirectoryDisk
 from tests.system.sim.disk import Crash, Disk, Refused
 from tests.system.sim.follower_streams import FollowerStreams
-from tests.system.sim.house import House, config_for
-from tests.system.sim.key_calls import KeyCall
-from tests.system.sim.model_keys import KeyedDisk
-from tests.system.sim.small_trio import Lock
-from tests.system.sim.whole_disk import WholeDisk
+from tests.system.sim.kv_disk import KeyedDisk
+from tests.system.sim.kv_requests import KeyCall
+from tests.system.sim.simulated_trio import Lock
 
 if TYPE_CHECKING:
     from tests.system.sim.world import World
@@ -87,7 +87,7 @@ class SimNode:
         self.core: Consensus | None = None
         self.broker = Broker(config=CONFIG, store=cast(Any, Disk().index))
         self.driver: SimDriver | None = None
-        self.house: House | None = None
+        self.house: BackgroundTasks | None = None
         """The background tasks, in runs that enable them."""
         self.life = 0
         self.gone = False
@@ -125,7 +125,7 @@ class SimNode:
         options = options_for(choose, world.knobs.segment_bytes)
         arguments = (self.name, options, self.monotonic_ns, choose)
         alone = self.founders == (self.name,)
-        return WholeDisk(self.config, *arguments, alone=alone) if world.knobs.housed else AofDisk(*arguments, alone=alone)
+        return DataDirectoryDisk(self.config, *arguments, alone=alone) if world.knobs.housed else AofDisk(*arguments, alone=alone)
 
     def monotonic_ns(self) -> int:
         """Return the simulated monotonic time, in nanoseconds."""
@@ -180,7 +180,7 @@ class SimNode:
         self.core.observe_log_time(self.state.log_time_ms)
         self.driver = SimDriver(self.core, self)
         self.broker.attach(cast(Driver, self.driver))
-        self.house = House(self) if knobs.housed else None
+        self.house = BackgroundTasks(self) if knobs.housed else None
         self._standing = (0, False)
         self.world.oracle.started(self)
         self.world.schedule(rng.uniform(0, self.world.tick_ms), self.tick, self.life)
@@ -189,7 +189,7 @@ class SimNode:
         """Create a broker on top of the disk's log and KV store."""
         if not self.world.knobs.housed:
             return Broker(config=CONFIG, store=self.disk.index)
-        keys = self.disk.keys if isinstance(self.disk, WholeDisk) else None
+        keys = self.disk.keys if isinstance(self.disk, DataDirectoryDisk) else None
         if isinstance(self.disk, KeyedDisk):
             keys = KvStateMachine(self.disk.store, ring_bytes=self.config.kv.history_memory_bytes)
         return Broker(config=self.config, store=self.disk.index, kv=keys, clock_ns=self.monotonic_ns)

@@ -18,8 +18,8 @@ from ayder.raft.consensus import Consensus, Role
 from ayder.raft.membership import Membership
 from ayder.raft.messages import AppendEntries, AppendReply, HeartbeatReply, InstallSnapshot, Outbound, RequestVote, VoteReply
 from tests.system.sim.aof_disk import AofDisk
-from tests.system.sim.key_calls import SPACE
-from tests.system.sim.key_model import KeyModel
+from tests.system.sim.kv_model import KeyModel
+from tests.system.sim.kv_requests import SPACE
 from tests.system.sim.node import SimNode
 from tests.system.sim.reference import Reference
 

@@ -14,7 +14,7 @@ from ayder.kv.backend import KvStats
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.model.runs import Run
 from ayder.storage.interface import RunEntry
-from tests.system.sim.erasing_clients import PERSON, ErasingClients
+from tests.system.sim.erasure_clients import PERSON, ErasingClients
 from tests.system.sim.operations import Operation
 from tests.system.sim.transaction_clients import GROUP, MARK, TOPIC, Transacted
 

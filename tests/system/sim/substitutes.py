@@ -21,14 +21,14 @@ import ayder.kv.flusher as kv_flusher
 import ayder.kv.recovery as kv_recovery
 import ayder.kv.snapshots as kv_companion
 import ayder.node.snapshots as snapshots
-import tests.system.sim.house as house
+import tests.system.sim.background_tasks as house
 from ayder.kv.exports import ExportReader
 from ayder.raft import snapshot_stream
 from ayder.storage.erasure import forget_erased, load_erased, save_erased
 from ayder.storage.segments.sealed_entries import sealed_entries
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, has_received, prepare_switch
 from ayder.storage.snapshots.snapshot_set import SnapshotSets, pinned_files
-from tests.system.sim.small_trio import SmallTrio
+from tests.system.sim.simulated_trio import SimulatedTrio
 
 __all__ = ["simulated"]
 
@@ -90,7 +90,7 @@ class _Disks:
         return sealed_entries(directory, names, after, self.files(directory))
 
 
-def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple[Any, str, Any]]:
+def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple[Any, str, Any]]:
     no_time = SimpleNamespace(sleep=lambda seconds: None, monotonic_ns=None)
     yield from (
         (module, "trio", trio)
@@ -143,7 +143,7 @@ def _patches(trio: SmallTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple
 @contextmanager
 def simulated(now_ms: Any, nodes: Mapping[str, Any], chunk_bytes: int) -> Iterator[None]:
     """Run the background tasks of ``nodes`` (a mapping by name) in simulated time and on their simulated disks."""
-    patches = list(_patches(SmallTrio(now_ms), _Disks(nodes), chunk_bytes))
+    patches = list(_patches(SimulatedTrio(now_ms), _Disks(nodes), chunk_bytes))
     saved = [(module, name, getattr(module, name)) for module, name, _ in patches]
     try:
         for module, name, value in patches:

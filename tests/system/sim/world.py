@@ -25,10 +25,11 @@ from ayder.raft.messages import Message
 from tests.system.cluster import wgl
 from tests.system.sim.aof_disk import AofDisk
 from tests.system.sim.clients import Clients, registers
-from tests.system.sim.erasing_clients import ErasingClients
-from tests.system.sim.key_clients import KeyClients
+from tests.system.sim.data_directory_disk import DataDirectoryDisk
+from tests.system.sim.erasure_clients import ErasingClients
 from tests.system.sim.knobs import Knobs
-from tests.system.sim.model_keys import KeyedDisk
+from tests.system.sim.kv_clients import KeyClients
+from tests.system.sim.kv_disk import KeyedDisk
 from tests.system.sim.nemesis import Nemesis
 from tests.system.sim.network import Network
 from tests.system.sim.node import Crash, Refused, SimNode
@@ -36,7 +37,6 @@ from tests.system.sim.operations import check_history
 from tests.system.sim.oracle import Oracle
 from tests.system.sim.substitutes import simulated
 from tests.system.sim.transaction_clients import TransactionClients
-from tests.system.sim.whole_disk import WholeDisk
 
 __all__ = ["Failure", "Outcome", "World", "run_seed"]
 
@@ -193,7 +193,7 @@ class World:
         wipe = wipe and node.founders != (node.name,)  # a sole founder would bootstrap a second cluster (ADR 0019)
         node.crash(rot=damage and not wipe, wipe=wipe)
         disk, share = node.disk, self.knobs.lose_keys if self.knobs.housed and not self.nemesis.over else 0.0
-        if share and isinstance(disk, KeyedDisk | WholeDisk) and self.rng.random() < share:
+        if share and isinstance(disk, KeyedDisk | DataDirectoryDisk) and self.rng.random() < share:
             self.key_losses += disk.lose_keys(self.rng)
         self.schedule(self.rng.uniform(20, 800), self.restart, node, node.life)
 

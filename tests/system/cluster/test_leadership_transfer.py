@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.cluster.hand_over import run_transfers
+from tests.system.cluster.leadership_transfer import run_transfers
 from tests.system.cluster.plain_clients import KINDS
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

@@ -10,7 +10,7 @@ import pytest
 
 from tests.support.server import Server
 from tests.system.chaos.http_client import Blocking
-from tests.system.cluster.kept_keys import SETTINGS, Keys
+from tests.system.cluster.kv_workload import SETTINGS, Keys
 from tests.system.cluster.local import Cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from tests.system.chaos.seeded import SEED
-from tests.system.cluster.queue_war import run_queue_chaos
+from tests.system.cluster.queue_chaos import run_queue_chaos
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 

@@ -24,7 +24,7 @@ from tests.system.sim.disk import Crash
 if TYPE_CHECKING:
     from tests.system.sim.node import SimNode
 
-__all__ = ["SmallTrio", "Task", "WouldBlock", "Writer"]
+__all__ = ["SimulatedTrio", "Task", "WouldBlock", "Writer"]
 
 T = TypeVar("T")
 
@@ -322,13 +322,13 @@ class Writer:
 
     def run(self, call: Callable[[], T]) -> Awaitable[T]:
         """Return an awaitable that runs ``call`` in a simulated worker thread."""
-        return SmallTrio.to_thread.run_sync(call)
+        return SimulatedTrio.to_thread.run_sync(call)
 
     def stop(self) -> None:
         """Do nothing, because there is no real thread to stop."""
 
 
-class SmallTrio:
+class SimulatedTrio:
     """A substitute for the ``trio`` module. ``now_ms`` returns the simulated time."""
 
     Event = Event

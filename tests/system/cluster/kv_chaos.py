@@ -1,6 +1,6 @@
 """KV chaos test: clients contend for a few keys while nodes are killed and paused, then the histories are checked.
 
-Run it with ``python -m tests.system.cluster.kv_war --minutes M``. The rules are:
+Run it with ``python -m tests.system.cluster.kv_chaos --minutes M``. The rules are:
 
 - Each key's history is linearizable, including expiry (K-1 … K-5, K-7, TTL-2, TTL-4, TTL-7).
 - Versions are unique, and a write that began after another was acknowledged has a higher version (K-2).
@@ -325,7 +325,7 @@ def wins_are_counted(key: str, history: list[Operation], changes: list[dict[str,
 
 
 def main() -> int:
-    parser = argument_parser("tests.system.cluster.kv_war")
+    parser = argument_parser("tests.system.cluster.kv_chaos")
     parser.add_argument("--nodes", type=int, default=3, choices=(3, 5, 7))
     options = parser.parse_args()
 

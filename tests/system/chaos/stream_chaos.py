@@ -1,6 +1,6 @@
 """Chaos test for continuous queries on a standalone node that crashes at every crash point.
 
-Run it with ``python -m tests.system.chaos.stream_war --minutes M``.
+Run it with ``python -m tests.system.chaos.stream_chaos --minutes M``.
 
 The node is armed with one point before each start, so start-up points are covered too. If it does not reach the point in
 time, it is killed and the point is retried, triggering on the first call. With ``power``, each crash also loses unsynced
@@ -309,7 +309,7 @@ def deaths_table(runs: Iterable[Findings]) -> str:
 
 
 def main() -> int:
-    parser = argument_parser("tests.system.chaos.stream_war")
+    parser = argument_parser("tests.system.chaos.stream_chaos")
     parser.add_argument("--power", action="store_true", help="lose unsynced data at each crash (needs root and /dev/fuse)")
     parser.add_argument(
         "--point", action="append", choices=sorted(STANDALONE_POINTS), help="may be given several times (default: all)"

@@ -21,7 +21,7 @@ from ayder.raft.consensus import Consensus, Role
 from tests.system.sim.aof_disk import AofDisk
 from tests.system.sim.disk import Disk
 from tests.system.sim.knobs import Knobs
-from tests.system.sim.starting_node import StartingNode
+from tests.system.sim.reporting_node import StartingNode
 from tests.system.sim.volatile_files import VolatileFiles
 from tests.system.sim.world import Outcome, World
 

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from tests.support.server import ServerDied
-from tests.system.chaos.mistakes import FORGETS, INDEX_FIRST, KEYS_DISAGREE, NO_FENCE, OFFSETS_FIRST, REPLAYS, ROWS_FIRST
+from tests.system.chaos.mutations import FORGETS, INDEX_FIRST, KEYS_DISAGREE, NO_FENCE, OFFSETS_FIRST, REPLAYS, ROWS_FIRST
 from tests.system.chaos.seeded import SEED
+from tests.system.chaos.stream_chaos import ANY_INSTANT, run_lane, run_lanes
 from tests.system.chaos.stream_points import LATE_STEP, STANDALONE_POINTS
-from tests.system.chaos.stream_war import ANY_INSTANT, run_lane, run_lanes
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from ayder.raft.bootstrap import BootstrapNode
-from tests.system.sim.founding import run
+from tests.system.sim.bootstrap_scenario import run
 from tests.system.sim.world import Failure
 
 KEPT = {

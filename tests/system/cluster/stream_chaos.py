@@ -1,6 +1,6 @@
 """Chaos test for continuous queries in a cluster whose leaders are killed or paused at crash points.
 
-Run it with ``python -m tests.system.cluster.stream_war --minutes M``. There are three kinds of event:
+Run it with ``python -m tests.system.cluster.stream_chaos --minutes M``. There are three kinds of event:
 
 - *killed*: the leader crashes during a step, and another node continues.
 - *deposed*: the leader is paused until another node has taken over, then resumes in the middle of its step.
@@ -27,9 +27,9 @@ from typing import Any, Final, Literal, NamedTuple
 import attrs
 
 from tests.system.chaos.http_client import Reply
+from tests.system.chaos.stream_chaos import Findings, check_output, deaths_table, set_up
 from tests.system.chaos.stream_load import QUERIES, Found, Producer, read_found
 from tests.system.chaos.stream_points import agent, order
-from tests.system.chaos.stream_war import Findings, check_output, deaths_table, set_up
 from tests.system.cluster.local import Cluster
 from tests.system.seed_loop import argument_parser, run_seeds
 
@@ -241,7 +241,7 @@ class _Run:
 
 
 def main() -> int:
-    parser = argument_parser("tests.system.cluster.stream_war")
+    parser = argument_parser("tests.system.cluster.stream_chaos")
     parser.add_argument("--event", action="append", choices=sorted(one.name for one in EVENTS), help="may be given several times")
     options = parser.parse_args()
 

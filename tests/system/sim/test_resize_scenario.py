@@ -6,9 +6,9 @@ import pytest
 
 from ayder.raft.membership import Membership
 from tests.raft import test_quorum
-from tests.system.sim.growing import run
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
+from tests.system.sim.resize_scenario import run
 
 SEEDS = (0, 3, 5, 7, 9, 10)
 SOAK_SEEDS = range(100, 200)

@@ -2,7 +2,7 @@
 
 Requests go through the real ``KvApi``, and reads wait for a read index. Only writes with an idempotency key are retried;
 otherwise the outcome of a request that times out stays unknown. Values are unique, so each one identifies its writer. Every
-response is checked against ``key_model.py`` at its log index, and ``tests/system/cluster/wgl.py`` checks that the whole
+response is checked against ``kv_model.py`` at its log index, and ``tests/system/cluster/wgl.py`` checks that the whole
 history is linearizable.
 """
 
@@ -17,7 +17,7 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.raft.consensus import ReadReady
 from tests.system.cluster import wgl
-from tests.system.sim.key_calls import SPACE, Answer, Attempt, KeyCall
+from tests.system.sim.kv_requests import SPACE, Answer, Attempt, KeyCall
 from tests.system.sim.node import SimNode
 
 if TYPE_CHECKING:

@@ -15,7 +15,7 @@ from ayder.raft.messages import Snapshot, SnapshotMeta
 from ayder.storage.interface import StorageFull
 from tests.system.sim.aof_disk import AofDisk
 from tests.system.sim.disk import Crash
-from tests.system.sim.model_keys import KeyedDisk
+from tests.system.sim.kv_disk import KeyedDisk
 
 if TYPE_CHECKING:
     from tests.system.sim.node import SimNode

@@ -1,4 +1,4 @@
-"""Short tests of a cluster's KV store under faults. For a long run, use ``python -m tests.system.cluster.kv_war``."""
+"""Short tests of a cluster's KV store under faults. For a long run, use ``python -m tests.system.cluster.kv_chaos``."""
 
 from __future__ import annotations
 
@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.chaos.mistakes import CONDITIONS_SEE_THE_EXPIRED, EXPIRES_EARLY, IGNORES_CAS, REPEATS_A_CHANGE
+from tests.system.chaos.mutations import CONDITIONS_SEE_THE_EXPIRED, EXPIRES_EARLY, IGNORES_CAS, REPEATS_A_CHANGE
 from tests.system.chaos.seeded import assert_detected, prove
-from tests.system.cluster.kv_war import SHORT, Findings, run_kv_chaos
+from tests.system.cluster.kv_chaos import SHORT, Findings, run_kv_chaos
 from tests.system.cluster.local import Cluster, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]

@@ -15,8 +15,8 @@ from ayder.raft.rollback import RollbackCheck
 from tests.support.soak import short_and_long
 from tests.system.sim.mutant import Mutant
 from tests.system.sim.mutants import applied
-from tests.system.sim.older_copies import run, run_unjudged
-from tests.system.sim.starting_node import StartingNode
+from tests.system.sim.reporting_node import StartingNode
+from tests.system.sim.stale_copy_scenario import run, run_unjudged
 from tests.system.sim.world import Failure, run_seed
 
 SEEDS = range(12)

@@ -9,8 +9,8 @@ import pytest
 
 from tests.system.chaos.history import FinalPartition, Page, Read
 from tests.system.chaos.story import Story
+from tests.system.cluster.checker import check_cluster, nodes_agree, one_leader_a_term
 from tests.system.cluster.clients import LOCAL, STARTS
-from tests.system.cluster.judge import check_cluster, nodes_agree, one_leader_a_term
 
 
 class ClusterStory(Story):

@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from tests.system.cluster.kv_chaos import check_run
 from tests.system.cluster.kv_clients import COUNTER
-from tests.system.cluster.kv_war import check_run
 from tests.system.cluster.wgl import FOREVER, Delete, Deleted, Get, Operation, Put, Stored, Unknown, Wrote
 
 

@@ -22,7 +22,7 @@ from ayder.model.errors import CorruptLog
 from ayder.raft.raft_log import RaftLog
 from tests.storage.followers import follower_with_another_log, node_that_voted, receive
 from tests.support.disks import RecordingFiles
-from tests.system.sim.key_store import SimLmdb
+from tests.system.sim.kv_backend import SimLmdb
 from tests.system.sim.mutant import Mutant
 
 __all__ = ["KEY_MUTANTS", "cut_segment", "mixed_set", "rotten_export"]

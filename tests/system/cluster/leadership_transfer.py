@@ -1,6 +1,6 @@
 """Chaos test: leadership transfers and graceful restarts must not fail any request.
 
-Run it with ``python -m tests.system.cluster.hand_over --minutes M``.
+Run it with ``python -m tests.system.cluster.leadership_transfer --minutes M``.
 
 Three nodes run under the load of ``plain_clients.py``. Leadership moves through ``POST /ha/transfer`` and through restarting
 nodes with SIGTERM. With ``--kills``, nodes are also killed; outcomes may then be unknown and connections may break, but no
@@ -88,7 +88,7 @@ def _held(cluster: Cluster) -> list[str]:
 
 def main() -> int:
     """Repeat runs until the time is up. Return 1 if a request failed in a run without kills."""
-    parser = argparse.ArgumentParser(prog="python -m tests.system.cluster.hand_over")
+    parser = argparse.ArgumentParser(prog="python -m tests.system.cluster.leadership_transfer")
     parser.add_argument("--minutes", type=float, default=2.0)
     parser.add_argument("--seed", type=int, default=time.time_ns() % 1_000_000)
     parser.add_argument("--kills", action="store_true", help="in every second run")

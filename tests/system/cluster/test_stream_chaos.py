@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.system.chaos.mistakes import FORGETS
+from tests.system.chaos.mutations import FORGETS
 from tests.system.chaos.seeded import SEED
-from tests.system.cluster.stream_war import SHORT, Event, run_cluster
+from tests.system.cluster.stream_chaos import SHORT, Event, run_cluster
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 

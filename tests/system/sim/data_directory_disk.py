@@ -1,6 +1,6 @@
 """A complete simulated data directory, with the log, checkpoints, KV exports, KV store and snapshots in transit.
 
-Everything except LMDB (see ``key_store.py``) is the real code on a fault-injecting file system, and startup follows the same
+Everything except LMDB (see ``kv_backend.py``) is the real code on a fault-injecting file system, and startup follows the same
 order as in a real node.
 
 Only damage that a node must survive on its own is injected: a lost or corrupt KV store, a corrupt newest checkpoint if there
@@ -32,9 +32,9 @@ from ayder.storage.snapshots.install import finish_switch
 from tests.support.disks import Killed
 from tests.system.sim.aof_disk import CLUSTER, MEMBER, AofDisk
 from tests.system.sim.disk import Crash
-from tests.system.sim.key_store import SimLmdb, Stores
+from tests.system.sim.kv_backend import SimLmdb, Stores
 
-__all__ = ["WholeDisk"]
+__all__ = ["DataDirectoryDisk"]
 
 
 class _Checkpoints(FileCheckpointStore):
@@ -47,7 +47,7 @@ class _Checkpoints(FileCheckpointStore):
         super().write(index, state, keys_mark)
 
 
-class WholeDisk(AofDisk):
+class DataDirectoryDisk(AofDisk):
     """An ``AofDisk`` with a KV store and snapshot installation. ``config`` is the node's configuration."""
 
     def __init__(self, config: Config, name: NodeId, *arguments: Any, **keywords: Any) -> None:

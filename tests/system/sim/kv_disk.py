@@ -18,7 +18,7 @@ from ayder.kv.recovery import fill
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogIndex
 from tests.system.sim.disk import Crash, Disk
-from tests.system.sim.key_store import SimLmdb
+from tests.system.sim.kv_backend import SimLmdb
 
 __all__ = ["KeyedDisk"]
 

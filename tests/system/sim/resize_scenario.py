@@ -19,7 +19,7 @@ from ayder.raft.messages import Message
 from ayder.storage.start_record import begin_start
 from tests.system.sim.disk import Disk
 from tests.system.sim.knobs import Knobs
-from tests.system.sim.starting_node import StartingNode
+from tests.system.sim.reporting_node import StartingNode
 from tests.system.sim.world import Outcome, World
 
 __all__ = ["GrowingNode", "run"]

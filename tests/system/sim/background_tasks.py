@@ -29,14 +29,14 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.node.snapshots import stream_snapshots
 from ayder.raft.messages import Message, Outbound
 from ayder.raft.snapshot_stream import SnapshotStreams
-from tests.system.sim.erasing_clients import SALT
-from tests.system.sim.small_trio import Task, Writer
-from tests.system.sim.whole_disk import WholeDisk
+from tests.system.sim.data_directory_disk import DataDirectoryDisk
+from tests.system.sim.erasure_clients import SALT
+from tests.system.sim.simulated_trio import Task, Writer
 
 if TYPE_CHECKING:
     from tests.system.sim.node import SimNode
 
-__all__ = ["House", "config_for"]
+__all__ = ["BackgroundTasks", "config_for"]
 
 _BASE: Config = load_config({"storage.log": "memory"}, {}, None)
 
@@ -54,7 +54,7 @@ def config_for(name: NodeId, revisions: int, export_bytes: int) -> Config:
     return config
 
 
-class House:
+class BackgroundTasks:
     """Runs a node's background tasks from its start until its next crash. Create it after the broker has a driver."""
 
     def __init__(self, node: SimNode) -> None:
@@ -70,7 +70,7 @@ class House:
         self.streams: SnapshotStreams | None = None
         self._chunking: set[NodeId] = set()
         disk = node.disk
-        exports = disk.exports if isinstance(disk, WholeDisk) else None
+        exports = disk.exports if isinstance(disk, DataDirectoryDisk) else None
         self.flusher = KvFlusher(broker, exports)
         self.flusher._writer = Writer()  # type: ignore[assignment]
         loops: list[Coroutine[Any, Any, Any]] = [
@@ -78,11 +78,11 @@ class House:
             ExpiryLoop(broker, self.clock.now_ms).run(),
             self._compare_clocks(),
         ]
-        if isinstance(disk, WholeDisk):
+        if isinstance(disk, DataDirectoryDisk):
             loops += self._keep_files(disk)
         self.tasks += [Task(node, loop) for loop in loops]
 
-    def _keep_files(self, disk: WholeDisk) -> list[Coroutine[Any, Any, Any]]:
+    def _keep_files(self, disk: DataDirectoryDisk) -> list[Coroutine[Any, Any, Any]]:
         node = self._node
         broker, world = node.broker, node.world
         self.cleaner = LogCleaner(
