@@ -38,7 +38,7 @@ __all__ = ["Backups", "SnapshotTaken"]
 TIMEOUT_S: Final = 600.0
 """Time limit for one snapshot, in seconds. Exporting a large KV store is slow."""
 _LEADER_WAIT_S: Final = 3.0
-"""Minimum time that a snapshot waits for a leader to commit the end of the log. Longer where elections take longer."""
+"""Minimum seconds that a snapshot waits for a leader to commit the end of the log. Long election timeouts raise it."""
 _LEADER_POLL_S: Final = 0.05
 
 
@@ -49,7 +49,7 @@ class SnapshotTaken:
     index: LogIndex
     size_bytes: int
     kv_index: LogIndex
-    """Log index of the KV export, or 0 if the KV store has never been used."""
+    """Log index of the KV export file in the snapshot, or 0 if the KV store has never been used."""
     milliseconds: int
 
 
@@ -126,7 +126,7 @@ class Backups:
             raise failure
 
     async def _stalled(self) -> AyderError:
-        """Return once this node has had uncommitted entries and no leader for longer than an election takes."""
+        """Wait until this node has had uncommitted entries and no leader for several election timeouts; return the error."""
         consensus, store = self._broker.driver.consensus, self._broker.store
         wait_s = max(_LEADER_WAIT_S, 3 * self._broker.config.raft.election_timeout_ms / 1000)
         deadline = trio.current_time() + wait_s
@@ -168,7 +168,7 @@ class Backups:
 
     @asynccontextmanager
     async def pinned(self) -> AsyncIterator[tuple[BackupManifest, PinnedSet]]:
-        """Take a snapshot and keep its files pinned until the block exits. Raises the same exceptions as ``Backups.send``."""
+        """Take a snapshot and keep its files available until the ``async with`` block exits. Raises the errors of ``send``."""
         snapshots = self._require_snapshots()
         async with self._pinning:
             with self._cleaner.keeping_records():

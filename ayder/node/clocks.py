@@ -31,11 +31,14 @@ logger = logging.getLogger("ayder.clocks")
 _CHECK_INTERVAL_S = 1.0
 _PEER_CLOCK_MAX_AGE_MS = 60_000
 _SAVE_INTERVAL_MS = 600_000
-"""Maximum interval between saved clock readings. After a reboot, log time resumes from the last one or from the newest entry."""
+"""Maximum milliseconds between saves of the clock reading.
+
+After a reboot, log time resumes from the last saved reading or from the newest log entry.
+"""
 
 
 def start_log_clock(saved: ClockReading | None, newest_entry_ms: int, *, paused: bool = False) -> tuple[LogClock, bool]:
-    """Return the log clock for a starting node, and whether it includes all the time since the newest entry.
+    """Return the log clock for a starting node, and whether it accounts for all the time elapsed since the newest entry.
 
     See ``log_time_at_start`` for the rules. A ``paused`` clock stays at the last log time known to this node.
     """
@@ -79,7 +82,7 @@ class NodeClocks:
         self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all, resuming=resuming)
         self._explained_until_ms = 0 if saved is None else saved.explained_until_ms
         self._expects_correction = resuming
-        """Whether the next correction is due to a restore, a pause or downtime rather than to a clock change."""
+        """Whether the next timestamp correction is explained by a restore, a pause or downtime, and so needs no warning."""
         self._saved: ClockReading | None = None
         self._refusal = ""
         """The reason why record timestamps cannot be corrected at present, or an empty string."""
@@ -151,7 +154,10 @@ class NodeClocks:
             self._refusal = error.message
 
     def count(self) -> int:
-        """Add unconfirmed downtime to log time, and return the number of milliseconds added. Raises ``AyderError``."""
+        """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time.
+
+        Raises ``AyderError`` if the correction cannot be proposed.
+        """
         if self._keeper.resuming:
             return 0
         self._note_expected_correction()
@@ -198,7 +204,7 @@ class NodeClocks:
         )
 
     async def _save_if_due(self) -> None:
-        is_known = self._had_entries or self._broker.driver.alone  # otherwise it comes from an unverified wall clock
+        is_known = self._had_entries or self._broker.driver.alone  # otherwise log time is only a wall-clock guess
         log_time_ms = self._log_clock.now_ms() if is_known else 0
         now = ClockReading.stopped_at(log_time_ms) if self._log_clock.paused else _reading(self._boot_id, log_time_ms)
         now = attrs.evolve(now, resuming=self._keeper.resuming, explained_until_ms=self._explained_until_ms)

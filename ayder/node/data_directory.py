@@ -63,9 +63,9 @@ class DataDirectory:
     keys: KvStateMachine
     """The KV store. Its applied index may be lower or higher than that of the newest checkpoint."""
     exports: KvExports | None
-    """The KV exports, or ``None`` for an in-memory node."""
+    """The KV export files (full copies of the KV store), or ``None`` for an in-memory node."""
     start: StartRecord | None = None
-    """The record of this start and of earlier ones, or ``None`` for a standalone node."""
+    """The number of this start and what the node has seen of its peers, or ``None`` for a standalone node."""
     start_file: StartFile | None = None
     kept: MemberFile | None = None
     """The contents of the ``member`` file, if it exists."""
@@ -84,7 +84,7 @@ class StartingPoint:
     endpoint: members.PeerEndpoint | None
     """The endpoint on which this node listens for peers, or ``None`` for a standalone node."""
     founders: tuple[NodeId, ...]
-    """The voters before the log's first membership entry. Empty if only the other members know them."""
+    """The initial members, who vote until the log's first membership entry. Empty if this node does not know them."""
 
 
 def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
@@ -180,7 +180,7 @@ def _cluster_id(config: Config, kept: MemberFile | None) -> str:
 def _begin_start(
     config: Config, log: LogStore, applied_index: LogIndex, files: ExitStack
 ) -> tuple[StartRecord, StartFile | None]:
-    """Record that a member has started.
+    """Record on disk that this member has started, and return the record and its open file (``None`` if there is none).
 
     ``applied_index`` is that of the KV store. The KV store and the sealed segments contain only committed entries, so both
     give a lower bound for the commit index.
@@ -207,9 +207,10 @@ def _require_protocol(name: str, log: LogStore, *, is_member: bool) -> None:
 
 
 def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Sequence[LogIndex] = ()) -> bool:
-    """Log any data loss on a member, and drop the checkpoints after the point where its log was truncated.
+    """Bring a member's checkpoints in line with its log after any data loss, and return whether the log is still usable.
 
-    Returns ``False`` if the state cannot be rebuilt from the remaining log.
+    The loss is logged, and checkpoints after the point where the log was truncated are deleted. ``False`` means that the
+    state cannot be rebuilt from what remains.
     """
     for warning in log.opening_warnings:
         logger.warning("found a problem while opening the log", extra={"reason": warning})
@@ -229,7 +230,7 @@ def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Se
 
 
 def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
-    """Return whether the KV store can be rebuilt from one of the exports and the remaining log.
+    """Return whether the KV store can be rebuilt from one of the KV export files and the remaining log.
 
     Entries after the newest export are removed from the log only if they changed no KV key (``KvFlusher.release``). That is
     not true of older exports, and after a truncation the newest export may lie beyond the end of the log.

@@ -32,7 +32,7 @@ async def watch_directory(directory: str) -> None:
 
 
 def _is_there(path: str, first: os.stat_result) -> bool:
-    """Return whether ``path`` is still the same file. Inconclusive errors count as yes, so that they do not stop the node."""
+    """Return whether ``path`` is still the same file. Other errors than a missing file give ``True``, to keep the node up."""
     try:
         return os.path.samestat(os.stat(path), first)
     except FileNotFoundError:

@@ -47,7 +47,7 @@ class ClusterIdLearner:
         network.join(cluster_id)
 
     async def run(self) -> None:
-        """Wait until a cluster id is adopted, then store it before any of the member's entries are written."""
+        """Wait until this node adopts another cluster's id, then store the id before any entry from that cluster is written."""
         await self._called.wait()
         store = self._broker.store
         assert can_join_cluster(store), store

@@ -65,9 +65,9 @@ class MemberDirectory:
         self._kept = kept
         self._takes_snapshots = has_segment_files(broker.store)
         self._refused_snapshot_at: LogIndex | None = None
-        """The last log index at the time when a leader offered a snapshot that the log store cannot install."""
+        """This log's last index when a leader last offered a snapshot that the log store cannot install, or ``None``."""
         self._newest_reply: MembersReply | None = None
-        """The newest ``MembersReply``, with the addresses of all replies for the same index merged in."""
+        """The newest membership reported by a peer, with the addresses from all replies about that membership, or ``None``."""
         self._logged: set[str] = set()
         self._knows_leaving = False
         """Whether the current addresses include nodes whose removal is not committed yet."""
@@ -125,7 +125,7 @@ class MemberDirectory:
         return None
 
     def renew(self) -> None:
-        """Recompute the peer addresses and client URLs after a membership change or a reply."""
+        """Recompute the peer addresses and client URLs after a membership change or a peer's ``MembersReply``."""
         config, consensus = self._broker.config, self._broker.driver.consensus
         *before, membership = consensus.possible_memberships
         # A leader that removes itself needs responses from the others until the change is committed.
@@ -137,7 +137,10 @@ class MemberDirectory:
             self.network.set_addresses(peer_addresses(config, membership, told))
 
     def _told_addresses(self) -> tuple[MemberAddress, ...]:
-        """Return the addresses in the newest reply. Unless it is newer than the log, only current members are included."""
+        """Return the member addresses learned from peers or, for a node without a log, from the ``member`` file.
+
+        If the peers' information is no newer than this node's log, only addresses of current members are included.
+        """
         reply, members = self._newest_reply, self._broker.driver.consensus.membership.members
         if reply is None:
             return () if members else self._kept
@@ -286,7 +289,10 @@ class MemberDirectory:
 
 
 def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
-    """Mark the oldest stored entry, the first of the last term, and the newest (``raft/history.py``). Reads the disk."""
+    """Read a few entries from disk and keep them as marks, by which unrelated logs are detected (``raft/history.py``).
+
+    The entries are the oldest one, the first of the last term, and the newest one.
+    """
     before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
     for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:
         # A missing mark must not prevent the start. The store records damage that it finds.
@@ -299,6 +305,6 @@ def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
 
 
 def _merged(known: Membership, told: Membership) -> Membership:
-    """Return the membership ``told``, with the addresses from both replies."""
+    """Return the membership ``told``, adding any addresses of its members that only ``known`` has."""
     addresses = {one.node_id: one for one in (*known.addresses, *told.addresses) if one.node_id in told.members}
     return attrs.evolve(told, addresses=tuple(addresses.values()))

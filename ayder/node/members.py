@@ -74,7 +74,7 @@ class PeerEndpoint:
 
     bind: Address
     tls: TlsFiles | None
-    """``None`` without TLS, which requires all nodes to be on loopback."""
+    """The TLS files, or ``None`` if TLS is off, which requires all nodes to be on loopback."""
 
 
 def is_member(config: Config) -> bool:
@@ -83,7 +83,7 @@ def is_member(config: Config) -> bool:
 
 
 def founders(config: Config) -> tuple[NodeId, ...]:
-    """Return the voters that apply until the log has a membership entry. Empty for a joining node."""
+    """Return the initial members, who vote until the log has a membership entry. Empty for a joining node."""
     if config.cluster.join:
         return ()
     return tuple(member.id for member in config.cluster.nodes) or (config.raft.node_id,)
@@ -95,9 +95,10 @@ def cluster_id(config: Config) -> bytes:
 
 
 def require_same_founders(config: Config, recorded: str, membership_known: bool) -> str:
-    """Return the founders to record for a member. Raises ``CorruptLog`` if ``cluster.nodes`` changed since bootstrap.
+    """Check that ``cluster.nodes`` still lists the ``recorded`` initial members, and return their ids, comma-separated.
 
-    Once the log has a membership entry (``membership_known``), ``cluster.nodes`` only supplies addresses and may change.
+    Raises ``CorruptLog`` if the list has changed. Once the log has a membership entry (``membership_known``),
+    ``cluster.nodes`` only supplies addresses and may change.
     """
     now = ",".join(sorted(founders(config)))
     if recorded == config.raft.node_id and recorded != now and not membership_known:
@@ -115,7 +116,7 @@ def require_same_founders(config: Config, recorded: str, membership_known: bool)
 
 
 def newest_membership(checkpointed: bytes, memberships: Sequence[tuple[LogIndex, Membership]]) -> Membership | None:
-    """Return the current membership, or ``None`` if the log never had one. The arguments are as for ``check_identity``."""
+    """Return the last of ``memberships``, or else the checkpoint's encoded membership, or ``None`` if there is neither."""
     return memberships[-1][1] if memberships else Membership.decode(checkpointed) if checkpointed else None
 
 
@@ -125,10 +126,10 @@ def others_in(config: Config, known: Membership | None) -> bool:
 
 
 def require_standalone(config: Config, recorded: str, known: Membership | None) -> str:
-    """Return the founders to record for a standalone node. ``known`` is the membership in its log, if any.
+    """Check that the data directory belongs to a standalone node, and return the initial members to record for it.
 
-    Raises ``CorruptLog`` for a cluster member's directory, because the node would acknowledge writes that the others never
-    get.
+    ``known`` is the membership in its log, if any. Raises ``CorruptLog`` for a cluster member's directory, because the node
+    would acknowledge writes that the others never get.
     """
     own = config.raft.node_id
     members = recorded.split(",") if known is None else known.members
@@ -143,7 +144,7 @@ def require_standalone(config: Config, recorded: str, known: Membership | None) 
 
 
 def membership_at(checkpointed: bytes, voters: tuple[NodeId, ...]) -> Membership:
-    """Decode the membership from a checkpoint. If ``checkpointed`` is empty, the founding ``voters`` still apply."""
+    """Decode the membership from a checkpoint. If ``checkpointed`` is empty, the initial ``voters`` still apply."""
     return Membership.decode(checkpointed) if checkpointed else Membership(voters=voters)
 
 
@@ -154,11 +155,11 @@ def check_identity(
     memberships: Sequence[tuple[LogIndex, Membership]],
     kept: MemberFile | None = None,
 ) -> bool:
-    """Check that the log belongs to the configured node, record its founders, and return whether it is a cluster member.
+    """Check that the log belongs to the configured node, and return whether that node is a cluster member.
 
-    ``checkpointed`` is the encoded membership from the checkpoint (empty if there is none), ``memberships`` are the
-    membership entries after the checkpoint, and ``kept`` is the ``member`` file. Raises ``CorruptLog`` or
-    ``StoragePoisoned``.
+    The cluster's initial members are also recorded in the log store. ``checkpointed`` is the encoded membership from the
+    checkpoint (empty if there is none), ``memberships`` are the membership entries after the checkpoint, and ``kept`` is the
+    ``member`` file. Raises ``CorruptLog`` or ``StoragePoisoned``.
     """
     if not serves_member(log):
         return is_member(config)  # this log store records no founders and never served a member
@@ -214,7 +215,7 @@ def saved_addresses(kept: MemberFile | None) -> tuple[MemberAddress, ...]:
 
 
 def peer_addresses(config: Config, membership: Membership, told: Sequence[MemberAddress] = ()) -> dict[NodeId, Address]:
-    """Return the other nodes' peer addresses, preferring the configuration, then the log, then ``told``."""
+    """Return the other nodes' peer addresses: from the configuration, else the log, else those learned from peers (``told``)."""
     found = {one.node_id: parse_address(one.advertise_addr) for one in (*told, *membership.addresses)}
     found |= {member.id: (member.host, member.raft_port) for member in config.cluster.nodes}
     found.pop(config.raft.node_id, None)
@@ -222,7 +223,11 @@ def peer_addresses(config: Config, membership: Membership, told: Sequence[Member
 
 
 def client_urls(config: Config, membership: Membership, told: Sequence[MemberAddress] = ()) -> dict[NodeId, str]:
-    """Return each node's client URL. An explicitly configured URL overrides the log's, but a derived one does not."""
+    """Return each node's client URL, by node id.
+
+    A URL set explicitly in the configuration overrides the one in the log. A URL derived from the configured host and port
+    does not.
+    """
     found = {one.node_id: one.http_url for one in (*told, *membership.addresses)}
     return found | {one.id: one.client_url for one in config.cluster.nodes if one.http_url or one.id not in found}
 

@@ -38,7 +38,7 @@ _MAX_TRACKED_TOPICS: Final = 16_384
 _MAX_REQUEST_SERIES: Final = 2048
 
 OLD_BOUNDS: Final = (0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5)
-"""The latency buckets of the C implementation, in seconds."""
+"""The latency buckets, in seconds, of ayder's predecessor written in C. Some metrics keep them for compatibility."""
 LATENCY_BOUNDS: Final = (0.0001, 0.00025, *OLD_BOUNDS, 1.0, 2.5, 5.0, 10.0, 60.0)
 SIZE_BOUNDS: Final = tuple(float(1 << power) for power in range(8, 25, 2))
 """Size buckets in bytes, from 256 B to 16 MiB."""
@@ -90,7 +90,7 @@ class QueueSample:
 
 @attrs.define(slots=True)
 class Sample:
-    """All values for one scrape. The caller fills in its own, and ``Metrics.sample`` adds the counters."""
+    """All values for one metrics scrape. The caller sets those that it knows, and ``Metrics.sample`` adds the rest."""
 
     gauges: dict[str, float] = attrs.field(factory=dict)
     """Values for the gauges in ``GAUGES``. Missing gauges are not exported."""
@@ -114,8 +114,8 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_http_answers_in_flight_bytes": "Bytes of responses buffered for slow clients",
     "ayder_stream_subscribers": "Open SSE tails",
     "ayder_kv_watchers": "Open KV watch streams",
-    "ayder_aof_pending_writes": "Blocks waiting to be written to disk",
-    "ayder_sealed_queue_depth": "Blocks waiting to be written to disk (old name)",
+    "ayder_aof_pending_writes": "Log entries (blocks of commands) waiting to be written to disk",
+    "ayder_sealed_queue_depth": "Old name of ayder_aof_pending_writes",
     "ayder_queue_bytes": "Bytes of records waiting to be written to disk or applied",
     "ayder_aof_files_total": "Number of log segment files",
     "ayder_aof_generation": "Number of the segment that is being written; grows as segments fill",
@@ -128,7 +128,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_rocket_memory_bytes": "Memory used by the records of rocket topics",
     "ayder_rocket_memory_limit_bytes": "Memory limit for rocket topics; produce requests beyond it are rejected",
     "ayder_idempotency_memory_bytes": "Memory used by the idempotency keys of all topics",
-    "ayder_idempotency_excess_bytes": "Memory used beyond the ordinary windows to keep every key for two minutes",
+    "ayder_idempotency_excess_bytes": "Extra memory used to keep every idempotency key for at least two minutes",
     "ayder_idempotency_excess_limit_bytes": "Limit of ayder_idempotency_excess_bytes; beyond it new keys get 429",
     "ayder_feature_level": "Feature level of the log: releases that do not support it cannot read it",
     "ayder_topics": "Topics",
@@ -183,7 +183,7 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_cold_reads": "Reads served from disk",
     "ayder_rocket_epochs": "Rocket topic epochs started by this process",
     "ayder_rocket_refused": "Produce requests rejected because rocket topics were at their memory limit",
-    "ayder_stream_steps": "Continuous query steps that this process wrote to the log",
+    "ayder_stream_steps": "Continuous query steps (batches of input) that this process wrote to the log",
     "ayder_stream_records": "Input records processed by continuous query steps",
     "ayder_raft_snapshots_pinned": "Snapshots prepared for followers that need entries no longer in the log",
     "ayder_raft_snapshots_installed": "Snapshots from other nodes installed on this node",
@@ -353,7 +353,7 @@ class _Families(Collector):
     def _log(self) -> Iterator[Metric]:
         sample = self._sample
         yield _histogram("ayder_fsync_duration_seconds", "Time to write and sync one log append", sample.append, OLD_BOUNDS)
-        yield _histogram("ayder_block_bytes", "Size of the blocks written", sample.block_bytes)
+        yield _histogram("ayder_block_bytes", "Payload bytes of each write to the log", sample.block_bytes)
         durable = _durable(sample.requests)
         yield _histogram("ayder_commit_latency_seconds", "Time until a produce request is durable, applied and answered", durable)
         yield _histogram("ayder_sealed_durable_latency_seconds", "Commit latency with the old buckets", durable, OLD_BOUNDS)

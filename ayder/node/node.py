@@ -93,10 +93,10 @@ class Node:
     queues: QueueCoordinator
     schemas: SchemaRegistry
     snapshots: NodeSnapshots | None
-    """``None`` if the log store has no segment files."""
+    """Creates and installs snapshots. ``None`` if the log store has no segment files."""
     backups: Backups
     archive: ArchiveWriter | None = None
-    """``None`` if no archive is configured."""
+    """Uploads the log to the archive. ``None`` if no archive is configured."""
     standing_listeners: list[Callable[[], None]] = attrs.field(factory=list)
     """Callbacks to run when the term, the role or the leader changes."""
     warning_sources: list[Callable[[], Iterable[str]]] = attrs.field(factory=list)
@@ -160,11 +160,11 @@ class Node:
         return self.traffic.history
 
     def group_reads(self, group: str) -> None:
-        """Record that ``group`` has read, so that it does not count as idle."""
+        """Record that a consumer group has read records, so that it does not count as idle."""
         self.idle_groups.has_read(group)
 
     def confirm_clock(self) -> int:
-        """Add unconfirmed downtime to log time, and return the number of milliseconds added."""
+        """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time."""
         return self.clocks.count()
 
     def begin_stop(self) -> None:

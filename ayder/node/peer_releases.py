@@ -1,8 +1,8 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
 Protocol version 3 means feature level 1, and version 4 means level 2. A member that is down counts with the version it last
-announced. That version is saved, so a cluster whose members have all run this release can raise its level without
-one of them, even after a restart.
+announced. That version is saved on disk. Once every member has run this release, the cluster can therefore raise its feature
+level while a member is down, even after a restart.
 """
 
 from __future__ import annotations
@@ -33,22 +33,26 @@ _SAVE_INTERVAL_S: Final = 1.0
 
 
 def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
-    """Return the members' protocol versions as known before any of them connects.
+    """Return each member's peer protocol version as known at start-up, before any member has connected.
 
-    This function blocks, and must be called before the founders are recorded.
+    This function blocks. Call it before ``restore_state`` records the cluster's initial members in the log store: their
+    absence is how it recognises the first start after ``ayder restore --new-cluster``.
     """
     log, is_first_start = data.log, data.start is not None and data.start.starts == 1
     if not log.survives_restart:
         return {}
     if is_first_start and serves_member(log) and log.last_index and not log.damaged and not log.founders:
-        # The first start after `restore --new-cluster`. Unlike empty founders, restored ones do not wait to hear from each other,
-        # and none of them has served this cluster with an older release.
+        # This is the first start after `restore --new-cluster`. Restored members do not wait to hear from each other, as empty
+        # ones do, and none of them has served this cluster with an older release.
         return dict.fromkeys(members.founders(config), NEWEST_VERSION)
     return load_peer_versions(config.storage.data_dir)
 
 
 class PeerReleases:
-    """The releases of the other members. ``network`` is ``None`` on a standalone node; nothing is saved without ``directory``."""
+    """Tracks and saves the peer protocol version, and thus the feature level, that each other member supports.
+
+    ``network`` is ``None`` on a standalone node. Nothing is saved if ``directory`` is empty.
+    """
 
     def __init__(self, broker: Broker, network: PeerNetwork | None, directory: str = "") -> None:
         self._broker = broker
@@ -88,16 +92,16 @@ class PeerReleases:
         return self._versions
 
     def level_raised(self, level: int) -> None:
-        """The log may hold commands of ``level`` from now on: refuse nodes that do not support them."""
+        """Refuse peers that do not support feature level ``level``, because the log may now hold commands that need it."""
         if self._network is not None:
             self._network.oldest_version = max(self._network.oldest_version, _VERSION_OF_LEVEL_0 + level)
 
     def save_soon(self) -> None:
-        """Save without waiting for the next interval. Called after an election or a membership change, when peers have met."""
+        """Save the members' protocol versions now. Called after an election or a membership change, when peers have connected."""
         self._save_due.set()
 
     async def run(self) -> None:
-        """Save the versions whenever they change, until cancelled."""
+        """Save the members' protocol versions whenever they change, until cancelled."""
         while self._directory:
             self._save_due = trio.Event()
             versions = self._current_versions()

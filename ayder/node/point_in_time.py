@@ -80,8 +80,9 @@ def restore_from_archive(
 ) -> Findings:
     """Restore the archive at ``url`` into the empty data directory of ``config``, and return a report.
 
-    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` is as for ``restore``.
-    ``on_progress`` is called with the number of bytes read. ``history`` restricts the restore to one history.
+    ``until_ms`` is the last timestamp to include, or ``None`` for everything. ``incarnation`` must exceed that of every
+    earlier data directory of this node. ``on_progress`` is called with the number of bytes read. If the archive holds several
+    diverging logs (histories), ``history`` selects one.
 
     Raises ``CorruptLog``, ``BucketError``, ``WrongIdentity``, ``NotEmpty``, ``DirectoryInUse``, ``OSError``, or
     ``ConfigError`` if a library is missing. Anything that was written is removed on failure.

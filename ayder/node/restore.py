@@ -37,7 +37,7 @@ EXPIRY_NOTICE: Final = (
     "retention and TTLs continue from where the restored data ends; to read it before anything expires, start every node with "
     "--set storage.pause_expiry=true"
 )
-"""Printed after a restore, except for a rejoining member, which takes its log time from the running cluster."""
+"""The notice printed after a restore, except for a rejoining member, which takes its log time from the running cluster."""
 MEMBER_NOTICE: Final = (
     "this node rejoins its running cluster and votes once the leader has brought it up to date; if a majority of that cluster is "
     "lost, restore again with --new-cluster"

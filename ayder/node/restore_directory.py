@@ -46,7 +46,7 @@ _ALL_COMMITTED = "only writes whose response was lost; every entry was committed
 
 @attrs.frozen
 class _Position:
-    """A log entry, and the timestamp correction in force there."""
+    """A position in the log, and the correction that is added to log time to get record timestamps there."""
 
     index: LogIndex = 0
     term: Term = 0
@@ -97,7 +97,7 @@ def _restore(source: str, log: StoppedLog, config: Config, identity: MetaState) 
 def _newest_checkpoint(source: str, log: StoppedLog, findings: Findings) -> _Position:
     """Return the position of the newest valid checkpoint, or the start of the log if there is none.
 
-    Raises ``CorruptLog`` if the log does not continue from there.
+    Raises ``CorruptLog`` if the log cannot be replayed from that position.
     """
     start = _Position()
     if os.path.isdir(f"{source}/{CHECKPOINTS}"):
@@ -121,7 +121,7 @@ def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
         return []
     segments = [segment for segment in log.view.sealed if segment.trailer.end_index <= index]
     if not segments or segments[-1].trailer.end_index != index:
-        raise CorruptLog(  # a standalone node may collect the segment at its older checkpoint; a member keeps it
+        raise CorruptLog(  # a standalone node may have garbage-collected this segment; a member keeps it
             f"{source} has no sealed segment that ends at its newest usable checkpoint (entry {index}): start its node on a copy "
             "of it and take a backup"
         )
@@ -130,13 +130,13 @@ def _files_until(source: str, log: StoppedLog, index: LogIndex) -> list[str]:
 
 
 def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
-    """Return the names of the valid KV exports. Raises ``CorruptLog`` if they and the log cannot rebuild the KV store."""
+    """Return the names of the valid KV export files. Raises ``CorruptLog`` if the KV store cannot be rebuilt."""
     if not os.path.isdir(f"{source}/{CHECKPOINTS}"):
         return []
     exports = KvExports(f"{source}/{CHECKPOINTS}", ReadOnlyFiles())
     indexes = [index for index in exports.indexes() if index <= log.recovered.last_index]
     intact = [index for index in indexes if exports.verifies(index)]
-    # Entries that changed keys leave the log once the newest export covers them.
+    # Entries that changed KV keys may be removed from the log once the newest export file covers them.
     if indexes and indexes[0] not in intact and log.view.complete_from > max(intact, default=0) + 1:
         raise CorruptLog(f"{exports.path(indexes[0])} is damaged, and the KV store cannot be rebuilt without it")
     findings.report += [f"{exports.path(index)} is damaged and was skipped" for index in indexes if index not in intact]
@@ -144,7 +144,10 @@ def _exports(source: str, log: StoppedLog, findings: Findings) -> list[str]:
 
 
 def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identity: MetaState) -> None:
-    """Append the entries after the checkpoint. Their frames cannot be copied: the checksums depend on the cluster id."""
+    """Append the source's entries after the checkpoint to the new log.
+
+    The entries are encoded again instead of being copied, because their checksums depend on the cluster id.
+    """
     backend = log_store_backend("aof")  # the format of the copied files
     log = backend.store.open(
         Path(config.storage.data_dir) / LOG,

@@ -36,7 +36,7 @@ class SnapshotCompanion(Protocol):
     """A part of the state, such as the KV store, that is kept in its own files next to the checkpoint."""
 
     def names(self, index: LogIndex) -> Sequence[str]:
-        """Return the files in ``checkpoints/`` that, together with the later log entries, restore this part at ``index``.
+        """Return the files in ``checkpoints/`` that, together with the later log entries, restore this state at ``index``.
 
         Runs in a worker thread. Names have the form ``<word>-<16 hex digits>.<suffix>``. Raises ``LookupError`` if there are
         no such files, in which case no snapshot can be made at present.
@@ -44,7 +44,7 @@ class SnapshotCompanion(Protocol):
         ...
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """Load this part from a fully received snapshot, using ``incoming.path(name)``.
+        """Load this component's state from a fully received snapshot, using ``incoming.path(name)``.
 
         Runs in a worker thread. Raises ``CorruptLog`` or ``OSError``.
         """
@@ -56,7 +56,10 @@ class SnapshotCompanion(Protocol):
 
 
 class NodeSnapshots:
-    """Implements ``raft.snapshot_stream.SnapshotHolder``. ``founders`` are the voters until the log has a membership entry."""
+    """Creates this node's snapshots and installs received ones, as the ``SnapshotHolder`` for Raft.
+
+    ``founders`` are the initial members, who vote until the log has a membership entry.
+    """
 
     def __init__(
         self,
@@ -89,7 +92,7 @@ class NodeSnapshots:
         return streams
 
     def pin(self) -> PinnedSet:
-        """Pin the newest valid checkpoint and the sealed segments that it covers.
+        """Return a snapshot of the newest valid checkpoint and its sealed segments, whose files are kept until released.
 
         Runs in a worker thread, and reads every file that no earlier call has read. Raises ``LookupError`` if there is no
         checkpoint, ``CorruptLog`` or ``OSError``.

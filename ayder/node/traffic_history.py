@@ -60,7 +60,7 @@ _RATES: Final = ("records_in", "records_out", "bytes_in", "bytes_out", "requests
 
 
 class TrafficHistory:
-    """The most recent intervals. Times are in seconds on a monotonic clock."""
+    """Traffic statistics for the most recent ten-second intervals. Times are in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
         self._kept: deque[tuple[float, IntervalStats]] = deque(maxlen=MAX_INTERVALS)

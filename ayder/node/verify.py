@@ -1,7 +1,8 @@
 """Verifies a data directory or a backup by reading every byte and checking every checksum. All functions block.
 
 A directory is opened in the same way as at start-up, but read-only, so verification changes nothing and finds the problems
-that the next start would find. LMDB is not checked, because it is a cache that can be rebuilt from the files that are.
+that the next start would find. The LMDB database is not checked, because it is a cache that can be rebuilt from the verified
+files.
 """
 
 from __future__ import annotations

@@ -93,11 +93,11 @@ class BatchWriter:
         self.has_sent_responses = False
         """Whether responses were just sent, so that the sockets must be polled once more before the next write."""
         self._client_deadline = 0.0
-        """Deadline for the next records from those clients, or 0 if no wait is in progress."""
+        """Deadline for the next records from clients that just got a response, or 0 if no wait is in progress."""
         self._paused_until = 0.0
         """No write is attempted before this time on Trio's clock."""
         self._idle = trio.Event()
-        """Unset while a task is waiting in ``wait_idle``."""
+        """An event that is set once nothing is left to write. It is unset while a task is waiting in ``wait_idle``."""
         self._idle.set()
         self._calls: deque[Callable[[], None]] = deque()
         """Calls queued to run between two writes."""
@@ -114,7 +114,10 @@ class BatchWriter:
             await trio.to_thread.run_sync(thread.close)
 
     async def call(self, call: Callable[[], _Result]) -> _Result:
-        """Run ``call`` on the writer thread between two writes. It cannot be cancelled once it has started."""
+        """Run ``call`` on the writer thread between two writes, and return its result.
+
+        The call cannot be cancelled once it has started.
+        """
         job, token = Job(call), trio.lowlevel.current_trio_token()
 
         def make() -> None:
@@ -163,7 +166,11 @@ class BatchWriter:
         return True
 
     def write_next(self) -> None:
-        """Start the next write, if any, unless one is in flight or responses were just sent or are about to be."""
+        """Start the next write, if there is one.
+
+        Nothing is started while a write is in flight, or while responses have just been sent or are about to be, because
+        their clients may soon send more records.
+        """
         thread = self._writer
         if self._is_busy or self.has_sent_responses or thread is None:
             return

@@ -18,7 +18,7 @@ __all__ = ["BootstrapNode"]
 
 
 class BootstrapNode(ReportingNode):
-    """The bootstrap rules. ``Consensus`` extends this class with the rest of Raft."""
+    """The rules for starting a new cluster from empty disks. ``Consensus`` extends this class with the rest of Raft."""
 
     @property
     def is_blank(self) -> bool:
@@ -27,7 +27,7 @@ class BootstrapNode(ReportingNode):
 
     @property
     def awaited_founders(self) -> list[NodeId]:
-        """The founders that the first election waits for: those that have not reported to this process, or report damage.
+        """The initial members that the first election waits for, because they have not reported yet or report damage.
 
         The list is empty once this node has a term, because the node that started that term has already waited. A peer whose
         release sends no reports is not waited for once any message from it has arrived.
@@ -39,9 +39,9 @@ class BootstrapNode(ReportingNode):
         return [name for name in self._other_voters if (reports[name].damaged if name in reports else name in unheard)]
 
     def _ask_founders(self) -> None:
-        """Ask the other founders whether they are blank too, which shows that this empty disk is new, not a replacement.
+        """Ask the other initial members whether their disks are empty too, which shows that the cluster is new.
 
-        After that, ask them whether they have reached the same conclusion (ADR 0019).
+        Once all have confirmed that, ask them whether they have reached the same conclusion (ADR 0019).
         """
         if self.is_blank:
             query = FoundingQuery(0, self.node_id, self.repair.incarnation)

@@ -70,7 +70,7 @@ class Consensus(BootstrapNode):
         self._silent_ticks += 1
         if self._silent_ticks % self._heartbeat_ticks == 0:
             self._ask_founders()
-        if self.in_flight is not None:  # its own vote would have to wait for the same disk
+        if self.in_flight is not None:  # do not campaign during a write: this node's own vote would have to wait for it
             return
         self._ticks_waited += 1
         if self._has_waited_enough():
@@ -206,7 +206,7 @@ class Consensus(BootstrapNode):
             return
         self.rollback.spoke(message.sender)
         if isinstance(message, RequestVote) and message.sender in self.rollback.unrelated:
-            return  # if it won, it would exclude the nodes that share this history, even if they are the majority
+            return  # ignore a candidate from another history: if it won, it would exclude even a majority that shares ours
         if isinstance(message, RequestVote) and message.pre_vote:
             self._on_pre_vote(message)
             return
@@ -255,7 +255,7 @@ class Consensus(BootstrapNode):
                 raise TypeError(f"{type(message).__name__} is not a consensus message")
 
     def objection(self, message: Message) -> str | None:
-        """Return why no correct member could have sent this message, or ``None`` if the message is plausible.
+        """Return the reason why no correct member could have sent this message, or ``None`` if the message is plausible.
 
         The driver logs and drops implausible messages.
         """
@@ -317,9 +317,9 @@ class Consensus(BootstrapNode):
         self._verified(message.sender, last, message.commit_index)
 
     def _keep_log(self) -> None:
-        """Treat the whole log as committed, including the write in flight, so that it can be read and saved.
+        """Treat the whole log as committed, including the write in flight, so that an operator can read and save it.
 
-        Called after a contradiction, when nothing will replace this node's log any more.
+        Called when the leader's log turns out to conflict with this one, after which this log is never overwritten.
         """
         self.log.commit_to(self.log.persisted_index)
         self.remember()
@@ -340,10 +340,10 @@ class Consensus(BootstrapNode):
         self._answer(message.sender, self._heartbeat_reply(message.round))
 
     def receiving_from(self, peer: NodeId) -> bool:
-        """Part of a long message arrived. If it comes from the leader and a heartbeat is overdue, count it as one and say so.
+        """Count part of a long message from the leader as a heartbeat if one is overdue, and return whether it counted.
 
-        Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose every
-        leader that sends it. The reply names round 0, so it confirms no read.
+        Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose
+        every leader that sends it. The reply names round 0, so it confirms no read.
         """
         if peer != self.leader_id or self._silent_ticks <= self._heartbeat_ticks or self.rollback.contradiction:
             return False
@@ -462,15 +462,15 @@ class Consensus(BootstrapNode):
         return self.propose(EntryKind.MEMBERSHIP, membership.encode(), now_ms)
 
     def next_append(self, peer: NodeId) -> AppendEntries | ReadRange | SendSnapshot | None:
-        """Delegate to ``Leader.next_append``, or return ``None`` if this node is not the leader."""
+        """Return what to send to a follower next (``Leader.next_append``), or ``None`` if this node is not the leader."""
         return self.leadership.next_append(peer) if self.leadership else None
 
     def append_read(self, asked: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
-        """Delegate to ``Leader.append_read``, or return ``None`` if this node is not the leader."""
+        """Build an append from entries read from disk. Return ``None`` if it is no longer needed or leadership was lost."""
         return self.leadership.append_read(asked, entries) if self.leadership else None
 
     def snapshot_message(self, asked: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
-        """Delegate to ``Leader.snapshot_message``, or return ``None`` if this node is not the leader."""
+        """Build a snapshot offer for a follower. Return ``None`` if it is no longer needed or leadership was lost."""
         return self.leadership.snapshot_message(asked, snapshot) if self.leadership else None
 
     def snapshot_progress(self, peer: NodeId) -> None:
@@ -522,7 +522,10 @@ class Consensus(BootstrapNode):
             self._membership_committed(lead)
 
     def _membership_committed(self, lead: Leader) -> None:
-        """Follow a committed joint configuration with C(new). A leader that is not in C(new) steps down (thesis 4.2.2)."""
+        """Continue a membership change after its entry is committed (thesis 4.2.2).
+
+        A joint configuration is followed by the final one, C(new). A leader that is not a voter in C(new) steps down.
+        """
         if self.membership.is_joint:
             self._append_own(EntryKind.MEMBERSHIP, self.membership.settled().encode(), self._last_time_ms)
         elif not self.membership.is_voter(self.node_id):

@@ -45,9 +45,9 @@ class WriteCalls:
         self._installed: Snapshot | None = None
         """The most recently installed snapshot."""
         self._taken_bytes = 0
-        """Bytes of the reserve that client entries have used."""
+        """Bytes of the disk reserve that client entries have used."""
         self.using_reserve = False
-        """Whether the latest client entries, or any later entries, fitted only by using the reserve."""
+        """Whether the disk is still considered full: a write needed the disk reserve, and no ordinary write has fitted since."""
 
     def append(
         self, ready: Ready, snapshots: SnapshotStreams | None, may_use_reserve: bool, *, cannot_wait: bool = False
@@ -81,7 +81,10 @@ class WriteCalls:
         return placements
 
     def _fits_reserve(self, size: int) -> bool:
-        """Whether client entries may use the reserve. A follower reaches a deletion only by appending all entries before it."""
+        """Return whether ``size`` more bytes of client entries may be written using the disk reserve.
+
+        Some must be allowed, because a follower reaches a deletion that frees space only by appending all entries before it.
+        """
         reserve = reserve_of(self._log)
         is_plenty = reserve is not None and reserve.held_bytes - size >= _MAX_TAKEN_BYTES
         return is_plenty or self._taken_bytes + size <= _MAX_TAKEN_BYTES
@@ -90,7 +93,7 @@ class WriteCalls:
         if can_mark_damaged(self._log):
             self._log.mark_damaged(incarnation)
             return
-        reason = "the directory of this node is an older copy"
+        reason = "this node was started on a stale copy of its data directory"
         self._log.start_over_next(reason)
         raise LostBytes(f"{reason}. Start this node again: it will begin with an empty log and be repaired from the other nodes")
 
@@ -113,7 +116,7 @@ class WriteCalls:
 
 
 def read_for(log: DriverLog, plan: ReadRange) -> list[LogEntry]:
-    """Read entries for a follower. Return an empty list if another leader or the log cleaner has since removed them."""
+    """Read entries for a follower. Return an empty list if log truncation or garbage collection has removed them."""
     try:
         return log.read_entries(plan.first, plan.last, plan.max_bytes)
     except LookupError:
@@ -121,7 +124,7 @@ def read_for(log: DriverLog, plan: ReadRange) -> list[LogEntry]:
 
 
 def placement(log: DriverLog, index: LogIndex) -> Placement:
-    """Return the position of an entry that was read from disk.
+    """Return the location in the segment files of an entry that was read from disk.
 
     For a sealed segment only the segment ID matters, because its footer holds the positions.
     """

@@ -50,15 +50,18 @@ _REPLAY_CHUNK_BYTES = 4 << 20
 _FULL_RETRY_S = 1.0
 """Seconds to wait before retrying a write on a full disk."""
 _UNTIL_SPACE_NS = 1 << 62
-"""A value of ``refuse_until_ns`` that rejects client blocks until ``space_recovered`` is called."""
+"""A value of ``refuse_until_ns`` that rejects client writes until ``space_recovered`` is called."""
 _FULL_TRANSFER_INTERVAL_S = 10.0
 """Minimum seconds between leadership transfers caused by a full disk. The successor's disk may be full too."""
 _LAST_WRITE_S = 60.0
-"""Seconds allowed for the write in flight at shutdown. A hung disk takes longer, because a thread cannot be abandoned."""
+"""Seconds allowed for the write in flight at shutdown.
+
+If the disk hangs, shutdown takes longer than this, because the writer thread cannot be abandoned.
+"""
 _MAX_UNAPPLIED_BYTES = 32 << 20
 """Maximum payload bytes kept in memory until they are committed. Beyond this, the apply loop reads them from disk."""
 _MAX_UNWRITTEN_BYTES = 32 << 20
-"""Maximum payload bytes received from a leader but not yet written. Beyond this, its connection is not read."""
+"""Maximum payload bytes received from a leader but not yet written. Beyond this, reading from the leader pauses."""
 
 
 class _Broadcast:
@@ -99,17 +102,17 @@ class Driver:
     membership_listeners: list[Callable[[], None]]
     """Called when a new configuration takes effect."""
     poller: Poller
-    """Runs as long as the driver does. An iteration that receives records ends by starting the next write."""
+    """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
     entry_received: Callable[[int], None] | None
     """Called with the log time of the newest entry received from a leader."""
     applying: trio.Lock
-    """Held while entries are read from disk and applied, and while a snapshot replaces the log."""
+    """A lock held while entries are read from disk and applied, and while a snapshot replaces the log."""
     clock_ms: Callable[[], int]
-    """Returns the current log time."""
+    """A function that returns the current log time, in milliseconds."""
     ready: bool
     """Whether this node is the leader and has applied everything that was committed when it was elected."""
     refuse_until_ns: int
-    """Monotonic time until which new blocks are rejected because the disk was full, or 0 if there is space."""
+    """Monotonic time until which client writes are rejected because the disk was full, or 0 if there is space."""
 
     def __init__(
         self,
@@ -191,16 +194,16 @@ class Driver:
 
     # -- for the broker -------------------------------------------------------------------------------------------
     def poke(self) -> None:
-        """Schedule a write for the end of the poller's iteration, so that all of the iteration's records share one block."""
+        """Schedule a write for the end of the poller's iteration, so that all records received in it share one log entry."""
         self.poller.end_iteration()
 
     def request_maintenance(self) -> None:
-        """Call ``LogStore.idle`` soon, for work that no append would trigger (``LogStore.end_segment``)."""
+        """Run log maintenance (``LogStore.idle``) soon, for work that no append would trigger, such as ending a segment."""
         self._maintenance.hurry()
         self.poke()
 
     def space_recovered(self) -> None:
-        """Accept client blocks again, because the disk has free space."""
+        """Accept client writes again, because the disk has free space."""
         if self.refuse_until_ns == _UNTIL_SPACE_NS:
             self._write_calls.space_recovered()
             self.refuse_until_ns = 0
@@ -270,7 +273,7 @@ class Driver:
         self._writer.write_next()
 
     def receiving(self, peer: NodeId) -> None:
-        """Part of a long message arrived; see ``Consensus.receiving_from``."""
+        """Note that part of a long message has arrived from a peer. If the peer is the leader, this postpones an election."""
         self._ticks.catch_up(trio.current_time())
         if self.consensus.receiving_from(peer):
             self._ticks.heard(peer)
@@ -288,7 +291,10 @@ class Driver:
         return not isinstance(message, InstallSnapshot | SnapshotChunk | SnapshotRequest)  # this node cannot install snapshots
 
     def _is_disk_behind(self) -> bool:
-        """Return whether too much received data is unwritten. Duplicate entries count twice until everything is written."""
+        """Return whether too much data received from the leader is still waiting to be written.
+
+        Entries that were received twice are counted twice until everything is written.
+        """
         if self.consensus.persisted_index == self.consensus.last_index:
             self._unwritten_bytes = 0
         return self._unwritten_bytes > _MAX_UNWRITTEN_BYTES
@@ -363,7 +369,8 @@ class Driver:
             self.tick_lateness_s = max(0.0, now - due)
             ticks.woken(now)
             if self.refuse_until_ns:
-                self._transfer_on_full_disk()  # even if no write arrives that could fail
+                # the disk is still full, and there may be no further write whose failure triggers this
+                self._transfer_on_full_disk()
             self.advance()
             self._wake_streams()
             self._source.expire(time.monotonic_ns())
@@ -407,7 +414,7 @@ class Driver:
         self.advance()
 
     def _may_use_reserve(self, ready: Ready) -> bool:
-        """Return whether a batch may use the disk reserve: it has no client blocks, or only blocks that free disk space."""
+        """Return whether a batch may use the disk reserve: it has no client commands, or only ones that free disk space."""
         if ready.snapshot is not None:
             return True
         if self._probing_for_space:
@@ -444,14 +451,14 @@ class Driver:
             self._probing_for_space = consensus.may_propose and self._propose_next()
             ready = consensus.take_ready()
             if ready is None:
-                self._wake_streams()  # no next block will carry the commit index, so send it now
+                self._wake_streams()  # no further entry will carry the commit index to the followers, so send it now
             if ready is None or ready.needs_write:
                 return ready
             consensus.persisted()
             self._send(ready.messages)
 
     def _propose_next(self) -> bool:
-        """Propose the broker's next block. Return whether a no-op was proposed instead, to test for free disk space.
+        """Propose the next block of client commands. Return whether a no-op was proposed instead, to test for disk space.
 
         The no-op is needed because new blocks are rejected while the disk is full, and the block that failed may have been
         dropped, so no other write would reveal that there is space again.
@@ -473,7 +480,7 @@ class Driver:
             logger.error("the disk is full; writes are rejected until space is freed", extra={"reason": str(full)})
         self.refuse_until_ns = time.monotonic_ns() + int(_FULL_RETRY_S * 1e9)
         forgotten = self.consensus.refused()
-        # a block that was kept may be on other nodes: outcome unknown
+        # Only a dropped block is reported as failed. One that was kept may be on other nodes, so its outcome is unknown.
         if any(entry.kind is EntryKind.BLOCK for entry in forgotten):
             self._source.refused(AyderError(ErrorCode.STORAGE_FULL, "the disk is full; nothing was written"))
         self._transfer_on_full_disk()
@@ -590,7 +597,7 @@ class Driver:
             self.apply_committed()
 
     async def _apply_backlog(self, consensus: Consensus) -> bool:
-        """Apply one chunk. Return ``False`` if all remaining entries are in memory."""
+        """Read one chunk of committed entries from disk and apply it. Return ``False`` if nothing had to be read."""
         first, last = self._applier.applied_index + 1, min(consensus.commit_index, consensus.persisted_index)
         if first > last or (self._unapplied and self._unapplied[0][0].index <= first):
             return False

@@ -21,7 +21,7 @@ MAX_MARKS = 8
 
 
 def mark_of(entry: LogEntry) -> EntryMark:
-    """Return the position and log time of an entry."""
+    """Return an entry's mark (its index, term and log time), by which the logs of two nodes are compared."""
     return EntryMark(entry.index, entry.term, entry.log_time_ms)
 
 
@@ -34,12 +34,12 @@ class HistoryMarks:
         self._marked_term: Term = 0
 
     def add(self, entry: LogEntry) -> None:
-        """Mark an entry of this log. Beyond ``MAX_MARKS``, the second oldest mark is dropped."""
+        """Keep an entry's index, term and log time as a mark. Beyond ``MAX_MARKS``, the second-oldest mark is dropped."""
         marks = sorted({*self.marks, mark_of(entry)}, key=lambda mark: mark.index)
         self._keep(marks[:1] + marks[1:][1 - MAX_MARKS :])
 
     def appended(self, entry: LogEntry) -> None:
-        """Mark the first entry of each term, except for no-ops: they repeat the log time of the entry before them."""
+        """Mark a new entry if it is the first of its term. No-ops are skipped, because they have no log time of their own."""
         if entry.term != self._marked_term and entry.kind is not EntryKind.NOOP:
             self.add(entry)
 

@@ -19,7 +19,10 @@ class BlockSource(Protocol):
     """Supplies the driver with blocks of commands to propose, and is told their outcome (see ``broker/proposals.py``)."""
 
     def take_block(self) -> bytes | None:
-        """Return the payload of the next block, or ``None`` if there is none. ``proposed`` is called immediately afterwards."""
+        """Return the next block (the commands for one log entry), or ``None`` if there is none.
+
+        If a block is returned, ``proposed`` is called immediately afterwards.
+        """
         ...
 
     def proposed(self, entry: LogEntry) -> None:
@@ -27,15 +30,22 @@ class BlockSource(Protocol):
         ...
 
     def missing_requests(self) -> int:
-        """Return how many fewer requests are pending than the last applied block had. Their clients may soon send more."""
+        """Estimate how many clients are about to send another request.
+
+        The estimate is the number of requests in the last applied block, minus the number that are pending now.
+        """
         ...
 
     def frees_disk(self, index: LogIndex) -> bool:
-        """Return whether the block in flight at ``index`` contains only commands that free disk space."""
+        """Return whether the pending log entry at ``index`` contains only commands that free disk space."""
         ...
 
     def leadership_lost(self) -> None:
-        """Handle the loss of leadership. Another leader may still commit the blocks in flight, but not those never taken."""
+        """Handle the loss of leadership.
+
+        Blocks that were already proposed may still be committed by another leader. Blocks that were still queued never will
+        be.
+        """
         ...
 
     def progressed(self) -> None:
@@ -43,7 +53,7 @@ class BlockSource(Protocol):
         ...
 
     def refused(self, error: AyderError) -> None:
-        """Fail the most recently proposed block, which was not written and never will be."""
+        """Fail the requests in the most recently proposed log entry, which was not written and never will be."""
         ...
 
     def expire(self, now_ns: int) -> None:
@@ -84,7 +94,7 @@ class DriverLog(Protocol):
         ...
 
     def mark_repaired(self) -> None:
-        """Clear the damaged flag. Called on the writer thread."""
+        """Clear the flag that says this node has lost synced data. Called on the writer thread."""
         ...
 
     def start_over_next(self, reason: str) -> bool:
@@ -92,7 +102,7 @@ class DriverLog(Protocol):
         ...
 
     def release_reserve(self) -> bool:
-        """Release the disk reserve. Called on the writer thread."""
+        """Free the disk space that was reserved for when the disk is full. Called on the writer thread."""
         ...
 
     def idle(self) -> None:
@@ -104,7 +114,7 @@ class DriverLog(Protocol):
         ...
 
     def placement(self, index: LogIndex) -> Placement:
-        """Return the position of an entry, without I/O."""
+        """Return the location of an entry in the segment files, without I/O."""
         ...
 
     def segments(self) -> list[SegmentInfo]:

@@ -40,7 +40,7 @@ from ayder.raft.raft_log import RaftLog
 __all__ = ["Leader", "ReadReady"]
 
 _NEAR_ENTRIES = 8
-"""A transfer target that lags by at most this many entries is about to catch up."""
+"""A leadership transfer considers its target almost up to date if it lags by at most this many entries."""
 
 
 @attrs.frozen(slots=True)
@@ -97,7 +97,7 @@ class Leader:
         """Whether ``TimeoutNow`` has been sent to the transfer target."""
         self._last_persisted_index: LogIndex = 0
         self._disk_moved_at = 0
-        """The last tick at which this node's disk synced something or held every committed entry."""
+        """The last tick at which this node's disk made progress, or had no committed entry left to sync."""
         self.configure(membership)
         self.begin_round()
 
@@ -141,7 +141,7 @@ class Leader:
         return [self.node_id, *(name for name, progress in known if progress.last_contact >= tick and not progress.damaged)]
 
     def _probe_after_loss(self, progress: Progress) -> None:
-        """Treat an append as lost after one election timeout without a reply, and a snapshot after four."""
+        """Resume probing a follower whose reply is overdue: one election timeout for an append, four for a snapshot."""
         silence = self.now - progress.moved
         if progress.state is ProgressState.SNAPSHOT:
             if progress.waiting and silence > 4 * self._election_ticks:
@@ -224,7 +224,7 @@ class Leader:
         if not progress.damaged:
             progress.acked_round = max(progress.acked_round, message.round)
         if progress.state is ProgressState.REPLICATE and not progress.inflight and message.verified_index < progress.match_index:
-            progress.probe(progress.match_index + 1)  # it restarted, and commits nothing until an append verifies its log
+            progress.probe(progress.match_index + 1)  # the follower restarted, and needs an append to verify its log
         self._release_reads()
 
     def majority_index(self, persisted_index: LogIndex) -> LogIndex:
@@ -258,15 +258,18 @@ class Leader:
 
     # -- damage ---------------------------------------------------------------------------------------------------
     def barrier_wanted(self) -> bool:
-        """Return whether a damaged follower has no barrier entry yet. If so, the caller must propose one in the same step."""
+        """Return whether a barrier must be proposed: the entry up to which a follower that lost data must be repaired.
+
+        If so, the caller must propose that entry in the same step.
+        """
         return any(p.barrier is not None and p.barrier.index > self._log.last_index for p in self.progress.values())
 
     def undamaged(self, voters: Sequence[NodeId]) -> list[NodeId]:
-        """Return the voters that are not known to be damaged. Only they can repair the others."""
+        """Return the voters that are not known to have lost data. Only they can repair the others."""
         return [name for name in voters if name not in self.progress or not self.progress[name].damaged]
 
     def _ready_barrier(self, progress: Progress) -> Barrier | None:
-        """Return the barrier to send to a damaged follower, once the barrier entry is committed.
+        """Return the barrier (repair target) to send to a damaged follower, or ``None`` until that entry is committed.
 
         Damaged followers do not count towards that commit. A quorum without this follower therefore holds an entry that is
         missing from the log of any candidate that the follower may have voted for earlier (ADR 0019).
@@ -276,7 +279,10 @@ class Leader:
 
     # -- what to send ---------------------------------------------------------------------------------------------
     def next_append(self, peer: NodeId) -> AppendEntries | ReadRange | SendSnapshot | None:
-        """Return the next message for this follower, a request to read the data for one, or ``None`` if there is nothing."""
+        """Return the next append for a follower, or ``None`` if there is nothing to send.
+
+        If the data is not in memory, return a request to read entries from disk or to fetch a snapshot instead.
+        """
         progress = self.progress.get(peer)
         if progress is None or not progress.may_send(self._limits):
             return None
@@ -418,7 +424,7 @@ class Leader:
         )
 
     def resign(self) -> None:
-        """Send the followers the commit index and tell the best of them to campaign, because this node has been removed."""
+        """Prepare to step down after removal from the cluster: send the commit index, and tell a successor to campaign."""
         self.begin_round()
         successor = self.best_successor()
         if successor is not None:

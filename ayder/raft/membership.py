@@ -53,7 +53,10 @@ def _addresses(addresses: Iterable[MemberAddress]) -> tuple[MemberAddress, ...]:
 
 @attrs.frozen(slots=True)
 class Membership:
-    """One configuration. ``outgoing`` holds the old voters while the change is joint and is empty otherwise."""
+    """One cluster configuration: the voters and the learners (non-voting members).
+
+    ``outgoing`` holds the old voters during a change of voters (a joint configuration), and is empty otherwise.
+    """
 
     voters: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
     outgoing: tuple[NodeId, ...] = attrs.field(converter=_names, default=())
@@ -69,12 +72,12 @@ class Membership:
 
     @property
     def is_joint(self) -> bool:
-        """Whether decisions need two majorities."""
+        """Whether a change of voters is in progress, so that decisions need a majority of both the old and the new voters."""
         return bool(self.outgoing)
 
     @property
     def all_voters(self) -> tuple[NodeId, ...]:
-        """The members that vote in either half of the configuration."""
+        """All voters, including the outgoing ones during a change of voters."""
         return _names((*self.voters, *self.outgoing)) if self.outgoing else self.voters
 
     @property
@@ -83,11 +86,11 @@ class Membership:
         return _names((*self.voters, *self.outgoing, *self.learners))
 
     def is_voter(self, node_id: NodeId) -> bool:
-        """Return whether the node votes in either half of the configuration."""
+        """Return whether the node is a voter. During a change of voters, outgoing voters count too."""
         return node_id in self.voters or node_id in self.outgoing
 
     def committed_index(self, match_index: Mapping[NodeId, LogIndex]) -> LogIndex:
-        """Return the highest index that a majority of each half has synced."""
+        """Return the highest index synced by a majority of the voters and, during a change, of the outgoing voters too."""
         return joint_committed_index(self.voters, self.outgoing, match_index)
 
     def vote(self, granted: Collection[NodeId], refused: Collection[NodeId] = ()) -> VoteResult:
@@ -95,7 +98,7 @@ class Membership:
         return joint_vote(self.voters, self.outgoing, granted, refused)
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
-        """Return whether these nodes include a majority of each half."""
+        """Return whether these nodes include a majority of the voters and, during a change, of the outgoing voters too."""
         return self.vote(nodes) is VoteResult.WON
 
     # -- changes --------------------------------------------------------------------------------------------------
@@ -139,7 +142,7 @@ class Membership:
         return Membership(voters, outgoing, learners, self._addresses_without(*gone))
 
     def settled(self) -> Membership:
-        """Return C(new), the configuration that follows this joint one."""
+        """Return the final configuration, C(new), that follows this joint one: the same without the outgoing voters."""
         assert self.is_joint, self
         gone = [name for name in self.outgoing if name not in self.voters]
         return attrs.evolve(self, outgoing=(), addresses=self._addresses_without(*gone))

@@ -56,7 +56,10 @@ class VoteReply:
 
 @attrs.frozen(slots=True)
 class Barrier:
-    """The entry up to which a damaged node's log must be verified and synced, in the message's term, before it can vote."""
+    """The repair target for a node that lost synced data.
+
+    The node may vote again once its log is verified and synced up to ``index``, in the term of the message with the barrier.
+    """
 
     incarnation: int
     index: LogIndex
@@ -96,7 +99,10 @@ class AppendReply:
 
 @attrs.frozen(slots=True)
 class Heartbeat:
-    """A leader's heartbeat. Followers echo ``round``; a quorum of echoes proves that it was leader when the round began."""
+    """A leader's heartbeat.
+
+    Followers echo ``round``. A quorum of echoes proves that the sender was still the leader when the round began.
+    """
 
     term: Term
     sender: NodeId
@@ -194,7 +200,7 @@ class MembersReply:
 
 @attrs.frozen(slots=True)
 class EntryMark:
-    """The position and log time of an entry, used to tell histories apart (``history.py``)."""
+    """The index, term and log time of an entry, used to detect that two logs are unrelated (``history.py``)."""
 
     index: LogIndex
     term: Term
@@ -222,9 +228,9 @@ class PeerReport:
     """The index of the last entry in the sender's log."""
     last_term: Term
     receiver_run_id: int
-    """The receiver's run ID as known to the sender, or 0 if it knows none yet."""
+    """The ID of the receiver's process (its ``run_id``) as known to the sender, or 0 if it knows none yet."""
     remembered: HighWater
-    """What the sender saw of the receiver *before* that run."""
+    """The highest values that the sender saw from the receiver before the process ``receiver_run_id`` started."""
     asks: bool = False
     """Whether the sender wants a report in return."""
     damaged: bool = False
@@ -237,7 +243,7 @@ class PeerReport:
     erased_index: LogIndex = 0
     """The index of the newest erasure whose data has been completely removed from the sender's files."""
     marks: tuple[EntryMark, ...] = ()
-    """A few entries of the sender's log. Empty before protocol version 4."""
+    """Samples of the sender's log, used to detect unrelated logs. Empty before protocol version 4."""
 
 
 @attrs.frozen(slots=True)
@@ -249,7 +255,7 @@ class SnapshotRequest:
     index: LogIndex
     """The index at which the snapshot was taken, which identifies the snapshot."""
     part: int
-    """The number of the part in the manifest."""
+    """The position of the requested file in the snapshot's manifest."""
     offset: int
     length: int
     """The number of bytes requested, at least 1."""

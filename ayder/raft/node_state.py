@@ -37,7 +37,7 @@ class Role(enum.Enum):
 
 @attrs.frozen(slots=True)
 class Ready:
-    """A batch that is written in one append, and synced before ``messages`` are sent or anything in the batch counts.
+    """A batch of changes to write in one append. Nothing in it counts, and no message is sent, until it is synced.
 
     The write order is: ``remembered``, ``damaged_incarnation`` (sets the damaged flag), the snapshot (replaces the whole
     log), the entries (replace any suffix from their first index), term and vote, and ``repaired`` (clears the damaged flag).
@@ -51,7 +51,7 @@ class Ready:
     damaged_incarnation: int = 0
     """The log's new incarnation if the data directory was found to be stale, otherwise 0."""
     remembered: StartRecord | None = None
-    """This node's record of itself and its peers, if it must be written."""
+    """The record of this node's starts and of what it has seen of its peers, or ``None`` if it need not be written."""
 
     @property
     def needs_write(self) -> bool:
@@ -144,11 +144,11 @@ class NodeState:
         self.leadership: Leader | None = None
         """The leader state, or ``None`` if this node is not the leader. Only the consensus rules may change it."""
         self._verified_index: LogIndex = 0
-        """The last index at which an append from this term's leader has been checked against this log."""
+        """The index up to which appends have shown that this log matches the current leader's."""
         self._had_other_members = False
-        """Whether the group has had another member since startup. That member may hold entries that this disk refused."""
+        """Whether the cluster has had another member since startup, which may hold entries that did not fit on this disk."""
         self._settled_index: LogIndex = 0
-        """The greater of ``commit_index`` and ``prev_index`` in the first append since startup or a snapshot; 0 until then."""
+        """The index that a follower must apply before ``may_lack_records`` is false; 0 until the leader's first append."""
         self._configure()
         self._draw_timeout()
 
@@ -157,10 +157,10 @@ class NodeState:
         self._timeout_ticks = self._election_ticks + self._spread(self._election_ticks)
 
     def _has_waited_enough(self) -> bool:
-        """Return whether the election timer has expired. The second attempt in a row waits half an election timeout less.
+        """Return whether the election timer has expired.
 
-        After one failed attempt, the leader is known to be gone. After several, the disks or the network may need the full
-        time.
+        After one failed election the leader is known to be gone, so the second attempt waits half an election timeout less.
+        Later attempts wait the full time again, because the disks or the network may need it.
         """
         tried = self._election_ticks <= self._silent_ticks - self._ticks_waited < 2 * self._election_ticks
         return self._ticks_waited >= self._timeout_ticks - (self._election_ticks // 2 if tried else 0)
@@ -246,10 +246,11 @@ class NodeState:
         return self.leadership is not None and self.commit_index >= self.term_start_index
 
     def may_lack_records(self, applied_index: LogIndex) -> bool:
-        """Return whether the state at ``applied_index`` may refer to removed records whose trim is not yet applied.
+        """Return whether the state at ``applied_index`` may still refer to records that have been deleted from disk.
 
-        This is the case after the state is loaded from a checkpoint or snapshot, until the log has been applied up to the
-        index that was committed when segments were last removed.
+        This can happen after the state is loaded from a checkpoint or snapshot, because the commands that removed those
+        records come later in the log. It ends once the log is applied up to the index that was committed when segments were
+        last removed.
         """
         settled = self.term_start_index if self.leadership is not None else self._settled_index
         return not settled or applied_index < settled
@@ -271,7 +272,7 @@ class NodeState:
 
     @property
     def may_propose(self) -> bool:
-        """Whether this node is the leader and accepts proposals. It does not in the last phase of a leadership transfer."""
+        """Whether this node is the leader and accepts proposals, which stops in the last phase of a leadership transfer."""
         return self.leadership is not None and not self.leadership.rejects_proposals
 
     @property
@@ -347,7 +348,7 @@ class NodeState:
         return self.in_flight
 
     def _answer(self, to: NodeId, message: Message) -> None:
-        """Send a reply that depends on no write except its term. It is delayed only while the current term is unsynced."""
+        """Send a reply that depends on no log entry. It is held back only until the current term and incarnation are synced."""
         dirty = self._hard_state_changed or self.repair.unsaved or (self.in_flight is not None and self.in_flight.has_promise)
         (self._send_after_sync if dirty else self._send_now).append(Outbound(to, message))
 

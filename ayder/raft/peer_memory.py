@@ -22,7 +22,7 @@ __all__ = ["PeerMemory"]
 
 
 class PeerMemory:
-    """The in-memory record of the peers, which also decides when it must be written to disk.
+    """The in-memory record of the highest values seen from each peer. Also decides when to write that record to disk.
 
     ``start`` is the record read from disk, or ``None`` if none is kept. Changes are written every ``interval_ticks``.
     """
@@ -38,9 +38,9 @@ class PeerMemory:
         self._interval_ticks = interval_ticks
         self._ticks_left = interval_ticks
         self._told_index: LogIndex = 0
-        """The confirmed index that this node, as leader, last reported to its followers."""
+        """The highest synced and committed index that this node, as leader, last reported to its followers."""
         self.is_due = False
-        """Whether the record must be written with the next batch. A restarted peer gets no reply until it is."""
+        """Whether the peer record must be written with the next batch. A restarted peer gets no reply until then."""
 
     def tick(self) -> bool:
         """Advance time by one tick, and return whether the write interval has elapsed."""
@@ -48,17 +48,17 @@ class PeerMemory:
         return self._ticks_left <= 0 and self._start is not None
 
     def tells(self, confirmed_index: LogIndex) -> bool:
-        """Return whether followers must be sent this confirmed index, and record it as sent."""
+        """Return whether this synced and committed index is new and must be reported to the followers. Note it as reported."""
         changed, self._told_index = confirmed_index > self._told_index, confirmed_index
         return changed and self._start is not None
 
     def hurry(self) -> None:
-        """Schedule the record to be written with the next batch."""
+        """Schedule the peer record to be written with the next batch."""
         self.is_due = self._start is not None
         self._ticks_left = self._interval_ticks
 
     def refused(self) -> None:
-        """Schedule the record again, because the last attempt to write it failed on a full disk."""
+        """Schedule the peer record to be written again, because the last attempt failed on a full disk."""
         self._written = None
         self.hurry()
 
@@ -76,7 +76,7 @@ class PeerMemory:
             self._peers[report.sender] = PeerRecord(report.run_id, known.seen.raised(now), before=known.seen)
 
     def replicated(self, followers: Iterable[Progress], term: Term, commit_index: LogIndex) -> None:
-        """Record what the followers synced, and so confirmed, while this node was the leader of ``term``."""
+        """Record the committed entries that each follower synced while this node was the leader of ``term``."""
         for follower in followers:
             confirmed = min(follower.match_index, commit_index)
             known = self._peers.get(follower.peer, PeerRecord())
@@ -85,7 +85,7 @@ class PeerMemory:
                 self._peers[follower.peer] = attrs.evolve(known, seen=seen)
 
     def of(self, peer: NodeId) -> PeerRecord:
-        """Return the record of one peer."""
+        """Return the highest values seen from one peer, or an empty record if the peer is unknown."""
         return self._peers.get(peer, PeerRecord())
 
     def take(

@@ -31,7 +31,10 @@ class ReportingNode(NodeState):
         assert self.may_vote, self  # there are no peers to ask yet
 
     def report_to(self, peer: NodeId) -> PeerReport:
-        """Build this node's report for a peer. The term and confirmed index, which the peer records, are already on disk."""
+        """Build the report that tells a peer this node's state and what this node remembers about that peer.
+
+        The peer records the term and the confirmed index, so the report contains only values that are already on disk.
+        """
         known, check = self.memory.of(peer), self.rollback
         return PeerReport(
             self.log.durable_term, self.node_id, self.repair.incarnation, check.starts, check.run_id,
@@ -76,7 +79,7 @@ class ReportingNode(NodeState):
             self._send_now += [Outbound(name, self.report_to(name)) for name in unheard]
 
     def remember(self) -> None:
-        """Schedule the peer record to be written with the next batch."""
+        """Schedule what this node has seen of its peers to be written to disk with the next batch."""
         self._remember_followers()
         self.memory.hurry()
 
@@ -113,7 +116,11 @@ class ReportingNode(NodeState):
         self._send_after_sync.clear()
 
     def _resume_after_restore(self) -> RestoreAgreement | None:
-        """Regain the vote without a repair, if a majority have stale data directories and every voter has reported."""
+        """Let this node vote again without a repair if the whole cluster was restored, and return the agreed conditions.
+
+        This requires that a majority have stale data directories and that every voter has reported. Otherwise, return
+        ``None``.
+        """
         if not self.is_stale or self.repair.unsaved or self.repair.resumes_after_restore:
             return None
         known = {**self.memory.reports, self.node_id: self.report_to(self.node_id)}

@@ -37,7 +37,7 @@ class Limits:
     max_inflight_appends: int = 64
     max_inflight_bytes: int = 8 << 20
     cache_bytes: int = 16 << 20
-    """Payload bytes of written entries kept in memory for followers that are nearly up to date."""
+    """Maximum payload bytes of written entries to keep in memory for followers that are nearly up to date."""
     catch_up_entries: int = 64
     """A learner that lags by at most this many entries counts as caught up."""
 
@@ -68,7 +68,7 @@ class SendSnapshot:
     peer: NodeId
     term: Term
     first_index: LogIndex
-    """The oldest entry of the log: any snapshot at or above ``first_index - 1`` will do."""
+    """The index of the oldest entry in the log. The snapshot must cover the log at least up to ``first_index - 1``."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -81,13 +81,13 @@ class Progress:
     match_index: LogIndex = 0
     state: ProgressState = ProgressState.PROBE
     incarnation: int = -1
-    """The newest disk incarnation that the follower has reported, or -1 if it has not replied yet."""
+    """The follower's newest reported incarnation (a number that grows when it loses data), or -1 if it has not replied."""
     damaged: bool = False
     barrier: Barrier | None = None
     """The entry up to which a damaged follower must be repaired. It is proposed after the damage is seen."""
     barrier_told: bool = False
     undamaged_incarnation: int = -1
-    """The incarnation that was reported as undamaged. Delayed messages that say otherwise are ignored."""
+    """The incarnation in which the follower reported being intact. Delayed damage reports for it are ignored."""
     acked_round: int = 0
     """The latest heartbeat round that the follower has acknowledged."""
     commit_told: LogIndex = 0
@@ -125,9 +125,10 @@ class Progress:
 
     # -- replies --------------------------------------------------------------------------------------------------
     def heard(self, now: int, incarnation: int, damaged: bool, leader_last: LogIndex) -> bool:
-        """Record a reply. Return ``False`` if it predates the follower's loss of synced data and must be ignored (R-16).
+        """Record a reply. Return ``False`` if it predates the follower's loss or repair of data and must be ignored (R-16).
 
-        When damage is first seen, the barrier is the *next* entry, which the caller must propose (``Leader.barrier_wanted``).
+        When damage is first seen, the repair target (barrier) is set to the *next* entry, which the caller must propose
+        (``Leader.barrier_wanted``).
         """
         if incarnation < self.incarnation or (damaged and incarnation == self.undamaged_incarnation):
             return False

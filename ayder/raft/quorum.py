@@ -1,4 +1,6 @@
-"""Quorum arithmetic for votes and commitment. In a joint configuration, both halves need a majority.
+"""Quorum arithmetic for votes and commitment.
+
+In a joint configuration, a decision needs a majority of both halves: the old voters and the new voters.
 
 Invariant: any two quorums of one configuration share a member, and so do a quorum of a joint configuration and a quorum of
 either of its halves. References: thesis 3.4 (votes), 3.6 (commitment), 4.3 (joint consensus).
@@ -51,7 +53,7 @@ def vote_lost(voters: Collection[str], refused: Collection[str]) -> bool:
 def joint_vote(
     incoming: Collection[str], outgoing: Collection[str], granted: Collection[str], refused: Collection[str]
 ) -> VoteResult:
-    """Return the result of an election, which is won when every half is won and lost when either half is lost."""
+    """Return the result of an election. Winning needs a majority of ``incoming`` and, unless it is empty, of ``outgoing``."""
     halves = [incoming, outgoing] if outgoing else [incoming]
     if all(vote_won(half, granted) for half in halves):
         return VoteResult.WON

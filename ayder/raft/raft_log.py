@@ -69,9 +69,9 @@ class RaftLog:
         self.commit_index: LogIndex = self._snapshot_end[0]
         self.cache_bytes = cache_bytes
         self._handed_out: LogIndex = self.last_index
-        """The last index passed to an append."""
+        """The index of the last entry that has been taken for writing to disk."""
         self._in_flight_last: LogIndex = self.last_index
-        """The last index of the append in flight that has not been truncated since."""
+        """The index of the last entry in the write in flight, excluding entries that were truncated in the meantime."""
         self._recent: dict[LogIndex, LogEntry] = {}
         self._recent_first: LogIndex = self.last_index + 1
         self._recent_bytes = 0
@@ -79,7 +79,7 @@ class RaftLog:
         """Index and log time of the last entry whose log time is known."""
         self.history = HistoryMarks()
         self.min_log_end: tuple[Term, LogIndex] = (0, 0)
-        """Term and index of an entry that every leader must have, even if this log lacks it."""
+        """Term and index that a candidate's log must reach to get this node's vote. Set after a whole-cluster restore."""
         if start is not None and self.matches(start.committed_index, start.committed_term):
             self.commit_index = max(self.commit_index, start.committed_index)
 
@@ -96,7 +96,7 @@ class RaftLog:
 
     @property
     def unwritten(self) -> bool:
-        """Whether any entries have not yet been passed to an append."""
+        """Whether any entries have not yet been taken for writing to disk."""
         return self._handed_out < self.last_index
 
     def term_at(self, index: LogIndex) -> Term | None:
@@ -115,7 +115,10 @@ class RaftLog:
             return None
 
     def remember(self, index: LogIndex, term: Term) -> None:
-        """Keep the term of an offered snapshot's last entry, so that later entries can be sent even after it is compacted."""
+        """Keep the term of the last entry of a snapshot that was offered to a follower.
+
+        The append that follows the snapshot needs this term, even if the entry has been compacted by then.
+        """
         assert 0 < index <= self.commit_index, (index, self.commit_index)
         self._offered_end = (index, term)
 
@@ -246,7 +249,7 @@ class RaftLog:
 
     # -- durability -----------------------------------------------------------------------------------------------
     def take(self) -> tuple[LogEntry, ...]:
-        """Return the entries not yet passed to an append, and mark them as in flight."""
+        """Return the entries that have not yet been taken for writing to disk, and mark them as in flight."""
         entries = tuple(self._recent[index] for index in range(self._handed_out + 1, self.last_index + 1))
         self._handed_out = self._in_flight_last = self.last_index
         return entries

@@ -16,7 +16,10 @@ __all__ = ["PendingRead", "PendingReads"]
 
 
 class PendingRead:
-    """A read waiting to be released. ``index`` is ``None`` until then, and stays ``None`` if leadership was lost."""
+    """A linearizable read that waits for a quorum to confirm the leader.
+
+    ``index`` is ``None`` until the confirmation, and stays ``None`` if leadership was lost.
+    """
 
     __slots__ = ("index", "released")
 
@@ -51,7 +54,7 @@ class PendingReads:
             await applied.wait()
 
     def release(self) -> None:
-        """Wake the reads that consensus has released."""
+        """Wake the reads for which leadership has been confirmed or lost."""
         for released in self._consensus.take_reads():
             read = released.token
             assert isinstance(read, PendingRead), read

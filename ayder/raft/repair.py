@@ -27,7 +27,7 @@ __all__ = ["Repair"]
 
 
 class Repair:
-    """This node's damaged flag and the conditions for clearing it.
+    """Tracks whether this node has lost synced data (is damaged), and the conditions under which it may vote again.
 
     ``founders`` are the other initial members, if this node is an initial member itself.
     """
@@ -39,7 +39,7 @@ class Repair:
         self.unsaved = unsaved
         """Whether the damage was detected at run time and is not yet recorded on disk."""
         self._barrier: tuple[Term, LogIndex, NodeId] | None = None
-        """The barrier received, as (term, index up to which the log must be verified, leader that sent it)."""
+        """The repair target from the leader, as (term, index up to which the log must be verified, leader), or ``None``."""
         self._unheard = set(founders)
         self._may_found = bool(founders)
         self.resumes_after_restore = False
@@ -48,32 +48,40 @@ class Repair:
     # -- bootstrap ------------------------------------------------------------------------------------------------
     @property
     def unheard_founders(self) -> list[NodeId]:
-        """The founders that have not yet confirmed that they are blank. Empty if this node is not damaged."""
+        """The initial members that have not yet confirmed that their disks are empty. Empty if this node is not damaged."""
         return sorted(self._unheard) if self.damaged and self._may_found else []
 
     def is_blank(self, node_id: NodeId, incarnation: int) -> None:
-        """Record that another founder told this incarnation that it has no term, vote or entry."""
+        """Record that another initial member has no term, vote or entry. Replies to an earlier incarnation are ignored."""
         if incarnation == self.incarnation:
             self._unheard.discard(node_id)
 
     @property
     def founds(self) -> bool:
-        """Whether all founders are blank, so that no earlier vote or acknowledgement exists that could be violated."""
+        """Whether all initial members have empty disks, so that this node cannot have forgotten a vote or acknowledgement."""
         return self.damaged and self._may_found and not self._unheard
 
     # -- barrier --------------------------------------------------------------------------------------------------
     def ordered(self, barrier: Barrier, term: Term, leader_id: NodeId) -> None:
-        """Record a barrier sent by the leader of ``term``."""
+        """Record a barrier (the entry up to which this log must be repaired) sent by the leader of ``term``."""
         if self.damaged and barrier.incarnation == self.incarnation:
             self._barrier = (term, barrier.index, leader_id)
 
     def is_due(self, term: Term, verified_index: LogIndex) -> bool:
-        """Return whether the damaged flag can be cleared, by the barrier of ``term``, bootstrap or a restore agreement."""
+        """Return whether this damaged node may vote again.
+
+        That is the case once its log has reached the barrier sent in ``term``, the cluster turns out to be new, or all voters
+        resume together after a restore.
+        """
         reached = self._barrier is not None and self._barrier[0] == term and verified_index >= self._barrier[1]
         return self.damaged and (reached or self.founds or self.resumes_after_restore)
 
     def vote(self, term: Term) -> NodeId | None:
-        """Return the vote to record for ``term`` on repair. This node may have voted in that term and must not vote twice."""
+        """Return the leader that repaired this node in ``term``, or ``None`` if there is none.
+
+        The caller records it as this node's vote, because the node may already have voted in that term and must not vote
+        twice.
+        """
         return self._barrier[2] if self._barrier is not None and self._barrier[0] == term else None
 
     def done(self) -> None:

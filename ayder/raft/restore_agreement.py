@@ -23,7 +23,7 @@ __all__ = ["RestoreAgreement", "restore_agreement"]
 
 @attrs.frozen(slots=True)
 class RestoreAgreement:
-    """The term and minimum log with which a restored cluster resumes."""
+    """The conditions under which a restored cluster resumes: its new term, and how complete a leader's log must be."""
 
     term: Term
     """A term later than any in which one of the nodes may have voted."""

@@ -29,7 +29,7 @@ class RollbackCheck:
 
     def __init__(self, start: StartRecord | None, node_id: NodeId, term: Term, last_index: LogIndex, patience_ticks: int) -> None:
         self.starts = start.starts if start is not None else 0
-        """The number of this start, or 0 if unknown."""
+        """How many times this node has been started on its data directory, including this time, or 0 if unknown."""
         self.run_id = start.run_id if start is not None else 0
         """A random number that identifies this process, or 0 if starts are not counted."""
         self._node_id = node_id
@@ -47,9 +47,9 @@ class RollbackCheck:
         self.contradiction = ""
         """Why this node no longer participates (the leader's log conflicts with a committed entry), or an empty string."""
         self.has_other_history = False
-        """Whether the contradiction is that the leader's log belongs to another history (``history.py``)."""
+        """Whether this node stopped participating because the leader's log is unrelated to its own (``history.py``)."""
         self.unrelated: set[NodeId] = set()
-        """The peers whose last report showed a log of another history. This node neither votes for them nor follows them."""
+        """The peers whose last report showed a log unrelated to this node's. This node neither votes for nor follows them."""
         self.refused_by: frozenset[NodeId] = frozenset()
         """The peers that are connected to another process with this node's name."""
 
@@ -79,7 +79,7 @@ class RollbackCheck:
 
     # -- peers that cannot reply ----------------------------------------------------------------------------------
     def spoke(self, peer: NodeId) -> None:
-        """Count a peer as having replied if it sends any other message before a report.
+        """Count a peer as having replied to the stale-directory check if its first message is not a report.
 
         Every release that records its peers starts each connection with a report, so this peer has nothing to tell.
         """
@@ -112,11 +112,13 @@ class RollbackCheck:
         if seen.incarnation < incarnation or (self._passed and committed_term > seen.term):
             return ""
         if seen.incarnation > incarnation:
-            return f"{report.sender} knows a later incarnation of this node's log"
+            return f"{report.sender} has seen this node with a newer data directory (a later incarnation of its log)"
         if self.starts and seen.starts >= self.starts:
-            return f"{report.sender} saw start {seen.starts} of this node before this one, which is start {self.starts}"
+            return (
+                f"{report.sender} saw start {seen.starts} of this node, but its data directory counts this as start {self.starts}"
+            )
         if seen.term > self._term:
-            return f"{report.sender} heard this node in term {seen.term}, and its log began with term {self._term}"
+            return f"{report.sender} heard this node in term {seen.term}, but its disk had only term {self._term} at start-up"
         if seen.confirmed_index > self._last_index:
             return (
                 f"{report.sender} knows that this node had confirmed entry {seen.confirmed_index}, "
@@ -126,15 +128,15 @@ class RollbackCheck:
 
     # -- entries lost by other nodes ------------------------------------------------------------------------------
     def contradicted(self, leader_id: NodeId, index: LogIndex, *, is_committed: bool) -> None:
-        """Record that the leader's entry ``index`` differs from one that this node knows is committed or has in the same term.
+        """Record that the leader's entry at ``index`` conflicts with this node's, which is committed or has the same term.
 
         This means that the cluster has lost entries: the nodes that acknowledged them were started on stale data directories,
-        and no node that knew better was present. This log may be the last that has them, so it is no longer modified.
+        and no node that still had them was present. This log may be the last that has them, so it is no longer modified.
         """
-        why = "where it was committed" if is_committed else "of the same term"
-        self.contradiction = f"the log of {leader_id} has another entry {index} than this node, {why}"
+        why = "this node's entry is committed" if is_committed else "both entries have the same term"
+        self.contradiction = f"entry {index} in the log of {leader_id} differs from this node's, although {why}"
 
     def led_by_other_history(self, leader_id: NodeId) -> None:
-        """Record that the leader's log belongs to another history. This node's log is no longer modified."""
+        """Record that the leader's log is unrelated to this node's (``history.py``). This node's log is no longer modified."""
         self.has_other_history = True
         self.contradiction = f"the log of the leader, {leader_id}, belongs to another history than this node's"

@@ -1,4 +1,7 @@
-"""Snapshot transfer: a leader pins and offers a snapshot set, and a follower pulls it in chunks and installs it.
+"""Snapshot transfer: a leader offers a snapshot, and a follower pulls it in chunks and installs it.
+
+A snapshot is a *set* of files, called *parts*. The leader *pins* the set, which keeps its files available during the
+transfer.
 
 ``InstallSnapshot`` carries only the manifest, so it is an *offer*. The follower holds it back, requests the parts with
 ``SnapshotRequest``, and passes it to consensus once all parts are on disk and verified. The follower sets the pace: the
@@ -41,11 +44,11 @@ CHUNK_BYTES = 256 << 10
 WINDOW = 4
 """Maximum number of chunk requests in flight (1 MiB in total)."""
 PIN_IDLE_S = 60.0
-"""Seconds after which an unused pinned set is released."""
+"""Seconds after which a leader releases the files of a snapshot that no follower is reading."""
 CHUNK_TIMEOUT_S = 2.0
 """Seconds after which a missing chunk is requested again, on the assumption that its connection broke."""
 KEEP_S = 600.0
-"""Seconds for which the parts of an interrupted transfer are kept for the next offer."""
+"""Seconds for which a follower keeps the files of an interrupted transfer, so that it can be resumed."""
 _MAX_TIMEOUTS = 5
 """Number of consecutive timeouts after which a transfer is abandoned."""
 _PIN_RETRY_S = 5.0
@@ -55,11 +58,14 @@ class SnapshotHolder(Protocol):
     """Provides the snapshots of this node, and installs received ones. ``pin`` and ``prepare`` run in worker threads."""
 
     def pin(self) -> PinnedSet:
-        """Pin the set of the newest checkpoint. Raises ``LookupError`` if there is none, ``CorruptLog`` or ``OSError``."""
+        """Return the snapshot at the newest checkpoint, with its files pinned (kept available until released).
+
+        Raises ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
+        """
         ...
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """Decode the state in a complete set. On ``CorruptLog`` or ``OSError``, nothing has changed."""
+        """Decode the state in a fully received snapshot. If ``CorruptLog`` or ``OSError`` is raised, nothing has changed."""
         ...
 
     def exclusive(self) -> AbstractAsyncContextManager[None]:
@@ -67,7 +73,7 @@ class SnapshotHolder(Protocol):
         ...
 
     def install(self, manifest: Manifest) -> None:
-        """Replace the log with the prepared set, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
+        """Replace the log with the prepared snapshot, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
         ...
 
     def installed(self) -> None:
@@ -88,7 +94,7 @@ class TransferCounts:
 
 
 class SnapshotSender:
-    """The leader's side of snapshot transfers. A former leader still serves requests for the set that it has pinned."""
+    """The leader's side of snapshot transfers. A former leader keeps serving the snapshot that it has offered."""
 
     def __init__(self, consensus: Consensus, holder: SnapshotHolder, network: Network, counts: TransferCounts) -> None:
         self._consensus = consensus
@@ -98,18 +104,21 @@ class SnapshotSender:
         self._pin_wanted = trio.Event()
         self._pinned: PinnedSet | None = None
         self._used_at = 0.0
-        """When the pinned set was last offered or read."""
+        """The Trio time at which the pinned snapshot was last offered or read."""
         self._requests: dict[NodeId, deque[SnapshotRequest]] = {}
         self._offered: dict[NodeId, LogIndex] = {}
-        """The index of the set last offered to each peer."""
+        """The log index of the snapshot last offered to each peer."""
 
     @property
     def pinned_index(self) -> LogIndex | None:
-        """The index of the pinned set. The log cleaner keeps the entries after it, which a follower will need next."""
+        """The log index of the snapshot held for followers, or ``None`` if there is none.
+
+        The log cleaner keeps the entries after this index, because a follower will need them next.
+        """
         return self._pinned.manifest.index if self._pinned else None
 
     def offer(self, plan: SendSnapshot) -> InstallSnapshot | None:
-        """Return the offer for a follower that needs a snapshot, or ``None`` while a set is being pinned."""
+        """Return the offer for a follower that needs a snapshot, or ``None`` if the snapshot is still being prepared."""
         pinned = self._pinned
         if pinned is None or not plan.first_index - 1 <= pinned.manifest.index <= self._consensus.commit_index:
             self._pin_wanted.set()
@@ -124,7 +133,7 @@ class SnapshotSender:
         return message
 
     def asked(self, peer: NodeId, request: SnapshotRequest) -> None:
-        """Queue a follower's chunk request. Beyond two windows of requests, the oldest are dropped."""
+        """Queue a follower's request for a snapshot chunk. If more than ``2 * WINDOW`` are queued, the oldest are dropped."""
         self._used_at = trio.current_time()
         self._requests.setdefault(peer, deque(maxlen=2 * WINDOW)).append(request)
         self._consensus.snapshot_progress(peer)
@@ -162,7 +171,7 @@ class SnapshotSender:
             return b""
 
     async def run(self) -> None:
-        """Pin a set when a follower needs one and release it when it is idle. Runs until cancelled."""
+        """Pin a snapshot's files when a follower needs them, and release them when unused. Runs until cancelled."""
         while True:
             with trio.move_on_after(PIN_IDLE_S / 4):
                 await self._pin_wanted.wait()
@@ -211,7 +220,10 @@ class SnapshotReceiver:
         counts: TransferCounts,
         step: Callable[[InstallSnapshot], None],
     ) -> None:
-        """``step`` passes an offer to consensus. The driver calls ``installed`` once the snapshot has replaced the log."""
+        """Create the receiver. ``step`` passes a snapshot offer to consensus.
+
+        The driver calls ``installed`` once the snapshot has replaced the log.
+        """
         self._consensus = consensus
         self._holder = holder
         self._incoming = incoming
@@ -219,7 +231,7 @@ class SnapshotReceiver:
         self._counts = counts
         self._step = step
         self._offer: InstallSnapshot | None = None
-        """The newest offer."""
+        """The newest snapshot offer from a leader, if any."""
         self._offered = trio.Event()
         self._transfer = trio.CancelScope()
         self._idle = trio.CancelScope()
@@ -231,7 +243,7 @@ class SnapshotReceiver:
         """Whether a snapshot is currently being received or installed."""
 
     def offered(self, message: InstallSnapshot) -> bool:
-        """Handle an offer. Return ``True`` if it is held until its parts arrive, or ``False`` if consensus can reply now."""
+        """Handle a snapshot offer. Return ``True`` if it is held until its files arrive, ``False`` if they are not needed."""
         if not self._consensus.wants_snapshot(message):
             return False
         before, self._offer = self._offer, message
@@ -241,14 +253,14 @@ class SnapshotReceiver:
         return True
 
     def chunk(self, message: SnapshotChunk) -> None:
-        """Queue a received chunk. A chunk beyond the window was not requested and is dropped."""
+        """Queue a received snapshot chunk. If ``WINDOW`` chunks are already queued, it was not requested and is dropped."""
         try:
             self._arriving.send_nowait(message)
         except trio.WouldBlock:
             logger.debug("dropped a snapshot chunk that was not requested", extra={"peer": message.sender})
 
     def discard_partial(self) -> None:
-        """Discard the parts of an interrupted transfer now, unless a transfer is in progress."""
+        """Delete the files of an interrupted snapshot transfer now, unless a transfer is in progress."""
         self._idle.cancel()
 
     def installed(self) -> None:
@@ -257,7 +269,7 @@ class SnapshotReceiver:
         self._installed.set()
 
     async def run(self) -> None:
-        """Receive and install offered sets, one at a time, until cancelled.
+        """Receive and install offered snapshots, one at a time, until cancelled.
 
         An error while replacing the log on disk is raised in the driver and stops the node.
         """
@@ -302,7 +314,7 @@ class SnapshotReceiver:
         await self._pass_to_consensus(data)
 
     def _refusal(self, manifest: Manifest) -> CorruptLog | None:
-        """Return why a complete set cannot be installed, or ``None`` if it can. Runs on a worker thread."""
+        """Verify and decode a fully received snapshot. Return the error if it is invalid, else ``None``. Runs in a thread."""
         try:
             self._incoming.check(manifest)
             self._holder.prepare(self._incoming, manifest)
@@ -318,7 +330,10 @@ class SnapshotReceiver:
             raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
 
     async def _pass_to_consensus(self, data: bytes) -> None:
-        """Pass this manifest's offer to consensus and wait until the log is replaced. Another offer cannot interrupt this."""
+        """Pass the offer for a received snapshot to consensus, and wait until the log is replaced.
+
+        ``data`` is the snapshot's encoded manifest. Another offer cannot interrupt the installation.
+        """
         async with self._holder.exclusive():
             message = self._offer
             assert message is not None
@@ -345,7 +360,7 @@ class SnapshotReceiver:
         raise _TransferFailed(f"{part.name} failed its checksum twice")
 
     async def _pull(self, index: LogIndex, number: int, part: Part, start: int) -> None:
-        """Request a part's bytes from ``start`` onwards, at most one window ahead of what has been received."""
+        """Download one snapshot file from byte ``start`` onwards, with at most ``WINDOW`` chunk requests in flight."""
         here = requested = start
         timeouts = 0
         while here < part.size:
@@ -392,7 +407,7 @@ class SnapshotStreams:
         network: Network,
         step: Callable[[InstallSnapshot], None],
     ) -> None:
-        """``step`` passes an offer to consensus once its parts have arrived or are not needed."""
+        """Create both sides. ``step`` passes a snapshot offer to consensus once its files have arrived or are not needed."""
         self.counts = TransferCounts()
         self.sender = SnapshotSender(consensus, holder, network, self.counts)
         self.receiver = SnapshotReceiver(consensus, holder, incoming, network, self.counts, step)
@@ -412,11 +427,11 @@ class SnapshotStreams:
         return True
 
     def install(self, snapshot: Snapshot) -> None:
-        """Replace the log with the received set, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
+        """Replace the log with the received snapshot, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
         self._holder.install(Manifest.decode(snapshot.data))
 
     def installed(self) -> None:
-        """Replace the state after the log has been replaced. Called on the event loop."""
+        """Switch to the snapshot's state after the snapshot has replaced the log. Called on the event loop."""
         self._holder.installed()
         self.receiver.installed()
 

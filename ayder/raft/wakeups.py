@@ -26,7 +26,10 @@ __all__ = ["MaintenanceTimer", "ReplicationTimer", "Ticks", "peers_to_wake"]
 _SETTLING_S: Final = 1.0
 """For this many seconds after an append, log maintenance runs at every tick."""
 _REST_S: Final = 1.0
-"""Seconds between maintenance runs after that. A delayed watermark only makes a restart read slightly more."""
+"""Seconds between maintenance runs on an idle log.
+
+Maintenance records how far the log is synced. A delay in that only makes a restart read slightly more.
+"""
 _SLACK: Final = 0.1
 """Fraction of a tick by which a wake-up may be early, to allow for floating-point rounding."""
 _MAX_LEADER_SLEEP_S: Final = 0.1
@@ -69,11 +72,14 @@ class Ticks:
         return self._due * self._tick_s
 
     def catch_up(self, now: float) -> None:
-        """Deliver the skipped ticks before a message is handled, except for the tick at which to wake up."""
+        """Deliver the ticks that elapsed while the ticker slept, so that consensus is up to date before it handles a message.
+
+        The tick at which the ticker is due to wake up is left for ``woken``.
+        """
         self._tell(min(self._number(now), self._due - 1))
 
     def woken(self, now: float) -> None:
-        """Deliver all elapsed ticks after a wake-up, including late ones up to the limit."""
+        """Deliver all elapsed ticks after a wake-up. If it was late, at most a quarter of an election timeout is made up."""
         self._tell(min(self._number(now), self._due + self._max_late_ticks))
 
     def _tell(self, until: int) -> None:
@@ -147,7 +153,7 @@ class ReplicationTimer:
 
     def __init__(self) -> None:
         self._index: LogIndex = 0
-        """The index being measured, or 0 if none is."""
+        """The index of the entry whose replication is being timed, or 0 if there is none."""
         self._written_at = 0.0
         self._took_s = 0.0
 

@@ -59,7 +59,7 @@ def _ancestors(group: PurePosixPath, subtree: str, mount_point: str) -> Iterator
 
 
 def _unescape(path: str) -> str:
-    """``mountinfo`` writes spaces and backslashes as octal escapes."""
+    """Decode a path from ``mountinfo``, which writes spaces and backslashes as octal escapes."""
     return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
 
 

@@ -22,7 +22,7 @@ __all__ = ["SurvivorFreezer", "freeze_survivors"]
 _OLDEST_GENERATION: Final = 2
 _POLL_INTERVAL_S: Final = 0.25
 _SLACK: Final = 100_000
-"""Number of extra frozen objects tolerated before a full pass; about 10 to 20 MB."""
+"""Number of frozen objects, beyond a doubling, that is tolerated before all objects are collected; about 10 to 20 MB."""
 
 
 class Collector(Protocol):
@@ -81,7 +81,7 @@ class SurvivorFreezer:
             self._plan_full_pass()
 
     def _plan_full_pass(self) -> None:
-        """Unfreeze everything for the next collection, if an exact count confirms that the frozen objects have doubled."""
+        """Unfreeze everything for the next garbage collection, if an exact count shows that frozen objects have doubled."""
         permanent = self._collector.get_freeze_count()
         self._added = max(0, permanent - self._kept)
         if self._added > self._kept + _SLACK:

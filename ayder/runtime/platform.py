@@ -42,7 +42,7 @@ _ZEROS_BYTES: Final = 1 << 20
 
 
 def _full_fsync(fd: int) -> None:
-    """On macOS, ``fsync`` leaves the data in the drive's volatile cache; only ``F_FULLFSYNC`` flushes it."""
+    """Sync a file with ``F_FULLFSYNC``, because on macOS ``fsync`` leaves the data in the drive's volatile cache."""
     assert _F_FULLFSYNC is not None
     while True:
         try:
@@ -85,7 +85,7 @@ pwritev: Final[Callable[[int, Sequence[_Buffer], int], int]] = getattr(os, "pwri
 
 
 def sync_directory(path: str) -> None:
-    """Make the names in a directory durable."""
+    """Sync a directory, so that files created, renamed or deleted in it stay that way after a power failure."""
     fd = os.open(path, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
     try:
         fsync(fd)
@@ -101,7 +101,10 @@ def drop_cache(fd: int, position: int, length: int) -> None:
 
 # -- waiting for descriptors --------------------------------------------------------------------------------------------
 class Wakeup:
-    """Lets a thread wake the event loop: ``descriptor`` is readable from ``set`` until ``clear``. The two calls alternate."""
+    """Lets a thread wake the event loop through a file descriptor.
+
+    ``set`` makes ``descriptor`` readable, and ``clear`` resets it. Calls to the two must alternate.
+    """
 
     def __init__(self) -> None:
         self.set: Callable[[], object]
@@ -147,7 +150,7 @@ class PollSet(Protocol):
         ...
 
     def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
-        """Return up to ``maxevents`` readable descriptors with their events. Successive calls rotate through any others."""
+        """Return up to ``maxevents`` readable descriptors with their events. If more are readable, later calls return them."""
         ...
 
     def close(self) -> None:
@@ -244,7 +247,7 @@ def clock_is_synchronised() -> bool | None:
 
 # -- CPUs and memory ----------------------------------------------------------------------------------------------------
 _M_ARENA_MAX: Final = -8
-"""From glibc's ``malloc.h``."""
+"""The ``mallopt`` parameter for the maximum number of arenas, from glibc's ``malloc.h``."""
 
 
 def cpu_count() -> int:

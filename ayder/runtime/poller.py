@@ -27,7 +27,7 @@ __all__ = ["MAX_CALLBACKS_PER_ITERATION", "Poller"]
 MAX_CALLBACKS_PER_ITERATION: Final = 256
 _MAX_CONSECUTIVE_ITERATIONS: Final = 8
 _FD_SETSIZE: Final = 1024
-"""``select`` accepts only descriptors below this number. It is needed because epoll cannot wait less than a millisecond."""
+"""``select`` accepts only descriptors below this number. The poller uses ``select`` for waits under a millisecond."""
 
 
 def _nothing() -> None:
@@ -62,7 +62,7 @@ class Poller:
 
     @contextmanager
     def task_reads(self) -> Iterator[None]:
-        """Mark a block in which a task reads a client itself. ``wait_for_more`` is disabled for its duration."""
+        """Mark a ``with`` block in which a task reads a client's socket itself. ``wait_for_more`` has no effect meanwhile."""
         self._task_clients += 1
         self._wait_s = 0.0
         try:

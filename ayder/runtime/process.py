@@ -30,7 +30,7 @@ _HEAPS: Final = 2
 
 
 def tune_process() -> None:
-    """Set the switch interval and collect start-up garbage. Call this only in a process dedicated to a node."""
+    """Set the interpreter's thread switch interval and collect start-up garbage. Only for a process dedicated to a node."""
     sys.setswitchinterval(_SWITCH_INTERVAL_S)
     gc.collect()
 

@@ -52,7 +52,7 @@ class TlsSocket:
         self._unsent = b""
         """Ciphertext that the socket has not accepted yet. It precedes the contents of ``_outgoing``."""
         self._is_byte_withheld = False
-        """Whether the first byte of the next ``send`` is already encrypted."""
+        """Whether the last ``send`` reported an already encrypted byte as unsent, so the next ``send`` must skip that byte."""
         self._received_close = False
 
     @property
@@ -83,7 +83,10 @@ class TlsSocket:
             is_done = self._advance_handshake(data)
 
     def _advance_handshake(self, peeked: bytes) -> bool:
-        """Process peeked input, remove only the handshake's part of it from the socket, and return whether it is complete."""
+        """Advance the handshake with input that was peeked from the socket, and return whether the handshake is complete.
+
+        Only the bytes that the handshake consumed are removed from the socket.
+        """
         self._incoming.write(peeked)
         try:
             self._tls.do_handshake()
@@ -134,7 +137,10 @@ class TlsSocket:
             self.socket.shutdown(socket.SHUT_RD)
 
     def _send_protocol_replies(self) -> None:
-        """Send what OpenSSL wrote while reading, such as an alert. If the socket is full, it leaves with the next ``send``."""
+        """Send protocol messages, such as alerts, that OpenSSL produced while reading.
+
+        On a full socket they wait for ``send``.
+        """
         if not self._flush() and self._outgoing.pending > _CHUNK_BYTES:
             raise ConnectionAbortedError(errno.ECONNABORTED, "the other side sends TLS messages but does not read the replies")
 
@@ -163,7 +169,7 @@ class TlsSocket:
         return sent
 
     def sendmsg(self, pieces: Iterable[bytes]) -> int:
-        """Like ``send``, for several buffers. They are joined so that small ones share a record."""
+        """Send several buffers without blocking, and return the number of bytes sent. Small ones share a TLS record."""
         joined = bytearray()
         for piece in pieces:
             joined += memoryview(piece)[: _MAX_SEND_BYTES - len(joined)]

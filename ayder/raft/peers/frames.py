@@ -29,7 +29,7 @@ _PREFIX_BYTES = 8
 _TYPE_BYTES = 2
 """Size of the type and version fields, which are included in the length."""
 _PEEK_BYTES = 128
-"""How much of an oversized frame is inspected to decide whether it is exempt from the limit."""
+"""The number of leading bytes of an oversized frame that are inspected to decide whether it is exempt from the limit."""
 
 
 class FrameType(enum.IntEnum):

@@ -37,7 +37,7 @@ OLDEST_VERSION = 1
 NEWEST_VERSION = 4
 """The range of protocol versions that this release supports. Two peers use the newest version they have in common."""
 FIRST_WITH_REPORTS = 3
-"""The first version in which a connection starts with a ``PeerReport`` and can still be refused after it."""
+"""The first protocol version in which a connection starts with a ``PeerReport``, and can be refused after that report."""
 
 _MAGIC = b"AYPR"
 _MAX_NAME_BYTES = 128

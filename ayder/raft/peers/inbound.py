@@ -45,7 +45,7 @@ __all__ = ["InboundPeers"]
 
 _REFUSALS_LOGGED_EVERY_S = 1.0
 _MIN_GROWTH_BYTES = 64 << 10
-"""Minimum growth of an incomplete frame within the silence timeout. Pings alone add far less."""
+"""Minimum number of bytes by which an incomplete frame must grow within the silence timeout. Pings add far less."""
 logger = logging.getLogger("ayder.raft.peer_inbound")
 
 

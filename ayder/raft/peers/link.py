@@ -43,7 +43,7 @@ class PeerLimits:
     """Limits and timeouts of the peer network. Queue limits apply to each peer separately."""
 
     max_frame_bytes: int = MAX_FRAME_BYTES
-    """Maximum size of a frame, except for an append of a single entry. Part of the protocol: the same on every node."""
+    """Maximum size of a frame in bytes, except for an append of a single entry. It must be the same on every node."""
     max_queued_bytes: int = MAX_FRAME_BYTES
     max_queued_messages: int = 4096
     handshake_timeout_s: float = 5.0
@@ -55,7 +55,7 @@ class PeerLimits:
     silence_timeout_s: float = 10.0
     """A connection on which nothing arrives for this time is closed."""
     duplicate_timeout_s: float = 2.5
-    """When a second process connects with the same node id, the time in which the first must show that it is alive."""
+    """Seconds in which a connected process must show that it is alive when a second one connects with the same node id."""
     min_backoff_s: float = 0.05
     max_backoff_s: float = 1.0
     max_handshakes: int = 64
@@ -113,7 +113,7 @@ def _innermost(error: BaseException) -> str:
 
 @contextmanager
 def deadline(seconds: float, what: str) -> Iterator[trio.CancelScope]:
-    """Run the block with a timeout. Raises ``LinkLost`` on a network error, or on expiry with ``what`` in its message."""
+    """Run a ``with`` block with a timeout. Raises ``LinkLost`` on a network error or timeout; ``what`` describes the latter."""
     with trio.move_on_after(seconds) as scope, _reporting_loss():
         yield scope
     if scope.cancelled_caught:

@@ -56,7 +56,7 @@ class PeerStatus:
     connected_to_us: bool
     """Whether the peer has a connection to this node."""
     rtt_s: float | None
-    """Round-trip time of the latest hello, in seconds."""
+    """Round-trip time of the latest handshake, in seconds, or ``None`` if there has been none."""
     queued_messages: int
     queued_bytes: int
     counters: PeerCounters
@@ -65,7 +65,7 @@ class PeerStatus:
     has_duplicate: bool = False
     """Whether the peer refuses this node because another process with the same node id is connected to it."""
     newest_version: int = 0
-    """The newest protocol version that the peer announced in its latest hello, or 0 if unknown."""
+    """The newest protocol version that the peer announced in its latest handshake, or 0 if unknown."""
     clocks: PeerClocks | None = None
     """The peer's clock readings, or ``None`` until it has sent a report."""
     erased_index: LogIndex = 0
@@ -179,7 +179,10 @@ class PeerNetwork:
 
     # -- non-blocking interface
     def send(self, to: NodeId, message: Message) -> None:
-        """Queue a message. It may be dropped, which is counted. Raises ``ValueError`` if it exceeds the frame size limit."""
+        """Queue a message for a peer. Raises ``ValueError`` if the message exceeds the frame size limit.
+
+        If the peer is unknown, unreachable or too slow, the message may be dropped; the counters record that.
+        """
         assert message.sender == self.node_id, message
         peer = self._outbound.get(to)
         if peer is None:

@@ -77,13 +77,13 @@ class OutboundPeer:
         self.peer = hello.receiver
         self.connected = False
         self.rtt_s: float | None = None
-        """Round-trip time of the latest hello, in seconds."""
+        """Round-trip time of the latest handshake, in seconds, or ``None`` if there has been none."""
         self.refusal = ""
         """The reason why the peer refuses this node. Empty if the peer accepted the connection or did not reply."""
         self.has_duplicate = False
         """Whether the peer refuses this node because another process with the same node id is connected to it."""
         self.newest_version = 0
-        """The newest protocol version that the peer announced in its latest hello, or 0 if unknown."""
+        """The newest protocol version that the peer announced in its latest handshake, or 0 if unknown."""
         self.queued_bytes = 0
         self.counters = counters
         self._hello = hello
@@ -103,9 +103,9 @@ class OutboundPeer:
         self._read_append: Callable[[], Awaitable[Message | None]] | None = None
         """An async function that reads the next append from disk."""
         self._unsent: list[bytes] = []
-        """The remainder of a direct write, which the task must send before anything else."""
+        """Bytes that the socket did not accept in a non-blocking write. The sending task must send them before anything else."""
         self._idle_io: NonBlockingIO | None = None
-        """Direct access to the socket, set only while the task is idle."""
+        """Non-blocking access to the socket while the sending task is idle, otherwise ``None``."""
         self._sent_at = 0.0
         """The Trio time of the latest write."""
         self._reachable = trio.Event()
@@ -118,7 +118,7 @@ class OutboundPeer:
         self._version = OLDEST_VERSION
         """The negotiated protocol version, or the oldest version while disconnected."""
         self._oversized_bytes = 0
-        """Size of the latest append if it exceeded the frame limit, which only a single entry may; otherwise 0."""
+        """Size in bytes of the latest append if it exceeded the frame limit, otherwise 0. Only a single entry may exceed it."""
         self._logged_oversized_bytes = 0
 
     # -- non-blocking interface
@@ -128,7 +128,10 @@ class OutboundPeer:
         return len(self._queue)
 
     def send(self, message: Message) -> None:
-        """Queue a message, unless the negotiated version lacks its type. Raises ``ValueError`` if it exceeds the frame limit."""
+        """Queue a message for the peer. Raises ``ValueError`` if the message exceeds the frame size limit.
+
+        A message whose type does not exist in the negotiated protocol version is dropped.
+        """
         if first_version(message) > self._version:
             return
         pieces = self._encode(message)
@@ -306,7 +309,7 @@ class OutboundPeer:
         raise ProtocolError("the peer sent unexpected data on an outgoing connection")
 
     async def _until_accepted(self) -> None:
-        """Clear ``has_duplicate`` once the connection has lasted longer than the peer would need to refuse it."""
+        """Clear the duplicate-process flag once the connection has lasted longer than the peer would need to refuse it."""
         await trio.sleep(2 * self._limits.duplicate_timeout_s)
         self.has_duplicate, self.refusal = False, ""
 

@@ -23,7 +23,7 @@ from ayder.runtime.tls import TlsStream
 __all__ = ["PeerContexts", "PeerTls", "is_loopback", "require_certificate_name", "require_loopback", "require_peer_name"]
 
 _FLIGHTS: Final = 3
-"""Rounds in which both sides advance an in-memory TLS 1.3 handshake, enough to complete it."""
+"""The number of round trips that is enough to complete an in-memory TLS 1.3 handshake."""
 
 
 class PeerContexts(NamedTuple):
