@@ -37,4 +37,4 @@ def test_a_store_that_cannot_be_marked_starts_empty_at_the_next_start() -> None:
     log: Any = OlderPlugIn()
     with pytest.raises(LostBytes, match="Start this node again"):
         WriteCalls(log).append(Ready(damaged_incarnation=9), None, may_use_reserve=True)
-    assert log.done == ["the directory of this node is an older copy"]
+    assert log.done == ["this node was started on a stale copy of its data directory"]

@@ -48,7 +48,7 @@ def answer(sender: str = B, remembered: HighWater = SEEN, run_id: int = 44) -> P
         (attrs.evolve(SEEN, term=6, confirmed_index=99), ""),
         (HighWater(4, 90, 90, 900), ""),
         (attrs.evolve(SEEN, starts=4), "b saw start 4"),
-        (attrs.evolve(SEEN, starts=9), "which is start 4"),
+        (attrs.evolve(SEEN, starts=9), "counts this as start 4"),
         (attrs.evolve(SEEN, term=8), "heard this node in term 8"),
         (attrs.evolve(SEEN, confirmed_index=101), "confirmed entry 101, and its log ended with entry 100"),
         (HighWater(6, 1, 1, 1), "later incarnation"),
@@ -279,7 +279,7 @@ def test_a_node_changes_no_entry_that_it_knows_to_be_committed() -> None:
     assert node.commit_index == 2
     node.step(AppendEntries(2, B, 1, 1, tuple(entries(1, 2, 2)[1:]), 1))
     assert node.last_index == 3 and node.last_term == 1
-    assert "another entry 2" in node.rollback.contradiction and not node.may_vote
+    assert "entry 2 in the log of" in node.rollback.contradiction and not node.may_vote
     assert not [message for _, message in finish(node) if not isinstance(message, PeerReport)], "it does not count"
     node.step(Heartbeat(2, B, 1, 7))
     assert not finish(node) and node.leader_id == B
