@@ -39,7 +39,7 @@ class ArchivedNode(Protocol):
         ...
 
     def oldest_held(self) -> LogIndex:
-        """Return the index after which the log fits within ``archive.max_lag_bytes`` and can be retained for the archive."""
+        """Return the lowest index after which this node may retain its log for the archive, given ``archive.max_lag_bytes``."""
         ...
 
     def erased_everywhere(self) -> LogIndex:
@@ -47,7 +47,7 @@ class ArchivedNode(Protocol):
         ...
 
     def pinned(self) -> AbstractAsyncContextManager[tuple[BackupManifest, PinnedParts]]:
-        """Take a snapshot of the applied state, and keep its files unchanged until the block exits.
+        """Take a snapshot of the applied state, and keep its files unchanged until the context exits.
 
         Raise ``AyderError``, ``CorruptLog``, ``LookupError`` or ``OSError`` on failure.
         """

@@ -42,7 +42,7 @@ class ArchiveCatalog:
         return LogObject.decode(name, self.envelope.open(name, self.bucket.get(name)))
 
     def read_newest_log(self, history_id: HistoryId, name: str) -> LogObject:
-        """Return a log object, or the revision that has replaced it since it was listed."""
+        """Return the log object ``name`` or, if an erasure has rewritten it since it was listed, its replacement."""
         try:
             return self.read_log(name)
         except MissingObject:

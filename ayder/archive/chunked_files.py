@@ -41,7 +41,7 @@ class ArchivedFiles(ReadOnlyFiles):
         self._chunks: OrderedDict[str, bytes] = OrderedDict()
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """Return a descriptor that is valid only for this object."""
+        """Return a file descriptor for a snapshot file. The descriptor is valid only with this ``ArchivedFiles`` instance."""
         if create or path not in self._names:
             raise FileNotFoundError(errno.ENOENT, "no such file in the snapshot", path)
         return self._names.index(path)
@@ -58,7 +58,9 @@ class ArchivedFiles(ReadOnlyFiles):
             number, start = divmod(position, CHUNK_BYTES)
             found.append(self._chunk(self._parts[fd].pieces[number])[start : start + end - position])
             if not found[-1]:
-                raise OSError(errno.EIO, f"{self._names[fd]}: a chunk is too short")
+                raise OSError(
+                    errno.EIO, f"{self._names[fd]}: an archived chunk of this file is shorter than the snapshot's manifest says"
+                )
             position += len(found[-1])
         return b"".join(found)
 
@@ -107,14 +109,14 @@ class NewFile(ReadOnlyFiles):
         del self._waiting[:CHUNK_BYTES]
 
     def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, ChunkedFile]:
-        """Return the file's manifest entries."""
+        """Return the file's entries for a snapshot manifest: its size and checksum, and its list of chunks."""
         identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
         return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)
 
 
 @contextmanager
 def opened_segment(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
-    """Open a sealed segment for the duration of the block. Raise ``CorruptLog`` or ``OSError`` on failure."""
+    """Open a sealed (no longer written) log segment as a context manager. Raise ``CorruptLog`` or ``OSError`` on failure."""
     trailer, size = read_trailer(files, f"{directory}/{name}")
     if trailer is None:
         raise CorruptLog(f"{directory}/{name} is not a sealed segment")

@@ -1,4 +1,4 @@
-"""Tracks the last archived entry of the current history, and decides when the next snapshot is due.
+"""Tracks the last archived entry of the current history (a gapless archived log), and decides when a snapshot is due.
 
 A committed index has the same entry on every node, so any leader may continue another's work. Histories must never be mixed,
 though: a node restored to an earlier time has different entries at the same indices. A node therefore continues a history
@@ -26,7 +26,7 @@ EntryLookup = Callable[[LogIndex], EntryId | None]
 
 @attrs.frozen(slots=True)
 class HistorySummary:
-    """The state of one history, as found in the archive."""
+    """The last entry, snapshots and size of one history (a gapless archived log)."""
 
     name: HistoryId
     end: EntryId
@@ -48,11 +48,11 @@ class SnapshotSchedule:
 
 @attrs.define(slots=True)
 class ArchiveCursor:
-    """A writer's position in one history."""
+    """The archive writer's position in one history (a gapless archived log)."""
 
     history_id: HistoryId
     end: EntryId
-    """The last archived entry or, in a new history, the entry that precedes it."""
+    """The last archived entry. In a history with no entries yet, this is the entry just before its start."""
     snapshot: SnapshotId | None
     """The history's newest complete snapshot."""
     limits: SnapshotSchedule
@@ -69,7 +69,10 @@ class ArchiveCursor:
         return cls(found.name, found.end, max(found.snapshots, default=None), limits, found.log_bytes)
 
     def follows(self, first_index: LogIndex) -> bool:
-        """Return whether a log that starts at ``first_index`` still has the next entry. If not, the history cannot continue."""
+        """Return whether a local log that starts at ``first_index`` still has the next entry to archive.
+
+        If it does not, there would be a gap, so a new history must be started.
+        """
         return self.end.index + 1 >= first_index
 
     def stored(self, end: EntryId, size: int) -> None:

@@ -31,7 +31,7 @@ __all__ = ["FORMAT_VERSION", "MAX_CONTENT_BYTES", "DamagedObject", "Envelope"]
 
 FORMAT_VERSION: Final = 1
 MAX_CONTENT_BYTES: Final = 1 << 31
-"""An object that declares a larger size is corrupt, because the writer stays far below this limit."""
+"""Maximum declared size of an object's content. The writer stays far below it, so a larger size means corruption."""
 _MAGIC: Final = b"AYAR"
 _HEADER: Final = struct.Struct("<HBBIQ")
 _ZSTANDARD: Final = 1
@@ -49,7 +49,7 @@ class Envelope:
     """Encodes and decodes objects. With a key, it encrypts them and rejects unencrypted ones, which could be forged."""
 
     def __init__(self, key: bytes = b"", *, allow_unencrypted: bool = False) -> None:
-        """``key`` must be 32 bytes long, or empty for no encryption."""
+        """Create an envelope. ``key`` must be 32 bytes long, or empty for no encryption."""
         self._key = key
         self._cipher: Any = AESGCM(key) if key else None
         self._allows_unencrypted = allow_unencrypted or not key
@@ -64,7 +64,10 @@ class Envelope:
         return Envelope(self._key, allow_unencrypted=True)
 
     def like(self, data: bytes) -> Envelope:
-        """Return the envelope for rewriting the valid object ``data``. Encrypting an unencrypted object would authenticate it."""
+        """Return the envelope with which to rewrite the valid object ``data``: one that encrypts only if ``data`` is encrypted.
+
+        An unencrypted object could be forged, and encrypting it would make it look authentic.
+        """
         return self if _HEADER.unpack_from(data, PREFIX_BYTES)[2] == _AES_GCM else Envelope()
 
     def close(self, name: str, *content: bytes) -> bytes:
@@ -107,7 +110,7 @@ class Envelope:
 
     def _decrypt(self, name: str, header: bytes, encoded: bytes) -> bytes:
         if self._cipher is None:
-            raise DamagedObject(f"{name}: is encrypted, and no key is given (archive.encryption_key)")
+            raise DamagedObject(f"{name}: is encrypted, but no key is given; set archive.encryption_key")
         try:
             return bytes(self._cipher.decrypt(encoded[:_NONCE_BYTES], encoded[_NONCE_BYTES:], header + name.encode()))
         except (InvalidTag, ValueError):

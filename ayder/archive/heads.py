@@ -1,4 +1,4 @@
-"""Heads: small objects that record up to which time a history is complete. All calls block.
+"""Heads: small archive objects that record the time up to which the archived log is complete. All calls block.
 
 Log objects alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says that a
 given entry was still the last one at a given log time. Only a history's newest head matters. Release 0.2.0 neither writes nor
@@ -25,24 +25,24 @@ _NAME: Final = re.compile(r".*/[0-9a-f]{16}-[0-9a-f]{12}")
 
 
 class Head(msgspec.Struct, array_like=True, frozen=True):
-    """At ``log_time_ms``, ``index`` was the last applied entry, and it was archived."""
+    """A marker saying that at ``log_time_ms`` the archive was complete, and its last entry was ``index``."""
 
     index: LogIndex
     log_time_ms: int
     correction_ms: int
-    """The difference between timestamps and log time then."""
+    """The difference between record timestamps and log time when the head was written."""
     written_ms: int
-    """The writer's wall clock."""
+    """The writer's wall-clock time when the head was written."""
 
 
 def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> None:
-    """Store a head. Raises ``BucketError``."""
+    """Store a head, which marks the time up to which a history is complete. Raises ``BucketError``."""
     name = f"{history_id}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
     catalog.bucket.put_new(name, catalog.envelope.close(name, msgspec.msgpack.encode(head)))
 
 
 def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
-    """Return a history's newest readable head. May raise ``BucketError``."""
+    """Return a history's newest readable head (completeness marker), or ``None``. May raise ``BucketError``."""
     names = [one.name for one in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(one.name)]
     for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):

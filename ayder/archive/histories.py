@@ -32,12 +32,12 @@ __all__ = ["Histories", "History"]
 
 
 class History:
-    """One history of the archive, as it was when this object was created."""
+    """One history (a gapless archived log with its snapshots), as listed when this object was created."""
 
     def __init__(self, catalog: ArchiveCatalog, name: HistoryId) -> None:
         self.catalog = catalog
         self.name = name
-        self.head = newest_head(catalog, name)  # first, so that the listings below include everything it vouches for
+        self.head = newest_head(catalog, name)  # read first, so that the listings below include every entry that the head covers
         self.snapshots = snapshots_of(catalog.bucket, name)
         self.log = log_of(catalog.bucket, name, 0)
         self.damage = ""
@@ -72,7 +72,7 @@ class History:
 
     @cached_property
     def end(self) -> EntryId:
-        """The last entry. If the objects at the end are unreadable, each field is a lower bound."""
+        """The id of the history's last entry. If the newest objects are unreadable, each field is a lower bound."""
         marks = [BEFORE_ALL, *([self.newest.mark] if self.newest else []), *([self.last.end] if self.last else [])]
         mark = max(marks, key=lambda one: one.index)
         listed = [*(snapshot.index for snapshot in self.snapshots), *(log_index_of(one.name) or 0 for one in self.log[-1:])]
@@ -80,21 +80,27 @@ class History:
 
     @property
     def written_ms(self) -> int:
-        """The time of the last write, preferably by the writer's clock, because listed times change when an archive is moved."""
+        """The time of the last write to this history.
+
+        The writer's own clock is preferred, because the modification times of objects change when an archive is moved.
+        """
         times = [one.written_ms for one in (self.head, self.last, self.newest) if one is not None]
         if self.log and self.last is None and self.head is None:
             times.append(self.log[-1].modified_ms)
         return max(times, default=self.name.began_ms)
 
     def mark_at(self, index: LogIndex) -> EntryId | None:
-        """The entry at ``index``, if a readable log object has it."""
+        """Return the id of the entry at ``index``, or ``None`` if no readable log object has it."""
         names = [one.name for one in self.log if (log_index_of(one.name) or 0) <= index]
         found = self._read_log(names[-1]) if names else None
         return found.mark_at(index) if found is not None and index <= found.end.index else None
 
     @cached_property
     def origin(self) -> EntryId | None:
-        """The oldest known entry that has a log time. The first entries of every log have none, and look alike."""
+        """The id of the oldest entry that has a log time, or ``None`` if none can be read.
+
+        Earlier entries are skipped because every new log begins with the same ones, so they cannot tell histories apart.
+        """
         if (manifest := self.oldest) is None:
             return None
         files = ArchivedFiles(manifest, self.catalog.read_content)
@@ -119,7 +125,10 @@ class History:
         return other.end.log_time_ms > 0 and self.mark_at(other.end.index) == other.end
 
     def may_continue(self, other: History) -> bool:
-        """Like ``supersedes``, going by the logs alone. A history that was abandoned by a rollback can look like this too."""
+        """Return whether this history could be a continuation of ``other``, judging by log entries and ignoring write times.
+
+        The result can also be true for a history that was abandoned when the cluster was restored to an earlier time.
+        """
         if self.newest is None or self.oldest is None or (self.end.index, self.name) <= (other.end.index, other.name):
             return False
         if other.newest is not None and other.newest.backup.cluster_id != self.newest.backup.cluster_id:
@@ -135,7 +144,7 @@ class History:
         return (other.origin is not None or other.newest is None) and self.may_continue(other)
 
     def _inherits_from(self, other: History) -> bool:
-        """Whether the oldest entry of this history fits into the log of ``other``, or after it."""
+        """Return whether this history's oldest entry could belong to the log of ``other`` or to a continuation of it."""
         own, theirs = self.origin, other.origin
         if own is None or theirs is None:
             return False
@@ -147,14 +156,15 @@ class History:
 
 
 def _follows(later: EntryId, earlier: EntryId) -> bool:
-    """Whether one log could have both entries, in this order."""
+    """Return whether one log could contain both entries, with ``later`` at or after ``earlier``."""
     return later.index >= earlier.index and later.term >= earlier.term and later.log_time_ms >= earlier.log_time_ms
 
 
 class Histories:
-    """All histories of an archive, oldest first.
+    """All histories (gapless archived logs) of an archive, oldest first.
 
-    Unencrypted objects are read too, so that turning on encryption hides no history. No restored data is read through this class.
+    Unencrypted objects are read too, so that turning on encryption hides no history. This is safe because the class only
+    chooses a history and never supplies the restored data.
     """
 
     def __init__(self, catalog: ArchiveCatalog) -> None:
@@ -171,7 +181,7 @@ class Histories:
         return related
 
     def unrelated_to(self, history_id: HistoryId) -> list[HistoryId]:
-        """Return the histories that are unrelated to ``history_id`` and may hold restorable data."""
+        """Return the histories that may hold restorable data and share no ancestry with ``history_id``."""
         related = [other for one in self.all if one.name == history_id for other in self._related_to(one)]
         others = [one for one in self.all if one not in related and one.name != history_id]
         return [one.name for one in others if one.snapshots and (one.newest is None or one.origin is not None or one.damage)]
@@ -188,7 +198,8 @@ class Histories:
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
         """Return the history in ``covering`` that was in use at the given time, or ``None`` if that is ambiguous."""
         remaining = _not_superseded(covering)
-        chosen = min(remaining, key=lambda one: (one.written_ms, one.name))  # a descendant inherits times at which it did not run
+        # the earliest writer, because a later history also covers the times that it inherited
+        chosen = min(remaining, key=lambda one: (one.written_ms, one.name))
         earlier = [one for one in _not_superseded(self.all) if one.snapshots and one.name.began_ms <= timestamp_ms]
         others = [one for one in remaining if one is not chosen]
         return None if self._has_rival(chosen, [*others, *earlier], others) else chosen

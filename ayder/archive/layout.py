@@ -73,12 +73,12 @@ class Position:
 
     mark: EntryId
     correction_ms: int
-    """The current difference between timestamps and log time."""
+    """The current difference between record timestamps and log time."""
     now_ms: int = 0
     """The current log time."""
     cluster_id: str = ""
     stretches: tuple[Stretch, ...] = ()
-    """Earlier corrections, for dating past events."""
+    """The earlier differences between timestamps and log time, used to compute the timestamps of past entries."""
 
     @property
     def timestamp_ms(self) -> int:
@@ -88,7 +88,7 @@ class Position:
 
 @attrs.frozen(slots=True, order=True)
 class HistoryId:
-    """The id of a history, which is also the name of its folder."""
+    """The id of a history (a gapless archived log), which is also the name of its folder."""
 
     began_ms: int
     nonce: str
@@ -109,7 +109,7 @@ class SnapshotId:
     """The id of an archived snapshot."""
 
     index: LogIndex
-    """The last entry that the snapshot includes."""
+    """The index of the last entry that the snapshot includes."""
     timestamp_ms: int
     """The timestamp of that entry, as shown on records."""
     nonce: str

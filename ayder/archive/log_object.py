@@ -40,12 +40,15 @@ class _Head(msgspec.Struct, array_like=True, frozen=True):
 
 @attrs.frozen
 class LogObject:
-    """Consecutive entries, with the id of the preceding entry so that histories cannot be mixed up."""
+    """An archived batch of consecutive log entries.
+
+    It also holds the id of the preceding entry, so that a reader can check that two objects belong to the same log.
+    """
 
     before: EntryId
     entries: Sequence[LogEntry]
     written_ms: int
-    """The writer's wall clock."""
+    """The writer's wall-clock time when this object was written."""
     correction_ms: int
     """The difference between timestamps and log time when this object was written."""
 

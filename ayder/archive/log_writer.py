@@ -42,7 +42,7 @@ class LogWriter:
         new_nonce: Callable[[], str],
         known: Callable[[], Sequence[Erasure]] = tuple,
     ) -> None:
-        """``known`` returns the erasures in the node's state, and must be safe to call from any thread."""
+        """Create the writer. ``known`` returns the erasures in the node's state, and must be safe to call from any thread."""
         self._catalog = catalog
         self._store = store
         self._limits = limits
@@ -68,7 +68,10 @@ class LogWriter:
         return [one for one in histories if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
 
     def archived_by_leader(self, applied: Position) -> LogIndex:
-        """Return the last entry that a follower does not need to retain for the archive. May raise ``BucketError``."""
+        """Return the index of the last entry that the leader has archived, which this follower therefore need not retain.
+
+        If no history matches this node's log, return the last applied index. May raise ``BucketError``.
+        """
         lookup = self._entry_lookup(applied)
         ends = [one.end for one in self._own_histories(applied)]
         self._catalog.damages.clear()  # the leader reports them
@@ -76,7 +79,7 @@ class LogWriter:
         return max((end.index for end in ends), default=applied.mark.index)  # no history could be continued from this log anyway
 
     def write_head(self, applied: Position) -> None:
-        """Record that the archive is complete as of ``applied``, if it is. Raises ``BucketError``."""
+        """If every applied entry has been archived, store a marker (a head) that says so. Raises ``BucketError``."""
         if self.cursor is not None and self.cursor.end == applied.mark:
             log_time_ms = max(applied.now_ms, applied.mark.log_time_ms)
             write_head(
@@ -145,7 +148,7 @@ class LogWriter:
         return cursor.end.index < applied.mark.index
 
     def _follow(self, name: str, applied: Position) -> bool:
-        """Handle an object name that already exists, and return whether to continue uploading now.
+        """Recover from finding that the next log object already exists, and return whether to continue uploading now.
 
         The object may come from an earlier attempt, from another leader or from a diverged log. If it reaches beyond this
         node's applied entries, the node must catch up first.

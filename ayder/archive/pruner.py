@@ -31,9 +31,9 @@ class Pruner:
         self._chunks: dict[str, set[str]] = {}
         """The chunks that each snapshot references, by manifest name."""
         self.unrelated: list[HistoryId] = []
-        """Histories of unrelated data.
+        """The histories that share no ancestry with the current one.
 
-        They are never pruned: after a start on an empty disk, they are the only copy of that data.
+        They are never pruned: after a start on an empty disk, they are the only copy of the earlier data.
         """
 
     def prune(self, current: HistoryId) -> int:

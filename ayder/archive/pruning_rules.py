@@ -1,12 +1,12 @@
 """Decides which archive objects are no longer needed.
 
 Any point in the last ``keep_ms`` must be restorable, so a history keeps its newest snapshot from before that period and all
-the log after it. An ended history is deleted once its last write is older than that and the current history has a complete
-snapshot. Chunks are deleted when no remaining snapshot references them.
+the log after it. A history that is no longer written is deleted once its last write is older than ``keep_ms`` and the current
+history has a complete snapshot. Chunks are deleted when no remaining snapshot references them.
 
 Two nodes may safely prune at once, even with stale listings, because snapshots and time only move forward. A snapshot that is
-being uploaded has no manifest yet, so chunks younger than ``GRACE_PERIOD_MS`` are kept. Such a snapshot references only older
-snapshots that will last as long, and is abandoned before the grace period ends.
+being uploaded has no manifest yet, so chunks younger than ``GRACE_PERIOD_MS`` are kept. An upload is abandoned before that
+period ends, and reuses chunks only from snapshots that will not be pruned in the meantime.
 """
 
 from __future__ import annotations
@@ -78,7 +78,7 @@ def obsolete_log(log: Sequence[ObjectInfo], kept: Sequence[SnapshotId]) -> list[
 
 
 def old_heads(heads: Sequence[ObjectInfo], now_ms: int) -> list[str]:
-    """Return all heads except the newest, plus the temporary files of interrupted head writes."""
+    """Return the obsolete heads (completeness markers): all but the newest, plus the files of interrupted writes."""
     return [one.name for one in heads if not one.name.endswith(_TEMPORARY_SUFFIX)][:-1] + temporary_files(heads, now_ms)
 
 
@@ -104,5 +104,5 @@ def temporary_files(objects: Sequence[ObjectInfo], now_ms: int) -> list[str]:
 
 
 def may_refer_to(snapshot: SnapshotId, newest: SnapshotId, now_ms: int, keep_ms: int) -> bool:
-    """Return whether a new snapshot may reference the chunks of ``snapshot``, which must outlast its upload."""
+    """Return whether a new snapshot may reuse the chunks of ``snapshot``, because that will not be pruned during the upload."""
     return snapshot == newest or snapshot.timestamp_ms > now_ms - keep_ms + GRACE_PERIOD_MS

@@ -51,7 +51,7 @@ class ArchivedSet:
     def __init__(
         self, catalog: ArchiveCatalog, manifest: SnapshotManifest, name: str, on_progress: Callable[[int], None]
     ) -> None:
-        """``on_progress`` is called with the size of each chunk that is read."""
+        """Wrap the snapshot that ``manifest`` describes. ``on_progress`` is called with the size of each chunk that is read."""
         self.path = name
         self.set: Manifest = manifest.backup.set
         self._catalog = catalog
@@ -96,7 +96,7 @@ class LogEnd:
     mark: EntryId
     timestamp_ms: int
     expected_index: LogIndex = 0
-    """The log is known to have been archived at least up to this entry."""
+    """The index up to which the log is known to have been archived. An earlier end means that entries are missing."""
     damage: str = ""
     """The problem with the next object. Empty if the log ended normally or the requested time was reached."""
 
@@ -149,7 +149,7 @@ def entries_after(
 def later_commands(
     catalog: ArchiveCatalog, snapshot: SnapshotRef, end: LogEnd, until_ms: int | None
 ) -> Iterator[tuple[LogEntry, Command]]:
-    """Yield each command in ``entries_after`` with its entry. May raise ``BucketError`` or ``CorruptLog``."""
+    """Yield ``(entry, command)`` for each command logged after a snapshot. May raise ``BucketError`` or ``CorruptLog``."""
     for entries in entries_after(catalog, snapshot, end, until_ms):
         for entry in entries:
             if entry.kind is EntryKind.BLOCK:
@@ -157,7 +157,7 @@ def later_commands(
 
 
 def read_ahead(items: Iterable[_Item], read: Callable[[_Item], _Result]) -> Iterator[_Result]:
-    """Like ``map(read, items)``, but reads several items concurrently."""
+    """Yield ``read(item)`` for each item, in order, reading several items ahead in threads."""
     with ThreadPoolExecutor(_AHEAD, "archive") as threads:
         waiting: deque[Future[_Result]] = deque()
         try:

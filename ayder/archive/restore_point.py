@@ -1,7 +1,7 @@
 """Chooses the history and the point in time for a restore, or rejects the request.
 
-Invariant: the chosen history is the only one that can be meant, and it is known to be complete up to that point.
-``reader.py`` then checks that no entry is missing between the snapshot and the point. All calls block and may raise
+Invariant: no other history matches the request, and the chosen one is known to be complete up to the chosen time.
+``reader.py`` then checks that no entry is missing between the snapshot and that time. All calls block and may raise
 ``BucketError``.
 """
 
@@ -20,12 +20,12 @@ __all__ = ["NotRestorable", "RestorePoint", "find_restore_point", "time_text"]
 
 
 class NotRestorable(CorruptLog):
-    """The archive does not have the requested state, or has several. The message lists what it has."""
+    """No history in the archive matches the restore request, or several do. The message lists the available histories."""
 
 
 @attrs.frozen
 class RestorePoint:
-    """A state that can be restored."""
+    """The history, snapshots and time from which to restore."""
 
     history: History
     snapshots: list[SnapshotRef]
@@ -35,11 +35,14 @@ class RestorePoint:
     log_time_ms: int | None = None
     """The last log time to restore, or ``None`` for all entries."""
     timeline: Timeline | None = None
-    """The timeline in which that log time was found."""
+    """The history's mapping between timestamps and log time, if a time was requested."""
 
 
 def find_restore_point(histories: Histories, until_ms: int | None, name: str | None) -> RestorePoint:
-    """Find the state at the timestamp ``until_ms``, or the newest, optionally in a named history. May raise ``NotRestorable``."""
+    """Return the restore point for the timestamp ``until_ms``, or for the newest state if that is ``None``.
+
+    ``name``, if given, selects the history. May raise ``NotRestorable``.
+    """
     if not histories.all:
         raise NotRestorable(
             "no archive with a complete snapshot was found at this URL. Check that it equals the cluster's archive.url"

@@ -35,13 +35,13 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     backup: BackupManifest
     """The same metadata as in a backup."""
     written_ms: int
-    """The writer's wall clock when the upload completed."""
+    """The writer's wall-clock time when the upload completed."""
     parts: tuple[ChunkedFile, ...]
     """The location of each file in ``backup.parts``, in the same order."""
 
     @property
     def mark(self) -> EntryId:
-        """The last entry that the snapshot includes."""
+        """The id of the last entry that the snapshot includes."""
         return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
 
     @property
@@ -61,7 +61,10 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
                 raise CorruptLog(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
             found = msgspec.json.decode(data, type=cls)
             if len(found.parts) != len(found.backup.parts):
-                raise CorruptLog(f"{name}: has {len(found.parts)} of {len(found.backup.parts)} parts")
+                raise CorruptLog(
+                    f"{name}: is corrupt, because it lists chunks for {len(found.parts)} files but describes "
+                    f"{len(found.backup.parts)}"
+                )
             found.backup.set.check()
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise CorruptLog(f"{name}: {error}") from error

@@ -27,7 +27,10 @@ __all__ = ["CHUNK_BYTES", "KnownSegments", "PinnedParts", "SnapshotWriter", "int
 CHUNK_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
-"""The version that release 0.2.0 reports. Its encrypted manifests may reference chunks from before the key was set."""
+"""The version string in manifests written by release 0.2.0, which reports itself as 0.1.0.
+
+Segments from its snapshots are not reused under encryption, because their chunks may predate the key and be unencrypted.
+"""
 
 KnownSegments = dict[tuple[str, int, str], ChunkedFile]
 """Sealed segments that are already in the archive, by name, size and identity."""
@@ -37,7 +40,7 @@ class PinnedParts(Protocol):
     """The files of a snapshot, pinned so that they cannot change."""
 
     def read(self, part: int, offset: int, length: int) -> bytes:
-        """Read from the file with the number ``part`` in the manifest."""
+        """Read up to ``length`` bytes at ``offset`` from the file at index ``part`` in the manifest."""
         ...
 
 
@@ -124,7 +127,10 @@ class SnapshotWriter:
 
 
 def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
-    """Return the segments whose chunks all still exist. No manifest references them, so an erasure may have deleted some."""
+    """Return those segments of an unfinished upload whose chunks all still exist.
+
+    No manifest references these chunks, so an erasure may have deleted some.
+    """
     folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
     there = {one.name for folder in folders for one in catalog.bucket.objects(folder)}
     return {name: part for name, part in segments.items() if there.issuperset(part.pieces)}

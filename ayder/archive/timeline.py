@@ -1,13 +1,15 @@
 """Translates between timestamps and log time in one history, and says which times the history covers.
 
 Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall clock, which
-may have been set. A timestamp can therefore occur twice, or not at all:
+may have been set forward or back. A timestamp can therefore occur twice, or not at all:
 
-* If it occurs twice, the clock was wrong at least once. The bucket's clock decides, or else the latest setting.
+* If it occurs twice, the clock was wrong at least once. The occurrence that agrees with the bucket's clock is preferred, and
+  otherwise the one closest to the latest clock setting.
 * If the clock jumped over it, the state at that time is unknown, unless no node was running.
 
-Each snapshot records the clock correction at its entry. The log between two snapshots is read only if their corrections
-differ and the requested time may lie between them. All calls block and may raise ``BucketError``.
+Each snapshot records the *correction*, the difference between timestamps and log time, at its last entry. The log between two
+snapshots is read only if their corrections differ and the requested time may lie between them. All calls block and may raise
+``BucketError``.
 """
 
 from __future__ import annotations
@@ -68,7 +70,7 @@ class Timeline:
     def _start_ms(self) -> int:
         """The log time at which the history begins.
 
-        Its first snapshot may be much older, or have no time at all on a new node.
+        This is not simply the time of the first snapshot's last entry, which may be much older, or absent on a new node.
         """
         first, following = self._known[0], self.history.mark_at(self.snapshots[0][1].index + 1)
         latest_ms = self._known[-1].since_ms if following is None or not following.log_time_ms else following.log_time_ms
@@ -79,12 +81,15 @@ class Timeline:
         return self.timestamp_at(self._start_ms), self._known[-1].since_ms + self._known[-1].by_ms
 
     def timestamp_at(self, log_time_ms: int) -> int:
-        """The timestamp of an entry with this log time."""
+        """Return the timestamp of an entry with this log time."""
         found = [one for one in self._corrections(log_time_ms, log_time_ms) if one.since_ms <= log_time_ms]
         return log_time_ms + (found or self._known[:1])[-1].by_ms
 
     def log_times_at(self, timestamp_ms: int) -> list[int]:
-        """The log times at which the clock showed ``timestamp_ms``, most plausible first; none if it is not covered."""
+        """Return the log times at which the wall clock showed ``timestamp_ms``, most plausible first.
+
+        The list is empty if the history does not cover that timestamp.
+        """
         if not self._known:
             return []
         end, has_begun = self._known[-1], timestamp_ms >= self.history.name.began_ms
@@ -102,12 +107,15 @@ class Timeline:
         return sorted(covered, key=lambda one: (one not in confirmed, abs(found[one] - end.by_ms)))
 
     def _storage_agrees(self, correction_ms: int) -> bool:
-        """Whether the clock of the bucket confirms a correction. It cannot if the archive was moved or written late."""
+        """Return whether this clock correction agrees with the bucket's modification time for the last log object.
+
+        The result is false for an archive that was moved or written late, even if the correction is right.
+        """
         last = self.history.last
         return last is not None and abs(self.history.log[-1].modified_ms - last.end.log_time_ms - correction_ms) < _AGREEMENT_MS
 
     def _corrections(self, first_ms: int, last_ms: int) -> Iterator[_Correction]:
-        """The corrections in order. They are exact from log time ``first_ms`` to ``last_ms``."""
+        """Yield the clock corrections in order, reading the log to find every one from log time ``first_ms`` to ``last_ms``."""
         for number, (one, following) in enumerate(pairwise(self._known)):
             yield one
             if one.by_ms != following.by_ms and one.since_ms <= last_ms and first_ms <= following.since_ms:
@@ -115,7 +123,7 @@ class Timeline:
         yield self._known[-1]
 
     def _scan(self, number: int, until_ms: int) -> list[_Correction]:
-        """Return the corrections in the readable log after a snapshot."""
+        """Return the clock corrections logged after the snapshot at index ``number``, up to the log time ``until_ms``."""
         if number not in self._scanned:
             (snapshot, mark), found = self.snapshots[number], self._scanned.setdefault(number, [])
             commands = later_commands(self.history.catalog, SnapshotRef(self.history.name, snapshot), LogEnd(mark, 0), until_ms)

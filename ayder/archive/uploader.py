@@ -35,7 +35,7 @@ _PAUSE_S: Final = 60.0
 """Pause after an abandoned upload, in seconds. Each attempt closes a log segment, so attempts must not be frequent."""
 _PRUNE_INTERVAL_S: Final = 24 * 3600
 _PAUSE_DIVISOR: Final = 4
-"""After each chunk, pause for a quarter of the time that it took."""
+"""After each chunk, the upload pauses for the time that the chunk took divided by this, to leave CPU time for clients."""
 
 
 class SnapshotUploader:

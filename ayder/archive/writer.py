@@ -32,7 +32,7 @@ _PAUSE_DIVISOR: Final = 4
 """While catching up, pause after each object for a quarter of the time that it took, to leave CPU time for clients."""
 _MAX_RETRY_S: Final = 10.0
 _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
-"""While the log is idle, a head is written after an eighth of the idle time, within these bounds."""
+"""Bounds and divisor for the interval between heads (completeness markers), which is an eighth of the log's idle time."""
 
 
 class ArchiveWriter:
@@ -47,7 +47,7 @@ class ArchiveWriter:
         self._uploader = uploader
         self._interval_s = interval_s
         self._threads = trio.CapacityLimiter(1)
-        """A separate limiter, so that a hanging bucket cannot use up the node's worker threads."""
+        """The archive's own thread limiter, so that a hanging bucket cannot use up the node's worker threads."""
         self._failures = 0
         self._complete_at: float | None = None
         """The last time at which the archive was complete, or ``None`` while this node is not writing it."""
@@ -75,8 +75,8 @@ class ArchiveWriter:
         """Return the index after which this node must retain its log for the archive, or ``None`` if it need not retain any.
 
         A node that has not been able to read the archive yet, for example after a restart during an outage, retains as much
-        as it may. A follower only delays erasures, because they rewrite the newest segments, which it needs if it becomes the
-        leader.
+        as it may. A follower returns an index only during an erasure. An erasure rewrites the newest segments, and the
+        follower would need their unarchived entries if it became the leader.
         """
         if (cursor := self._log.cursor) is not None:
             return cursor.end.index
@@ -116,13 +116,13 @@ class ArchiveWriter:
         try:
             self._seen_archived = await self._in_thread(self._log.archived_by_leader, self._node.position())
         except (BucketError, CorruptLog, OSError) as error:
-            self.problem = f"an erasure waits until this node can read it: {error}"
+            self.problem = f"this node cannot finish an erasure until it can read the archive: {error}"
 
     async def _in_thread(self, call: Callable[[Position], _Result], applied: Position) -> _Result:
         return await trio.to_thread.run_sync(call, applied, limiter=self._threads, abandon_on_cancel=True)
 
     async def _write_head(self, applied: Position) -> None:
-        """Write a head after new entries, and at growing intervals while there are none."""
+        """Mark the archive as complete (write a head) after new entries, and at growing intervals while the log is idle."""
         if self._log.cursor is None:
             return
         place, now = (self._log.cursor.history_id, applied.mark.index), trio.current_time()
@@ -161,7 +161,7 @@ class ArchiveWriter:
                 self._start_background_work(nursery, cursor)
 
     def _start_background_work(self, nursery: trio.Nursery, cursor: ArchiveCursor) -> None:
-        """Start a snapshot upload, an erasure pass or pruning, whichever is due first."""
+        """Start one background task. A due snapshot upload takes priority over an erasure pass, and both over pruning."""
         if self._eraser.should_yield:
             self._uploader.busy = True
             nursery.start_soon(self._uploader.upload, cursor)

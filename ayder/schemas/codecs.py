@@ -196,13 +196,14 @@ class _Bounded:
 
 
 class SlowCodec(_Bounded):
-    """A codec for which some values are too slow to decode on the event loop. Await ``prepare`` before decoding those.
+    """A codec that can decode slow values in a worker thread instead of on the event loop.
 
-    An instance must be used by only one task, because codecs are not thread-safe.
+    Find such a value with ``first_slow``, and await ``prepare`` before decoding it. An instance must be used by only one
+    task, because codecs are not thread-safe.
     """
 
     def __init__(self, codec: Codec, *, is_saved_json: bool, header_decides: bool) -> None:
-        """Set ``header_decides`` if only building the codec for a schema id is slow, and decoding itself is not."""
+        """Wrap ``codec``. Set ``header_decides`` if the only slow work is building the codec for a new schema id."""
         super().__init__(codec, is_saved_json=is_saved_json)
         self._header_decides = header_decides
         self._quick_headers: set[bytes] = set()
@@ -212,7 +213,7 @@ class SlowCodec(_Bounded):
         """The decoded form of ``_prepared``, or the ``Undecodable`` that it raised."""
 
     def first_slow(self, values: Sequence[bytes]) -> int | None:
-        """Return the index of the first value that needs ``prepare``, or ``None``."""
+        """Return the index of the first value that is too slow to decode without ``prepare``, or ``None`` if there is none."""
         headers = {value[:HEADER_BYTES] for value in values} if self._header_decides else set()
         if headers and headers <= self._quick_headers:
             return None

@@ -49,7 +49,7 @@ class JsonCodec:
     """Decodes plain JSON. Integers stay integers of any size, other numbers become ``Decimal``."""
 
     def __init__(self, decode: Decode, options: ReadOptions | None = None) -> None:
-        """Raise ``SchemaRefused`` if ``decode`` sets fields that apply only to other codecs."""
+        """Build the codec, or raise ``SchemaRefused`` if ``decode`` sets fields that apply only to other codecs."""
         self._only_strict_json = options is not None and options.released
         if decode.encoding == "binary":
             raise SchemaRefused("JSON has no binary encoding")
@@ -118,7 +118,7 @@ class ReadOptions:
     names: frozenset[str] = frozenset()
     """Field names used by the request. A Protobuf field whose ``.proto`` name is listed keeps that name in the result."""
     valued: frozenset[str] = frozenset()
-    """Names of fields whose value the request needs. They get their default (0, ``""`` or ``false``) when proto3 omits it."""
+    """Names of the fields that must appear even when proto3 omits them for holding their default (0, ``""`` or ``false``)."""
     released: bool = False
     """Whether to decode as release 0.1.0 did, for continuous queries that were created with that release."""
 

@@ -38,7 +38,7 @@ MAX_NODES: Final = 2_000
 """Maximum number of types, fields and symbols in one schema."""
 _MAX_JSON_PARTS: Final = 50_000
 ALWAYS_READ_BYTES: Final = 64 << 10
-"""JSON values up to this size are accepted without counting their parts."""
+"""Size in bytes up to which a JSON value is decoded without first counting the values nested in it."""
 _OTHER_BYTES: Final = bytes(set(range(256)) - set(b",[{."))
 """All bytes except those that ``check_json_complexity`` counts."""
 _FRAME_BYTES: Final = 5

@@ -29,7 +29,10 @@ _MAX_PARSED_BYTES: Final = 64 << 20
 """Maximum memory that the library may allocate for one payload."""
 _FIELD_BYTES: Final = 8
 _MAX_INLINE_FIELDS: Final = 50_000
-"""Limit on (JSON objects) x (fields of the widest message) on the event loop. The library visits every field of each object."""
+"""Maximum work for decoding JSON on the event loop: the number of objects times the fields of the widest message.
+
+The library visits every field of each object. Payloads above the limit are decoded in a thread.
+"""
 _MAX_JSON_VALUES: Final = 5_000
 _SMALL_JSON_BYTES: Final = 10_000
 """JSON payloads up to this size are accepted without counting their values."""
@@ -40,7 +43,7 @@ _REFUSALS: Final = (
 _JSON_PATH: Final = re.compile(r' at "?([A-Za-z_]\w*(?:[.\[][\w\].\[]*[\w\]])?)"?\.*$')
 """Matches the path at the end of the library's JSON error messages."""
 _JSON_FIELD: Final = re.compile(r"Failed to parse (\w+) field: ")
-"""Matches the prefixes of those messages, one for each level of nested fields."""
+"""Matches the field prefixes in the library's JSON error messages, one for each level of nesting."""
 
 
 class ProtobufCodec:

@@ -27,9 +27,9 @@ Converter = Callable[[Any], Any]
 _MAX_VALUES: Final = 20_000
 """Maximum number of messages, items and defaults per payload, so that decoding does not block the event loop."""
 _SCALARS_PER_VALUE: Final = 8
-"""This many scalars in a list count as one value, because they take as long to convert as one message."""
+"""Number of scalars in a list that count as one value towards ``_MAX_VALUES``. They take as long to convert as one message."""
 _JSON_BYTES_PER_VALUE: Final = 8
-"""This many bytes of a ``Struct`` or ``Any``, which the library converts, count as one value."""
+"""Number of bytes of a ``Struct`` or ``Any``, which the library converts, that count as one value towards ``_MAX_VALUES``."""
 _AS_JSON: Final = frozenset(
     f"{WELL_KNOWN}{name}" for name in ("Timestamp", "Duration", "FieldMask", "Struct", "Value", "ListValue", "Any")
 )
@@ -40,7 +40,7 @@ _Field = descriptor.FieldDescriptor
 
 
 class PlainMessages:
-    """Converts the messages of one schema to plain values."""
+    """Converts the Protobuf messages of one schema to plain (JSON-like) values."""
 
     def __init__(
         self,
@@ -50,7 +50,12 @@ class PlainMessages:
         names: Collection[str],
         valued: Collection[str] = (),
     ) -> None:
-        """``names`` and ``valued`` have the same meaning as in ``ReadOptions``."""
+        """Create a converter for the message types in ``pool``.
+
+        Fields listed in ``names`` keep their ``.proto`` name instead of the lowerCamelCase one. Proto3 omits fields that hold
+        their default: ``apply_defaults`` restores all of them, and otherwise only the scalar fields in ``valued`` are
+        restored.
+        """
         self._pool = pool
         self._apply_defaults = apply_defaults
         self._names = frozenset(names)
@@ -60,7 +65,7 @@ class PlainMessages:
         self._convert: dict[str, Converter] = {}
         """Converters by full message name."""
         self._unfinished: list[Callable[[], None]] = []
-        """Callbacks that add the fields to declared converters. A work list avoids recursing down long chains of references."""
+        """Pending callbacks that each fill in one converter's fields. Queuing them avoids recursing down long chains of types."""
         self._enums: dict[str, Converter] = {}
         self._json_names: dict[str, set[str]] = {}
 
@@ -88,7 +93,7 @@ class PlainMessages:
         return convert
 
     def _declare(self, kind: descriptor.Descriptor) -> Converter:
-        """Return the converter for a message type. It must not be called until ``_unfinished`` is empty."""
+        """Return the converter for a message type, queuing its fields for later. Empty ``_unfinished`` before calling it."""
         name = kind.full_name
         if name in self._convert:
             return self._convert[name]
@@ -140,7 +145,10 @@ class PlainMessages:
         return json_format.MessageToDict(value, descriptor_pool=self._pool)
 
     def _count(self, more: int) -> None:
-        """Count values and raise ``Undecodable`` at the limit. Two bytes can expand to a message with all its defaults."""
+        """Add to the payload's value count, and raise ``Undecodable`` if it exceeds ``_MAX_VALUES``.
+
+        The limit is needed because two bytes can expand to a message with all its defaults.
+        """
         self._values += more
         if self._values > _MAX_VALUES:
             raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
@@ -202,7 +210,7 @@ def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
 
 
 def _default(field: descriptor.FieldDescriptor, convert: Converter | None) -> Any:
-    """Return the default of an unset field without presence, or a constructor if the default is a mutable container."""
+    """Return the value of a field that proto3 omitted, or ``list`` or ``dict`` to construct an empty container."""
     if field.is_repeated:
         return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
     return field.default_value if convert is None else convert(field.default_value)

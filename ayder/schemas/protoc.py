@@ -31,7 +31,10 @@ class ProtoCompiler:
     """Runs protoc and caches its results. Each node has one instance."""
 
     def __init__(self, protoc: str | None = None, *, limit: int = 2) -> None:
-        """``protoc`` is the executable. By default it is looked up next to this interpreter and then on ``PATH``."""
+        """Create a compiler that runs at most ``limit`` processes at once.
+
+        ``protoc`` is the executable. By default it is looked up next to this interpreter and then on ``PATH``.
+        """
         self._protoc = protoc
         self._cache: OrderedDict[str, bytes] = OrderedDict()
         self._running = trio.CapacityLimiter(limit)

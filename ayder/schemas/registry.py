@@ -1,9 +1,10 @@
 """The schema registry, which is stored in the replicated KV store (ADR 0025).
 
-All data is in a namespace that clients cannot access: one key for the directory (``subjects.py``) and one for the content of
-each version. A change first writes the new content under an unused key and, once that is applied, replaces the directory with
-a compare-and-set. Every directory on any node, snapshot or backup therefore refers only to contents that exist. If the
-directory changed in the meantime, the change is validated again and retried.
+All data is in a namespace that clients cannot access. One key holds the *directory*, the index of all schema names and
+versions (``subjects.py``), and one key per version holds its *content*, the schema itself. A change first writes the new
+content under an unused key and, once that is applied, replaces the directory with a compare-and-set. Every directory on any
+node, snapshot or backup therefore refers only to contents that exist. If the directory changed in the meantime, the change is
+validated again and retried.
 
 Invariants: a registered version never changes; ids are never reused; after any ``AyderError`` other than commit_timeout,
 nothing was registered. Content orphaned by a crash between the two writes is never read.
@@ -47,7 +48,7 @@ _CONTENT: Final = _PREFIX + b"content/"
 _CACHED_CONTENTS: Final = 256
 _CACHED_DIGESTS: Final = 100_000
 _MAX_ATTEMPTS: Final = 32
-"""Maximum number of attempts at one change while other changes replace the directory concurrently."""
+"""Maximum number of attempts at one registry change when concurrent changes keep conflicting with it."""
 _MAX_REASONS: Final = 50
 _MAX_NAMED_USERS: Final = 100
 """Maximum number of topics, and of continuous queries, listed in a schema_in_use error."""
@@ -79,7 +80,7 @@ class SchemaRegistry:
     """One node's view of the registry. Reads use locally applied state; call ``broker.read_barrier()`` first for fresh data."""
 
     def __init__(self, broker: Broker, kv: KvApi, *, new_token: Callable[[], bytes]) -> None:
-        """``new_token`` returns unique bytes, which are used as content keys."""
+        """Create the registry. ``new_token`` returns unique bytes, which become the KV key of a new version's schema."""
         self._broker = broker
         self._kv = kv
         self._new_token = new_token
@@ -96,7 +97,7 @@ class SchemaRegistry:
 
     # -- reading --------------------------------------------------------------------------------------------------
     def directory(self) -> Directory:
-        """Return the directory as applied on this node. Raises ``AyderError`` (storage_damaged)."""
+        """Return the index of all schemas and versions, as applied on this node. Raises ``AyderError`` (storage_damaged)."""
         store = self._kv.store
         if store.revision != self._store_revision:
             entry = self._get(_DIRECTORY)
@@ -130,7 +131,10 @@ class SchemaRegistry:
         if found is None:
             entry = self._get(_CONTENT + version_entry.key)
             if entry is None:
-                raise AyderError(ErrorCode.STORAGE_DAMAGED, f"the content of schema {version_entry.id} is missing")
+                raise AyderError(
+                    ErrorCode.STORAGE_DAMAGED,
+                    f"the schema with id {version_entry.id} is registered, but its text is missing from the KV store",
+                )
             found = self._contents[version_entry.key] = decode_content(entry[1])
             if len(self._contents) > _CACHED_CONTENTS:
                 self._contents.popitem(last=False)
@@ -161,9 +165,10 @@ class SchemaRegistry:
     async def check_compatibility(
         self, name: str, content: SchemaContent, compatibility: Compatibility | None
     ) -> CompatibilityResult:
-        """Check whether ``content`` can be the next version. The result is valid for the directory at the time of return.
+        """Check whether ``content`` can become the next version of ``name``, starting again if its versions change meanwhile.
 
-        Raises ``AyderError``: storage_damaged, overloaded, or invalid_schema if it exceeds the limits for new schemas.
+        Raises ``AyderError``: storage_damaged, overloaded, or invalid_schema if ``content`` exceeds the limits for new
+        schemas.
         """
         for _ in range(_MAX_ATTEMPTS):
             before = self.directory().subjects.get(name)
@@ -230,7 +235,7 @@ class SchemaRegistry:
             await self._broker.read_barrier()
 
     async def _try_register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration | None:
-        """Attempt the registration once. Return ``None`` if the directory changed concurrently."""
+        """Attempt the registration once. Return ``None`` if a concurrent registry change means that it must be retried."""
         result = await self.check_compatibility(name, content, compatibility)
         before, version = self.directory(), self.version
         if result.reasons:
@@ -258,7 +263,7 @@ class SchemaRegistry:
         return Registration(Registered(name, version_entry.version, version_entry.id, content), created=True)
 
     async def delete(self, name: str) -> list[int]:
-        """Delete a subject and return its version numbers.
+        """Delete all versions of the schema ``name`` and return their numbers.
 
         Raises ``AyderError``: schema_not_found, schema_in_use, or the write errors of ``register``.
         """
@@ -291,7 +296,10 @@ class SchemaRegistry:
             )
 
     async def _replace(self, after: Directory, version: int, content: tuple[bytes, bytes] | None = None) -> bool:
-        """Store ``content``, a key and value, and then replace the directory. Return false if it is no longer at ``version``."""
+        """Store ``after`` as the registry's directory, or return false if the stored one is no longer at KV version ``version``.
+
+        ``content``, if given, is the KV key and value of a new schema version, and is written first.
+        """
         data = after.encode()
         limit = self._broker.config.kv.max_value_bytes
         largest = max(len(data), 0 if content is None else len(content[1]))
@@ -318,7 +326,7 @@ class SchemaRegistry:
         await waiter.result()
 
     def _delete_content(self, key: bytes) -> None:
-        """Propose deleting content that the directory does not refer to, without waiting. A failure only leaves an orphan."""
+        """Propose deleting a schema that is no longer registered, without waiting. A failure only leaves an unused KV key."""
         try:
             self._broker.submit(KV_DELETE, encode_delete(_CONTENT + key, ANY_VERSION), None)
         except AyderError:

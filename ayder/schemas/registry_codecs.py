@@ -52,7 +52,7 @@ def codec_of(
 ) -> Codec:
     """Build the codec for a registered version, using the options in ``decode``, or raise ``SchemaRefused``.
 
-    ``writer`` is passed to ``protobuf_codec``.
+    ``writer`` is the compiled Protobuf schema that framed values were written with, if it differs.
     """
     content = found.content
     if content.type == "avro":
@@ -146,7 +146,11 @@ class CodecBySchemaId:
     def __init__(
         self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None, reader_text: str | None = None
     ) -> None:
-        """``unknown`` decodes values with unregistered ids. ``reader_text`` is the reader's schema that ``make`` parses."""
+        """Create a codec that calls ``make`` to build a codec for each schema id that it meets.
+
+        ``unknown``, if given, decodes values with unregistered ids. ``reader_text`` is the reader's schema that ``make``
+        parses.
+        """
         self._schemas = schemas
         self._make = make
         self._unknown = unknown
@@ -168,7 +172,10 @@ class CodecBySchemaId:
         return self.unbuilt(number) is not None or is_slow(self._codecs.get(number), value)
 
     def unbuilt(self, number: int) -> Registered | None:
-        """Return the schema with this id if its codec has not been built yet. Assign ``unknown`` to an unregistered id."""
+        """Return the registered schema with this id if its codec still has to be built, otherwise ``None``.
+
+        An unregistered id is assigned the fallback codec ``unknown``, if there is one.
+        """
         if number in self._codecs or number in self._refusals or len(self._codecs) >= _MAX_SCHEMA_IDS:
             return None
         found = self._schemas.with_id(number)
@@ -185,7 +192,9 @@ class CodecBySchemaId:
 
     def _new(self, number: int) -> Codec:
         if len(self._codecs) >= _MAX_SCHEMA_IDS:
-            raise Undecodable(f"the source uses more than {_MAX_SCHEMA_IDS} schema ids")
+            raise Undecodable(
+                f"the records use more than {_MAX_SCHEMA_IDS} schema ids, which is the limit for one source of a query"
+            )
         if (found := self.unbuilt(number)) is not None:
             self.build(found)
         if number not in self._codecs:

@@ -1,7 +1,7 @@
-"""The schema registry's directory: an immutable value that lists every subject with its versions, ids and compatibility rule.
+"""The schema registry's directory: an immutable index of every subject (named schema), with its versions, ids and rule.
 
-The directory holds only the keys of schema texts. That keeps it small, and lets one compare-and-set change the whole registry
-atomically. Callers are responsible for checking compatibility.
+The directory holds only the KV keys of schema texts. That keeps it small, and lets one compare-and-set change the whole
+registry atomically. Callers are responsible for checking the compatibility rule.
 
 Invariants: ids are never reused, version numbers are not reused while their subject exists, and both only increase.
 """
@@ -47,7 +47,7 @@ class Registered:
 
 
 class VersionEntry(msgspec.Struct, array_like=True, frozen=True):
-    """The directory entry for one version. ``key`` identifies its stored content."""
+    """The registry's index entry for one schema version. ``key`` identifies the KV entry that holds the schema itself."""
 
     version: int
     id: int
@@ -76,7 +76,7 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
 
 
 class Directory(msgspec.Struct, array_like=True, frozen=True):
-    """The whole registry without schema texts. Methods return a changed copy."""
+    """The registry's index of all schemas and versions, without their texts. Methods return a changed copy."""
 
     next_id: int = 1
     subjects: dict[str, Subject] = {}

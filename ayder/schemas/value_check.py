@@ -31,7 +31,7 @@ from ayder.schemas.subjects import Registered
 __all__ = ["SMALL_BYTES", "SchemaCheck"]
 
 SMALL_BYTES: Final = 16 << 10
-"""A value up to this size is checked on the event loop, larger ones in a worker thread."""
+"""Size in bytes up to which a value is checked on the event loop. Larger values are checked in a worker thread."""
 
 _SLICE_S: Final = 0.001
 _MAX_REASON_CHARACTERS: Final = 500

@@ -38,7 +38,7 @@ __all__ = [
 ]
 
 TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99"})
-"""Measures that skip non-numeric values."""
+"""Measures (aggregate functions) that skip non-numeric values."""
 
 _EXACT: Final = Context(prec=100, Emax=999_999, Emin=-999_999, traps=[])
 _AVERAGE: Final = Context(prec=20, Emax=999_999, Emin=-999_999, traps=[])
@@ -48,7 +48,7 @@ _CHUNKS_FREED_AT_ONCE: Final = 20
 _TABLES: Final = 16
 _MAX_ENTRIES_OF_ONE_TABLE: Final = 4096
 _MAX_INTEGER_SUM: Final = 10**4000
-"""Larger sums are converted to ``Decimal``, because Python refuses to format integers of more than 4,300 digits."""
+"""Largest sum returned as an ``int``. Python cannot format integers of over 4,300 digits, so larger sums become ``Decimal``."""
 _NUMBER_BYTES: Final = 48
 _ENTRY_BYTES: Final = 100
 _SIZED: Final = (str, int, Decimal)
@@ -379,7 +379,7 @@ def _spread(table: dict[Any, None]) -> list[dict[Any, None]]:
 
 
 Numbers: TypeAlias = "array[int] | list[Any]"
-"""Uses an array while all numbers are 64-bit integers: it is smaller, and the garbage collector skips it."""
+"""A percentile's values: an array if all are 64-bit integers (smaller, and skipped by the garbage collector), else a list."""
 
 
 def _joined(numbers: Numbers, more: Numbers) -> Numbers:
@@ -460,7 +460,7 @@ def _finite_or(number: Any) -> Any:
 
 
 def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:
-    """Return the value at index ``rank`` across all sorted chunks, using quickselect with one bisection per chunk and round."""
+    """Return the value at index ``rank`` in the sorted order of all chunks together. Uses quickselect, without merging them."""
     low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
     while True:
         middles = sorted(

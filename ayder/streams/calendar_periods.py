@@ -16,7 +16,7 @@ PERIODS: Final = ("day", "week", "month")
 
 _DAY_MS: Final = 86_400_000
 _MAX_TIME_MS: Final = 250_000_000_000_000
-"""Outside ``_MIN_TIME_MS`` to ``_MAX_TIME_MS`` (roughly the years 1 to 9999), every period is a 24-hour day."""
+"""Upper limit for calendar arithmetic. Outside roughly the years 1 to 9999, every period is treated as a 24-hour day."""
 _MIN_TIME_MS: Final = -62_000_000_000_000
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)

@@ -19,9 +19,9 @@ __all__ = ["MAX_ELEMENTS", "elements_of"]
 MAX_ELEMENTS: Final = 1000
 """Maximum number of elements per record. A record is processed without pausing, so more would block the event loop."""
 _MAX_WORK: Final = 10_000
-"""Maximum work per record, measured in values added to groups."""
+"""Maximum work to unnest one record, where adding one value to one group counts as 1."""
 _GROUP_WORK: Final = 5
-"""Cost of opening a group, in the unit of ``_MAX_WORK``."""
+"""Work that opening a group counts as, towards ``_MAX_WORK``."""
 
 
 def elements_of(

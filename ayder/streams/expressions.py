@@ -235,9 +235,10 @@ def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
 
 
 class _Search:
-    """State shared by the conditions of one filter.
+    """The state shared by the conditions of one filter.
 
-    Holds the time zone and, for ``contains``, the number of characters searched and the cached items of the last long array.
+    It holds the time zone and, for ``contains``, the number of characters searched and the cached items of the last long
+    array.
     """
 
     __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "zone")

@@ -1,4 +1,4 @@
-"""Detects query features that release 0.1.0 lacks, and that would stop a continuous query on a node still running it."""
+"""Detects query features that release 0.1.0 lacks. A continuous query that uses them would fail on a node of that release."""
 
 from __future__ import annotations
 

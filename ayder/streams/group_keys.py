@@ -12,7 +12,10 @@ from ayder.streams.rules import Rules
 __all__ = ["Key", "group_key", "group_keys", "key_of_values"]
 
 Key = Any
-"""A string, a number, ``(bool,)`` or ``None``. Only composite keys are tuples of these, to spare the garbage collector."""
+"""A group key: a string, a number, ``(bool,)`` or ``None``, or a tuple of these for several fields.
+
+Single keys are not wrapped in a tuple, so that the garbage collector has fewer objects to track.
+"""
 
 
 def group_key(value: Any) -> Any:

@@ -104,7 +104,10 @@ class Grouping:
     def __init__(
         self, aggregate: Aggregate, window: Window | None, rules: Rules = NEWEST, *, track_changes: bool = False
     ) -> None:
-        """With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear."""
+        """Create an empty set of groups.
+
+        With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear.
+        """
         self._measures: list[Measure] = list(aggregate.measures)
         self._makers = [accumulator_factory(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
@@ -125,7 +128,7 @@ class Grouping:
         self.changed: dict[int, Group] = {}
         """Groups that received a record, by number."""
         self.absorbed: list[int] = []
-        """Numbers of sessions that were merged into another one."""
+        """The group numbers of session windows that were merged into another session."""
         self._windows: _Unwindowed | _Aligned | _Sessions
         if window is None or window.type == "all":
             self._windows = _Unwindowed(self)
@@ -224,7 +227,7 @@ class Grouping:
 
 
 def _weak(grouping: Grouping) -> Grouping:
-    """Return a weak proxy. A cycle would keep a finished query's groups alive until the next full garbage collection."""
+    """Return a weak proxy for ``grouping``, because a reference cycle would delay freeing a finished query's groups."""
     proxy: Grouping = weakref.proxy(grouping)
     return proxy
 
@@ -326,10 +329,13 @@ class _Sessions:
         self._by_key: dict[Key, Group | list[Group]] = {}
         """Each key's sessions, sorted by start and never overlapping.
 
-        A single session is stored bare to spare the garbage collector.
+        A single session is stored without a list, so that the garbage collector has fewer objects to track.
         """
         self._due: list[tuple[int, int, Key]] = []
-        """Heap of due times and keys. An entry is stale unless its time matches ``_due_at``."""
+        """Heap of keys by the earliest time at which a session may close.
+
+        An entry is stale unless its time matches ``_due_at``.
+        """
         self._due_at: dict[Key, int] = {}
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:

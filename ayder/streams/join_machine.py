@@ -1,7 +1,8 @@
 """The operator for ``POST /broker/join``. It consumes both sides and produces rows and continuation offsets.
 
-Rows follow the arrival order of the driving side, which is the left side except in a right join. The rows of one event follow
-the arrival order of its partners. In a full join, the other side's unmatched events come last.
+An *event* is a record that has a join key and an event time, and its *partners* are the events that it matches. Rows follow
+the arrival order of the *driving side*, which is the left side except in a right join. The rows of one event follow the
+arrival order of its partners. In a full join, the other side's unmatched events come last.
 
 Every row belongs to one driving event, so a truncated response can be continued exactly: the driving side resumes at the
 first event with unsent rows and skips the rows already sent, and the other side resumes at the first partner still needed. A
@@ -75,7 +76,7 @@ class JoinMachine:
         self.is_cut = False
         """Whether some rows did not fit in the response."""
         self._cut_event: int | None = None
-        """The driving event whose rows did not all fit."""
+        """Index of the event, on the side that orders the rows, at which the response was truncated."""
 
     def feed(self, batch: Batch) -> int:
         side, join, slice_ended = batch.source, self.join, batch.slice_ended
@@ -204,7 +205,10 @@ class JoinMachine:
 
     # -- continuation ---------------------------------------------------------------------------------------------
     def find_next(self, starts: Mapping[SidePartition, int], ends: Mapping[SidePartition, int]) -> Iterator[None]:
-        """Compute ``next_offsets``, which equals ``ends`` if all rows fitted. Yields where the caller may pause."""
+        """Compute ``next_offsets``, from which the next request continues, yielding where the caller may pause.
+
+        ``starts`` and ``ends`` are the offsets at which this request began and stopped reading.
+        """
         self.next_offsets = dict(starts if self.is_cut and self._full else ends)
         if self._cut_event is None or self._full:
             return

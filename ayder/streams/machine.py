@@ -42,7 +42,7 @@ class Batch:
     times: list[int]
     """Record timestamps, in Unix milliseconds."""
     slice_ended: Callable[[], bool] = bool
-    """Returns whether the time slice has ended, and is called after each record. By default it never ends."""
+    """A function that says whether the operator must pause for other tasks. Called after each record; false by default."""
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""
 

@@ -1,6 +1,7 @@
 """K-way merge of several partitions into one sequence of batches, ordered by log time.
 
-Merging by log time makes the order of records across partitions, and across the two sides of a join, deterministic.
+Log time is when a record was appended, on a clock that never goes back. Merging by it makes the order of records across
+partitions, and across the two sides of a join, deterministic.
 
 Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or when the source's budget
 is exhausted; a cursor's ``next_offset`` never passes an unconsumed record. These support guarantees C-1 and C-2.
@@ -37,7 +38,7 @@ class Chunk:
     times: list[int]
     """Record timestamps, in Unix milliseconds."""
     arrivals: Sequence[int]
-    """Log times, ascending."""
+    """The log time at which each record was appended, in ascending order."""
     next_offset: int
     """Offset of the next read. It follows the last record, or is higher if retention deleted records."""
     keys: list[bytes] | None = None
@@ -82,7 +83,10 @@ class Cursor:
 
 
 class Merge:
-    """Merges cursors. Await ``fill`` while ``needs_data`` is true, ``take`` a batch, then report its use with ``consumed``."""
+    """Merges the records of several partitions into batches, ordered by log time.
+
+    Await ``fill`` while ``needs_data`` is true, ``take`` a batch, and then pass the number of records used to ``consumed``.
+    """
 
     def __init__(self, cursors: Iterable[Cursor]) -> None:
         self.cursors = list(cursors)

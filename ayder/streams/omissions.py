@@ -14,7 +14,7 @@ _MAX_SHOWN_CHARACTERS: Final = 40
 
 
 class Omissions:
-    """The records skipped for one cause. Keeps the first one, or the first ``MAX_EXPLAINED`` if ``explain`` is set."""
+    """A count of the records skipped for one cause, with one example, or up to ``MAX_EXPLAINED`` if ``explain`` is set."""
 
     __slots__ = ("_limit", "count", "known")
 

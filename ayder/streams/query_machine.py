@@ -28,7 +28,7 @@ from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
 __all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES
-"""Hard limit that allows for error in the size estimate that is compared with ``max_bytes``."""
+"""Hard limit on the encoded groups, in bytes. It is generous because ``max_bytes`` is checked only against an estimate."""
 WINDOWS_AT_ONCE: Final = 100
 """Number of closed groups to collect at a time."""
 _GROUP_BYTES: Final = 100
@@ -190,10 +190,10 @@ class QueryMachine:
         self.without_number[field].add_value(*self._place, field, value)
 
     def render_groups(self) -> Iterator[None]:
-        """Fill ``aggregates`` with closed groups by window end, then open groups by arrival. Yields where the caller may pause.
+        """Encode the groups into ``aggregates``, yielding where the caller may pause.
 
-        Raises ``AyderError`` (payload_too_large), because a single record with a large value can be part of a thousand
-        groups.
+        Closed groups come first, by window end, and then open groups by arrival. Raises ``AyderError`` (payload_too_large) if
+        the result is far larger than estimated, which can happen when one large value is part of a thousand groups.
         """
         while self._take_closed():
             yield

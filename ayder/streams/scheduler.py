@@ -40,7 +40,10 @@ class QueryScheduler:
 
     @asynccontextmanager
     async def admitted(self, deadline: float) -> AsyncIterator[None]:
-        """Hold a running slot. Raise ``AyderError`` (overloaded) if too many requests are waiting or the deadline passes."""
+        """Wait until a query may run, and count it as running until the context exits.
+
+        Raise ``AyderError`` (overloaded) if too many requests are waiting or the deadline passes.
+        """
         if self._admitted >= MAX_RUNNING + MAX_WAITING:
             raise _overloaded()
         self._admitted += 1
@@ -107,9 +110,10 @@ async def execute(
 
 
 def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mapping[int, SlowCodec]) -> bool | Batch:
-    """Feed the operator for one time slice. Return true if the records ran out or the operator stopped.
+    """Feed the operator for one time slice. Return true if the records ran out or the operator stopped, otherwise false.
 
-    Return the next batch instead if its first value must be prepared in a thread before the slice can start.
+    If the very first value is too slow to decode on the event loop, feed nothing and return its batch, so that the caller can
+    decode that value in a thread.
     """
     clock, has_fed = time.perf_counter, False
 

@@ -159,7 +159,7 @@ class On(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JoinType(Struct, frozen=True, forbid_unknown_fields=True):
-    """The join type, which determines whose unmatched records are also returned."""
+    """The join type, which determines the sides whose unmatched records are also returned."""
 
     type: Kind = "inner"
 
@@ -187,7 +187,7 @@ class Emit(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class Dedupe(Struct, frozen=True, forbid_unknown_fields=True):
-    """The long form of ``dedupe_once``."""
+    """A join's ``dedupe`` field. ``{"mode": "once"}`` is equivalent to ``"dedupe_once": true``."""
 
     mode: Literal["once"]
 
@@ -251,7 +251,7 @@ def join_mistakes(request: JoinRequest) -> list[Mistake]:
     if window.time_zone is not None and window.left_time_field is None and window.right_time_field is None:
         mistakes.append(Mistake("window.time_zone", "requires left_time_field or right_time_field"))
     if request.dedupe is not None and request.dedupe_once is False:
-        mistakes.append(Mistake("dedupe", "contradicts dedupe_once"))
+        mistakes.append(Mistake("dedupe", "contradicts dedupe_once, which is false; remove one of the two"))
     return mistakes
 
 

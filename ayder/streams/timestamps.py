@@ -23,7 +23,7 @@ TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
 """Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
 
 _MAX_TIME_MS: Final = INT64_MAX >> 1
-"""Ensures that a time plus a window size fits in 64 bits."""
+"""Largest accepted time, chosen so that a time plus a window size fits in 64 bits."""
 _YEAR_10000_MS: Final = 253_402_300_800_000
 EARLY_1970: Final = range(1900_01_01, 10**10)
 """Millisecond values that may really be YYYYMMDD dates from 1900 on, or Unix seconds up to the year 2286."""
@@ -32,7 +32,7 @@ _LAST_WITH_SECONDS: Final = 2100_12_31_23_59_59
 """End of the range read as YYYYMMDDhhmmss. As milliseconds, these values would lie around the year 2600."""
 _MAX_CHARACTERS: Final = 64
 _UTC: Final = re.compile(r"(?: ?[+-]00:?00)? (?:UTC|GMT)\Z")
-"""The UTC suffix written by BigQuery, Ruby and Go."""
+"""Matches the UTC suffix that BigQuery, Ruby and Go append to times."""
 _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?", re.ASCII)
 """Spreadsheet dates such as ``1.3.2026 9:15`` and ``2026/3/1``."""
 _EXACT: Final = Context(prec=100, traps=[])

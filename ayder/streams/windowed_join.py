@@ -31,7 +31,7 @@ LEFT: Final = 0
 RIGHT: Final = 1
 
 JoinKey = Any
-"""A number, a string, ``(bool,)``, or a tuple of several of these. Single keys are not wrapped, to save an object."""
+"""A join key: a number, a string, ``(bool,)``, or a tuple of these for several fields."""
 Position = tuple[int, int]
 """Partition and offset."""
 _EVENT_BYTES: Final = 90
@@ -105,7 +105,11 @@ class Column(Generic[T]):
 
 _NONE: Final = -1
 _MANY: Final = -2
-"""A reference is ``_NONE``, the index of a single event, or ``_MANY - i`` for the events at index ``i`` of a column."""
+"""Marker for references to events, which are encoded as integers.
+
+``_NONE`` means no event, a non-negative number is the index of a single event, and ``_MANY - i`` means the array of events at
+index ``i`` of a ``Column``.
+"""
 
 
 class Side:
@@ -129,7 +133,10 @@ class Side:
         self._many_times: Column[array[int]] = Column()
         """Event times, parallel to ``_many``."""
         self._pairs = array("i")
-        """For each event, a reference to its partners. Multiple partners are stored in ``_partners``. Driving side only."""
+        """For each event, a reference to the events that it matches, or to their array in ``_partners``.
+
+        Only the side that orders the join's rows fills this in.
+        """
         self._partners: Column[array[int]] = Column()
 
     def __len__(self) -> int:
@@ -166,7 +173,7 @@ class Side:
         return number
 
     def near(self, key: int, time_ms: int, size_ms: int) -> array[int] | None:
-        """Return the events with this key within ``size_ms`` of ``time_ms``, ordered by time and then arrival, or ``None``."""
+        """Return the events with this key within ``size_ms`` of ``time_ms``, by time and then arrival. ``None`` means none."""
         known = self._by_key[key] if key < len(self._by_key) else _NONE
         if known == _NONE:
             return None
@@ -320,7 +327,7 @@ class WindowedJoin:
             driving.pair_each(partners, number)
 
     def partners(self, number: int) -> Sequence[int]:
-        """Return the partners of an event on the driving side."""
+        """Return the indexes of the events that match event ``number`` of the side ``driver``."""
         return self.sides[self.driver].partners(number)
 
     def unmatched(self, side: int) -> Iterator[int]:

@@ -1,5 +1,6 @@
 """Removes erased data from an archive.
 
-``pending.py`` stores the erasures that have not been applied yet, ``eraser.py`` schedules a pass, and ``rewrite.py`` runs it
-over log entries (``entries.py``) and snapshot files (``files.py``). ``replay.py`` repeats later erasures after a restore.
+``pending.py`` stores the erasures that have not been applied yet. ``eraser.py`` schedules a *pass* (one scan of the whole
+archive), and ``rewrite.py`` runs it over log entries (``entries.py``) and snapshot files (``files.py``). After a restore to
+an earlier time, ``replay.py`` repeats the erasures that came later.
 """

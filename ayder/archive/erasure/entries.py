@@ -27,7 +27,7 @@ from ayder.model.runs import KEYS, Run
 __all__ = ["ArchivedErasure", "EntryMask", "EntryMasks"]
 
 _RUN_HEAD: Final = struct.Struct("<4xxB2xI")
-"""The flags and topic id in a run's header."""
+"""Unpacks the flags and topic id from the header of a run (a batch of one partition's records)."""
 _NEVER: Final = 1 << 62
 _Digests = dict[bytes, dict[bytes, list["_Limit"]]]
 """The erasures that cover each key, by salt and digest."""
@@ -45,7 +45,7 @@ class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
     digests: tuple[bytes, ...]
     """The digests of the erased record keys."""
     keys: dict[bytes, LogIndex]
-    """For each KV key digest, the entry that deleted the key. Values written after that entry are not erased."""
+    """For each KV key digest, the index of the entry that deleted the key. Values written after that entry are not erased."""
 
 
 @attrs.frozen
@@ -62,7 +62,7 @@ class _Limit:
 
 
 class EntryMasks:
-    """Applies several erasures to any history. Worker threads may share an instance.
+    """Removes the data of several erasures from archived log entries of any history. Worker threads may share an instance.
 
     ``on_scanned`` is called with the size of each scanned payload, so that the caller can release the GIL periodically.
     """
@@ -73,7 +73,7 @@ class EntryMasks:
         self._last: tuple[HistoryId, int, EntryMask] | None = None
 
     def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
-        """Return the mask for a history in which timestamps are log times plus ``correction_ms``."""
+        """Return the ``EntryMask`` for one history, whose timestamps are log time plus ``correction_ms``."""
         last = self._last
         if last is None or last[:2] != (history_id, correction_ms):
             self._last = last = history_id, correction_ms, EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
@@ -123,10 +123,10 @@ class EntryMask:
         return self._last < index
 
     def renamed_at(self, index: LogIndex, log_time_ms: int, *, expiring: bool = False) -> Renamed:
-        """Return a function that gives the replacement name of each KV key that is erased in the given entry.
+        """Return a function that maps a KV key in the entry at ``index`` to its replacement name, or to ``None`` if not erased.
 
-        ``expiring`` marks a command that removes expired keys. Such a command may mention a key after its deletion, so it is
-        covered up to the erasure itself.
+        Set ``expiring`` for a command that removes expired keys. Such a command may mention a key after its deletion, so the
+        key is renamed in every such command up to the erasure itself.
         """
 
         def counts(limit: _Limit) -> bool:
@@ -142,13 +142,13 @@ class EntryMask:
         return renamed
 
     def applied(self, index: LogIndex, log_time_ms: int, payload: bytes) -> bytes:
-        """Return a block's payload with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
+        """Return a log entry's payload with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
         if self._last < index:
             return payload
         self._on_scanned(len(payload))
         changed: dict[int, bytes] = {}
         passed: list[tuple[bytes, ...]] = []
-        """The erasures seen so far in this block. They do not apply to the commands that follow them."""
+        """The erasures seen so far in this log entry. They do not apply to the commands that follow them."""
         for tag, at, length, command in decode_block(payload):
             if tag == RUN:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
@@ -181,7 +181,7 @@ class EntryMask:
     def _meant(
         named: list[tuple[int, list[_Limit]]], topic_id: int, entry: tuple[LogIndex, int], passed: list[tuple[bytes, ...]]
     ) -> set[int]:
-        """Return the positions of the candidate records that are erased in this topic, at this index and log time."""
+        """Return the positions of the records in ``named`` that an erasure covers, given their topic and log entry."""
 
         def counts(limit: _Limit) -> bool:
             erasure = limit.erasure

@@ -33,7 +33,7 @@ _DAMAGE_RETRY_S: Final = 3600.0
 
 @attrs.frozen
 class _ActivePass:
-    """A pass that is in progress."""
+    """A scan of the archive for erased data that has started but not finished."""
 
     lists: list[str]
     """The names of the erasure lists that the pass applies."""
@@ -63,13 +63,13 @@ class ArchiveEraser:
         return trio.current_time() >= self._retry_at and (self._active is not None or bool(self._ready(cursor)))
 
     def _ready(self, cursor: ArchiveCursor) -> list[str]:
-        """Return the lists whose erasures are all archived and have been completed by every member."""
+        """Return the names of the erasure lists that can be applied: their erasures are archived and complete on every member."""
         reached, history_id = min(cursor.end.index, self._node.erased_everywhere()), str(cursor.history_id)
         lists = self._erasures.open.items()
         return [name for name, erasures in lists if all(one.history_id != history_id or one.index <= reached for one in erasures)]
 
     async def run(self, cursor: ArchiveCursor) -> None:
-        """Start or continue a pass, until it finishes or has to pause. Errors are logged and retried later."""
+        """Remove erased data from the archive until that is done or a snapshot is due. Errors are logged and retried later."""
         try:
             if self._active is None:
                 lists = self._ready(cursor)

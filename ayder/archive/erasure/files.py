@@ -1,4 +1,4 @@
-"""Rewrites a snapshot's segments, KV export and checkpoint without erased data.
+"""Rewrites a snapshot's log segments, KV export file and checkpoint without erased data.
 
 The files may be in an archive's chunks or in a data directory that is being restored.
 """

@@ -1,4 +1,4 @@
-"""The pending erasures of an archive, stored as MessagePack objects. Calls block and run in worker threads.
+"""The pending erasures of an archive, stored in *erasure lists* (MessagePack objects). Calls block and run in worker threads.
 
 A restore omits the data that these lists cover. ``eraser.py`` removes that data from the archive and then deletes the list. A
 list is always written before the log object that contains its erasures.
@@ -30,7 +30,7 @@ _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
 
 
 class ErasureList:
-    """Reads and writes an archive's erasure lists. ``open`` holds the lists that this process knows about."""
+    """Reads and writes the archive objects that list pending erasures. ``open`` holds the lists known to this process."""
 
     def __init__(self, catalog: ArchiveCatalog) -> None:
         self._catalog = catalog
@@ -41,7 +41,7 @@ class ErasureList:
         """A message for each unreadable list, whose erasures are therefore unknown."""
 
     def load(self) -> None:
-        """Read all lists. Raises ``BucketError``."""
+        """Read all erasure lists from the archive into ``open``. Raises ``BucketError``."""
         found, damages = {}, []
         for one in self._catalog.bucket.objects(ERASURES):
             if not one.name.endswith(_TEMPORARY_SUFFIX):
@@ -62,7 +62,7 @@ class ErasureList:
         return [one for erasures in self.open.values() for one in erasures]
 
     def add(self, history_id: HistoryId, erasures: Sequence[ArchivedErasure]) -> None:
-        """Write a list durably. Raises ``BucketError``."""
+        """Store these erasures durably in the archive as a new pending list. Raises ``BucketError``."""
         if erasures:
             name = erasure_name(history_id, max(one.index for one in erasures), max(one.timestamp_ms for one in erasures))
             self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, _encode(erasures)))
@@ -90,7 +90,10 @@ def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> l
 
 
 def archived_erasure(erasure: Erasure, history_id: HistoryId, correction_ms: int) -> ArchivedErasure:
-    """Convert an erasure whose entry is no longer in the log. Only the topics that had records at the time are known."""
+    """Build the archive's record of an erasure from the node's state, for use when its log entry will not be archived.
+
+    The result names only the topics that had records at the time of the erasure.
+    """
     topics = tuple(dict.fromkeys(map(topic_of, erasure.ends)))
     return _to_archived(history_id, erasure.index, erasure.log_time_ms + correction_ms, topics, erasure.salt, erasure.digests)
 

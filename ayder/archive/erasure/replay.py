@@ -30,10 +30,11 @@ __all__ = ["LaterErasures"]
 
 _DIGESTS_PER_ENTRY: Final = 2000
 _TERMS_PER_KEY: Final = 1000
-"""Founding members that are restored at different times may find different erasures.
+"""Amount by which each erased key raises the Raft term of the repeated erasures.
 
-Raft assumes that entries with the same index and term are equal, so the term depends on the number of erased keys, in steps
-larger than a new cluster's elections reach.
+The initial members of a new cluster may be restored at different times, and so find different erasures. Raft assumes that
+entries with the same index and term are equal, so different erasures must get different terms. The gap is larger than the
+term increase that a new cluster's elections cause.
 """
 
 
@@ -47,7 +48,7 @@ class LaterErasures:
         self._digests: dict[tuple[bytes, tuple[int, ...]], set[bytes]] = {}
         """The digests of the erased keys, by salt and topic ids."""
         self.damages: list[str] = []
-        """The objects that could not be searched."""
+        """A message for each archive object that could not be searched."""
 
     def add(self, erasures: Iterable[ArchivedErasure]) -> None:
         """Add the erasures that come after the restore point, and ignore the others."""
@@ -83,7 +84,10 @@ class LaterErasures:
     def _search_from(
         self, history: History, snapshot: SnapshotRef, files: ArchivedSet, until_ms: int | None
     ) -> ArchivedErasure | None:
-        """Search a snapshot's checkpoint and the log after it. Return the oldest erasure that the checkpoint remembers."""
+        """Collect the erasures in a snapshot's checkpoint and the log after it.
+
+        Return the oldest erasure recorded in the checkpoint, or ``None`` if it has none.
+        """
         image = decode_image(read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))[1])
         timestamps = Timestamps(image.timestamps)
         known = [
@@ -102,7 +106,7 @@ class LaterErasures:
         return known[0] if known else None
 
     def entries(self) -> Iterator[LogEntry]:
-        """Yield the log entries to append after ``end``."""
+        """Yield log entries that repeat the collected erasures, to be appended to the restored log."""
         index, term = self._end.index, self._end.term + _TERMS_PER_KEY * sum(map(len, self._digests.values()))
         for (salt, topic_ids), found in sorted(self._digests.items()):
             digests = sorted(found)

@@ -35,10 +35,10 @@ __all__ = ["ErasurePass"]
 _MAX_BATCH: Final = 4
 """Maximum number of small log objects that are read concurrently."""
 _MAX_BATCH_BYTES: Final = 64 << 10
-"""Maximum stored size of such a batch. The objects may be many times larger once decompressed."""
+"""Maximum stored size of the log objects that are read concurrently. They may be many times larger once decompressed."""
 _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
-"""Hashing keys holds the GIL, so pause regularly to let the event loop run."""
+"""Pause, in seconds, after scanning ``_PAUSE_BYTES``. Hashing keys holds the GIL, so the event loop needs these pauses."""
 _Described = tuple[BackupPart, ChunkedFile]
 
 
@@ -79,7 +79,7 @@ class ErasurePass:
             self._drop_chunks()
 
     def _rewriter_of(self, name: str) -> ArchiveCatalog:
-        """Return the archive with the right envelope for objects that replace the object ``name``."""
+        """Return a catalog for writing replacements of the object ``name``. It encrypts them only if that object is encrypted."""
         bucket, envelope = self._catalog.bucket, self._catalog.envelope
         return ArchiveCatalog(bucket, envelope.like(bucket.get(name)) if envelope.encrypts else envelope)
 

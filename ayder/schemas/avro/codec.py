@@ -50,8 +50,8 @@ class AvroCodec:
         """Build a codec, or raise ``SchemaRefused``.
 
         ``schema_text`` is the reader's schema, and also the writer's unless ``writer_schema_text`` is given.
-        ``field_aliases`` adds aliases to fields of the top-level record. With ``apply_defaults``, fields missing from a JSON
-        payload take their defaults; fields missing from the writer's schema always do.
+        ``field_aliases`` adds aliases to fields of the top-level record. Fields that the writer's schema lacks always take
+        their defaults. With ``apply_defaults``, so do fields that a JSON payload omits.
         """
         reader = checked_schema(schema_text)
         if field_aliases:
@@ -111,14 +111,20 @@ def _add_aliases(record: Any, aliases: Mapping[str, Sequence[str]]) -> None:
 
 
 def _strict(parsed: Any) -> Any:
-    """Store a parsed schema's enum symbols and union branches in dicts, because with lists fastavro accepts the index -1."""
+    """Return a copy of a parsed schema with which fastavro rejects negative enum and union indexes.
+
+    Symbols and branches are stored in dicts, because in a list the invalid index -1 would select the last one.
+    """
     named = {name: _strict_type(one, {}) for name, one in parsed["__named_schemas"].items() if one["type"] in ("enum", "fixed")}
     records = {name: _strict_type(one, named) for name, one in parsed["__named_schemas"].items() if name not in named}
     return {**_strict_type(parsed, named), "__named_schemas": named | records}
 
 
 def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
-    """Convert one type for ``_strict``. Enum and fixed references in unions are inlined, or fastavro would return their names."""
+    """Convert one type as ``_strict`` describes.
+
+    References to enum and fixed types in unions are inlined, or fastavro would return each value together with its type name.
+    """
     if isinstance(parsed, list):
         branches = (named.get(branch, branch) if isinstance(branch, str) else branch for branch in parsed)
         return {"type": "union", **{number: _strict_type(branch, named) for number, branch in enumerate(branches)}}
@@ -133,7 +139,7 @@ def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
 
 
 def _plain_defaults(own: Resolution, reader: JsonReader) -> dict[int, Any]:
-    """Return the plain default value of each field in the reader's schema, keyed by ``id(field)``."""
+    """Return the default of each field in the reader's schema as a JSON-like value, keyed by ``id(field)``."""
     plain = {}
     for field, base in reader.base_defaults().items():
         convert = own.fields[field]

@@ -17,11 +17,14 @@ from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Und
 __all__ = ["JsonReader"]
 
 Path = str | tuple["Path", str | int]
-"""A root, or a parent path and a name or index. Paths are formatted only on error, to avoid copying long keys for each item."""
+"""The location of a JSON value: a root name, or a parent path with a field name or index.
+
+Paths are formatted only on error, to avoid copying long keys for each item.
+"""
 Read = Callable[[Any, Path], Any]
-"""Converts a JSON value at a path to a base value, or raises ``_Mismatch``."""
+"""A function that converts a JSON value at a path to the value that fastavro would return, or raises ``_Mismatch``."""
 Tag = Callable[[list[Any], int], str | None]
-"""Maps a union and a branch index to the tag of that branch's values. See ``Resolution.tag``."""
+"""A function that returns the name that marks values of a union's branch, or ``None``. See ``Resolution.tag``."""
 _INT: Final = range(-(1 << 31), 1 << 31)
 _LONG: Final = range(-(1 << 63), 1 << 63)
 _MAX_WORK: Final = 20_000
@@ -56,10 +59,10 @@ class JsonReader:
     """Reads JSON values according to one validated schema."""
 
     def __init__(self, schema: Any, tag: Tag, *, apply_defaults: bool, strict: bool = True) -> None:
-        """Build a reader. With ``apply_defaults``, missing fields take their defaults, and invalid defaults raise
-        ``SchemaRefused``.
+        """Build a reader for ``schema``.
 
-        If ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
+        With ``apply_defaults``, missing fields take their defaults, and an invalid default raises ``SchemaRefused``. If
+        ``strict`` is false, records may have unknown fields and may use a field's aliases in place of its name.
         """
         self._named: dict[str, Read] = {}
         self._tag = tag
@@ -75,14 +78,14 @@ class JsonReader:
         self._default_costs.clear()
 
     def read(self, value: Any, payload_bytes: int) -> Any:
-        """Convert a JSON value to its base value, or raise ``Undecodable`` with the path of the first mismatch."""
+        """Convert a JSON value to what fastavro would return for it, or raise ``Undecodable`` with the path of the mismatch."""
         try:
             return self._read_whole(self._read, value, "$", payload_bytes)
         except _Mismatch as error:
             raise Undecodable(error.reason, error.path_text()) from None
 
     def base_defaults(self) -> dict[int, Any]:
-        """Return the base value of each default, keyed by ``id(field)``. May raise ``SchemaRefused``."""
+        """Return each default in the form that fastavro would return, keyed by ``id(field)``. May raise ``SchemaRefused``."""
         try:
             return {
                 field: self._read_whole(read, value, "$", MAX_SCHEMA_BYTES) for field, (read, value) in self._defaults.items()
@@ -149,7 +152,9 @@ class JsonReader:
             validated = self._default_costs.get(id(field))
             self._defaults_used += 1 if validated is None else 1 + validated[0]
             if self._defaults_used > MAX_NODES:
-                raise _WorkLimitExceeded(f"more than {MAX_NODES} fields are missing", path)
+                raise _WorkLimitExceeded(
+                    f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path
+                )
             if validated is None:
                 return read(field["default"], (path, f"{name} (its default)"))
             self._count(validated[1])  # reading it again for each default that contains it would be quadratic

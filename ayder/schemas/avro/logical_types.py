@@ -23,10 +23,10 @@ from ayder.schemas.single_precision import shortest_decimal
 __all__ = ["Converter", "LogicalType", "converter_for", "logical_type"]
 
 Converter = Callable[[Any], Any]
-"""Converts a base value, as returned by the binary reader, to a plain value."""
+"""A function that converts a value returned by fastavro to a plain (JSON-like) value."""
 _MAX_SCALE: Final = 1_000
 _MAX_DECIMAL_BYTES: Final = 512
-"""Limits conversion time, which is quadratic in the length of a decimal."""
+"""Maximum size of a decimal, in bytes. Conversion time is quadratic in this size."""
 _CONTEXT_BYTES: Final = 11
 """Numbers of up to this many bytes fit the precision of the default decimal context."""
 _EPOCH: Final = datetime.datetime(1970, 1, 1)
@@ -98,7 +98,7 @@ def _max_precision(size_bytes: int) -> int:
 
 
 def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) -> Converter | None:
-    """Return the converter for a primitive or ``fixed`` type, or ``None`` if its values are already plain.
+    """Return a function that makes values of a primitive or ``fixed`` type JSON-like, or ``None`` if they already are.
 
     ``written`` is the writer's type, if it differs.
     """

@@ -16,9 +16,12 @@ __all__ = ["LimitedReader", "max_reads"]
 _MAX_VALUES: Final = 50_000
 """Maximum number of values per payload."""
 _CONTAINER_VALUES: Final = 3
-"""An array, map or record takes as long to decode as this many scalar values."""
+"""Number of scalar values that take as long to decode as one array, map or record."""
 Cost = tuple[int, int]
-"""``(reads, values)`` for the value of a type that yields the most values per read."""
+"""The decoding work of an Avro type, as ``(reads from the payload, values produced)``.
+
+For a union, this describes the branch that produces the most values per read.
+"""
 
 
 class LimitedReader:
@@ -41,18 +44,21 @@ class LimitedReader:
 
 
 def max_reads(layout: Any) -> int:
-    """Return how many numbers, lengths and strings a payload with this ``resolution.Layout`` may contain."""
+    """Return how many reads (numbers, lengths and strings) to allow per payload, so that it has at most ``_MAX_VALUES`` values.
+
+    ``layout`` is the schema of a ``resolution.Layout``.
+    """
     costs = _Costs()
     costs.of(layout)
     return int(_MAX_VALUES / costs.max_values_per_read)
 
 
 class _Costs:
-    """Computes the cost of each type in a layout."""
+    """Walks an Avro schema to find how many decoded values a single read from the payload can produce."""
 
     def __init__(self) -> None:
         self.max_values_per_read = 1.0
-        """Highest ratio among the item types of arrays and maps, which can repeat without limit."""
+        """Highest number of values per read among the item types of arrays and maps, which can repeat without limit."""
         self._named: dict[str, Cost] = {}
 
     def of(self, layout: Any) -> Cost:

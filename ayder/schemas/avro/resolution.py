@@ -46,7 +46,8 @@ class Resolution:
     def __init__(self, reader: Any, writer: Any, defaults: Mapping[int, Any], *, lenient: bool = False) -> None:
         """Compose the converter, or raise ``SchemaRefused`` if there are too many type pairs.
 
-        ``defaults`` holds plain values keyed by the ``id`` of the reader's field. For ``lenient``, see ``logical_type``.
+        ``defaults`` holds JSON-like values keyed by the ``id`` of the reader's field. ``lenient`` also applies the invalid
+        logical types that release 0.1.0 accepted.
         """
         self._converter_for = partial(converter_for, lenient=lenient)
         self._same = reader is writer
@@ -62,7 +63,8 @@ class Resolution:
         self._items = 0
         self._unions = ReaderUnions(self._readers)
         self.tagged: dict[int, int] = {}
-        """Maps the ``id`` of each writer's union whose values are tagged to a serial number."""
+        """A serial number, by ``id``, for each writer's union whose values are read together with a tag that names their branch.
+        """
         self.fields: dict[int, Converter | None] = {}
         """The converter for each field of the reader's records, keyed by ``id(field)``."""
         self._convert = self._of(reader, writer)
@@ -72,12 +74,15 @@ class Resolution:
             self._convert = self._of(reader, writer)
 
     def convert(self, value: Any) -> Any:
-        """Convert a base value to a plain value, possibly modifying it in place. May raise ``Undecodable``."""
+        """Convert a value returned by fastavro to a JSON-like value, possibly in place. May raise ``Undecodable``."""
         self._default_bytes = self._items = 0
         return value if self._convert is None else self._convert(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
-        """Return the tag of a branch whose values are read as ``(tag, {"v": value})``, or ``None`` if they are untagged."""
+        """Return the name that marks values of this union branch, or ``None`` if the union's values are not marked.
+
+        Marked values are read as ``(tag, {"v": value})``.
+        """
         return f"b{self.tagged[id(union)]}_{branch}" if id(union) in self.tagged else None
 
     def _of(self, reader: Any, writer: Any) -> Converter | None:
@@ -128,12 +133,15 @@ class Resolution:
             return (
                 self._converter_for(reader, writer)
                 if size == written
-                else _refusing(f"a fixed of {size} bytes cannot read one of {written}")
+                else _refusing(f"the reader's fixed type has {size} bytes, but the writer's has {written}")
             )
         return self._same_record(reader) if self._same else self._record(reader, writer)
 
     def _same_record(self, record: Any) -> Converter | None:
-        """Return an in-place converter for a record that reader and writer share, touching only the fields that need it."""
+        """Return a function that makes a record's values JSON-like in place, or ``None`` if no field needs converting.
+
+        This is used when the reader's and the writer's schema are the same, so no field is added, dropped or renamed.
+        """
         for field in record["fields"]:
             self.fields[id(field)] = self._of(field["type"], field["type"])
         converted = [(field["name"], each) for field in record["fields"] if (each := self.fields[id(field)]) is not None]
@@ -172,7 +180,10 @@ class Resolution:
         return convert
 
     def _count_defaults(self, size: int) -> None:
-        """Raise ``Undecodable`` if defaults exceed their limit. A one-byte array item can expand to kilobytes of defaults."""
+        """Count ``size`` bytes of default values, and raise ``Undecodable`` if the payload's total exceeds the limit.
+
+        The limit is needed because a one-byte array item can expand to kilobytes of defaults.
+        """
         self._default_bytes += size
         if self._default_bytes > _MAX_DEFAULT_BYTES:
             raise Undecodable(f"the payload's default values exceed {_MAX_DEFAULT_BYTES} bytes")
@@ -220,7 +231,7 @@ def _refusing(reason: str) -> Converter:
 
 
 def _promoting(kind: str, written: str, shape: Converter | None) -> Converter | None:
-    """Return a converter that promotes a primitive to the reader's type and then to its plain form."""
+    """Return a converter that promotes a primitive to the reader's type, such as int to double, and makes it JSON-like."""
     if kind not in PROMOTIONS.get(written, ()):
         return _refusing(f"{kind} cannot read {written}")
     change: dict[str, Callable[[Any], Any]] = {
@@ -236,7 +247,7 @@ def _promoting(kind: str, written: str, shape: Converter | None) -> Converter | 
 
 
 def _symbols(reader: Any, writer: Any) -> Converter | None:
-    """Return the converter for an enum. Symbols that the reader lacks become its default."""
+    """Return a converter that replaces enum symbols unknown to the reader with its default, or ``None`` if it knows them all."""
     known, default = frozenset(reader["symbols"]), reader.get("default", _MISSING)
     if known.issuperset(writer["symbols"]):
         return None

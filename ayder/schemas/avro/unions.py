@@ -22,7 +22,7 @@ class ReaderUnions:
         self._indexes: dict[int, dict[str | int, tuple[int, Any]]] = {}
         """Results of ``_index``, keyed by ``id(union)``."""
         self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
-        """For each kind and name, the ``id`` and rank of the types that read it: 0 by their own name, 1 by an alias."""
+        """The reader's types that match each kind and name, as ``{id(type): rank}``. Rank 0 matches by name, and 1 by alias."""
         for one in readers.values():
             for rank, names in enumerate(([one["name"]], one["aliases"])):
                 for name in names:

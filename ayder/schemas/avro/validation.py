@@ -31,13 +31,13 @@ _UNFINISHED: Final = object()
 
 @attrs.frozen
 class _Bounds:
-    """Bounds for the values of a type, with references expanded."""
+    """Limits on the encoded size and nesting of an Avro type's values, with references expanded."""
 
     min_bytes: int
     max_empty_parts: int
-    """Maximum number of zero-byte parts, not counting those inside arrays and maps."""
+    """Maximum number of nested values that are encoded in zero bytes, such as nulls, outside arrays and maps."""
     height: int
-    """Levels of nested types."""
+    """Nesting depth of the type."""
 
 
 def checked_schema(text: str) -> Any:

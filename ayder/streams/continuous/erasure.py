@@ -46,11 +46,11 @@ _ESCAPED: Final = re.compile(rb"\\(.)")
 
 
 class StepRejected(Exception):
-    """Another step was applied during the scan, so the scan must be repeated."""
+    """Another step (an atomic update of the query) was applied while its state was being scanned, so the scan must restart."""
 
 
 class _Row(msgspec.Struct):
-    """The key fields of a group row or a join row."""
+    """The key fields of a table row written by a grouping query or a join."""
 
     group: dict[str, Any] = {}
     key_parts: list[Any] = []
@@ -97,7 +97,7 @@ class StateEraser:
     store: KvStateMachine
     stream: Stream
     _seq: int = 0
-    """Sequence number of the last step."""
+    """Sequence number of the query's last step (atomic update)."""
     _metadata: bytes = b""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
     """Commands buffered for the next step."""
@@ -164,7 +164,8 @@ class StateEraser:
             await trio.lowlevel.checkpoint()
         counters, watermark, created, *paired = unpack(self._metadata)
         deletions = [(KV_DELETE, encode_delete(key, ANY_VERSION)) for key in found]
-        # Pairing of the newest event resumes by partner count, so the count and the deletions must change in one step.
+        # The step metadata counts the partners that the newest event has been paired with. Deleting events changes that count, so
+        # both must change in one step.
         if found and paired:
             machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
             for entries in state_pages(self.store, prefix):
@@ -200,7 +201,11 @@ def _number(key: bytes) -> int:
 
 
 def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bool:
-    """Return whether a table row belongs to an erased key. ``fields`` is the number of key fields, or 0 for groups and joins."""
+    """Return whether a table row belongs to an erased key.
+
+    ``fields`` is the number of fields in the row's key. It is 0 for groups and joins, whose key fields are read from
+    ``value``.
+    """
     if fields == 1:
         return erased.matches(key)
     if fields:

@@ -52,7 +52,7 @@ _DIGITS: Final = tuple([f"{byte:03}" for byte in range(256)])
 
 @attrs.define(slots=True, eq=False)
 class _Event:
-    """A buffered record that may still match."""
+    """A record that the join keeps because it may still match a record from the other side."""
 
     number: int
     side: int
@@ -96,7 +96,7 @@ def _order(event: _Event) -> tuple[int, int]:
 
 
 class ContinuousJoin:
-    """A ``ContinuousMachine`` that holds a join's buffered events and the step in progress."""
+    """The operator of a continuous join. It holds the buffered events and the changes that have not been committed yet."""
 
     takes_keys = True
 
@@ -125,7 +125,7 @@ class ContinuousJoin:
         self._by_time: list[tuple[int, int, _Event]] = []
         """Heap of ``(time, number, event)`` for all buffered events."""
         self._created = 0
-        """Number of the newest event."""
+        """Sequence number of the newest event."""
         self._to_topic = spec.into.topic is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=table_of(spec) is not None)
         self._changed: dict[int, _Event] = {}
@@ -225,7 +225,7 @@ class ContinuousJoin:
         return [one for one in found if (one.time_ms, one.offset) <= position]
 
     def _pair_newest(self, slice_ended: Callable[[], bool]) -> None:
-        """Pair the newest event with its partners until the step is full or the time slice ends."""
+        """Emit a row for the newest event and each remaining partner, until the step is full or the time slice ends."""
         event, unpaired = self._newest, self._unpaired
         while unpaired and event is not None and not self._is_full():
             partner = unpaired.pop()
@@ -314,7 +314,10 @@ class ContinuousJoin:
             self._unpaired = self._partners(self._newest)[self._paired :][::-1]
 
     def step_metadata_without(self, numbers: Collection[int]) -> Any:
-        """Return the step metadata that applies once these events are deleted. The operator must not be used afterwards."""
+        """Return the step metadata as it will be once the events with these numbers are deleted.
+
+        The operator must not be used afterwards.
+        """
         if self._newest is not None and self._newest.number not in numbers:
             self._paired -= sum(one.number in numbers for one in self._partners(self._newest)[: self._paired])
             self._unpaired = [one for one in self._unpaired if one.number not in numbers]

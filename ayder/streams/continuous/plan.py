@@ -28,7 +28,10 @@ __all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of"]
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _CACHED_SPECS: Final = 128
-"""Twice the maximum number of queries. Listings and erasures decode every specification, and a large one takes milliseconds."""
+"""Size of the cache of decoded specifications: twice the maximum number of queries.
+
+Listings and erasures decode every specification, and a large one takes milliseconds.
+"""
 _SOURCE_SHIFT: Final = 48
 """Number of low bits of ``Input.place`` that hold the partition's uid."""
 
@@ -56,7 +59,7 @@ class Input:
     number: int
     partition: Partition
     place: int
-    """Source and partition packed into one integer, the key under which the next offset is replicated."""
+    """The source index and partition uid packed into one integer. The replicated state stores the next offset under this key."""
     next_offset: int
 
 
@@ -76,7 +79,10 @@ def inputs_of(broker: Broker, spec: StreamQuery | StreamJoin) -> list[Input]:
 
 
 def output_of(broker: Broker, spec: StreamQuery | StreamJoin) -> Topic | None:
-    """Return the output topic, or ``None``. Raises ``AyderError``: topic_not_found, not_supported."""
+    """Return the output topic, or ``None`` if the query writes only to a table.
+
+    Raises ``AyderError``: topic_not_found, not_supported.
+    """
     return None if spec.into.topic is None else _durable(broker, spec.into.topic)
 
 

@@ -49,11 +49,11 @@ __all__ = ["ContinuousQuery"]
 
 _MAX_GROUP_BYTES: Final = 1 << 20
 _MAX_STEP_GROUP_BYTES: Final = 4 << 20
-"""A step ends once the long values in its groups have grown by this many bytes, or its closed windows' rows reach this size."""
+"""Size limit of a step, in bytes. It applies separately to the growth of long values in groups and to closed windows' rows."""
 _NULL: Final = "null"
-"""The string that is indistinguishable from a null value inside a key."""
+"""A string value that would look the same as JSON null in a row key, and is therefore quoted in table keys."""
 _OPEN_GROUP_BYTES: Final = 700
-"""Fixed memory per open group, in bytes. Its encoded state is added twice, to account for the accumulators."""
+"""Estimated fixed memory per open group, in bytes. Twice the size of its encoded state is added for the accumulators."""
 
 
 def _check_memory(state_bytes: int, groups: int) -> None:
@@ -65,7 +65,7 @@ def _check_memory(state_bytes: int, groups: int) -> None:
 
 
 class ContinuousQuery:
-    """A ``ContinuousMachine`` that holds a query's open groups and the step in progress."""
+    """The operator of a continuous query. It holds the open groups and the changes that have not been committed yet."""
 
     takes_keys = False
 
@@ -282,7 +282,10 @@ class ContinuousQuery:
         """Add a group's state to the step and return its size in bytes."""
         state = pack(group.dump())
         if len(state) > _MAX_GROUP_BYTES:
-            raise StepTooLarge(f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}")
+            raise StepTooLarge(
+                f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}; use shorter "
+                "windows, or fewer distinct and percentile measures"
+            )
         effects.state[group.number] = state
         self._state_bytes += len(state) - self._state_sizes.get(group.number, 0)
         self._state_sizes[group.number] = len(state)

@@ -101,9 +101,10 @@ def _path_and_reason(mismatch: dict[str, Any]) -> tuple[str, str]:
 
 
 def _is_certain(mismatch: dict[str, Any], unknown: Sequence[str]) -> bool:
-    """Return whether every row would have this mismatch, because its path is not at or below an unknown value.
+    """Return whether every row would have this schema mismatch, whatever the input records contain.
 
-    For the whole row (``$``) only the field names are known: a union, for example, might accept it with other values.
+    That is the case unless the mismatch is at or below one of the ``unknown`` paths, whose values depend on the input. For
+    the whole row (``$``), only mismatches of field names are certain: a union, for example, might accept other values.
     """
     path, reason = _path_and_reason(mismatch)
     if path == "$":

@@ -65,7 +65,7 @@ _IDLE_S: Final = 1.0
 """Maximum time, in seconds, to wait for new records."""
 _IDLE_WITH_OPEN_WINDOWS_S: Final = 0.25
 _RETRYABLE = (ErrorCode.OVERLOADED, ErrorCode.STORAGE_FULL, ErrorCode.KV_FULL)
-"""Errors after which the same step is retried."""
+"""Errors after which the runner waits and proposes the same step again."""
 _PERMANENT = (
     ErrorCode.TOPIC_NOT_FOUND,
     ErrorCode.PARTITION_NOT_FOUND,
@@ -80,7 +80,7 @@ class StreamFailed(Exception):
 
 
 class StreamInterrupted(Exception):
-    """The task must be restarted from the replicated state."""
+    """The query's task hit a temporary problem and must be restarted from the replicated state."""
 
 
 async def read_round(
@@ -193,7 +193,7 @@ class StreamRunner:
         return parts
 
     async def _begin_with_smaller_steps(self, max_changes: int, error: EntryTooLarge) -> _Parts:
-        """Discard a step that does not fit in a log entry, and go back to the last applied one."""
+        """Rebuild the query from its last applied step with smaller steps, after one did not fit in a log entry."""
         if max_changes == 1:
             raise StreamFailed(
                 f"the result of a single record exceeds the maximum log entry size of {error.details['max_bytes']} bytes; "
@@ -222,7 +222,7 @@ class StreamRunner:
             parts.inputs.extend(attrs.evolve(one, next_offset=0) for one in new)
 
     async def _load(self, machine: ContinuousMachine) -> None:
-        """Load the operators' state, a page at a time."""
+        """Load the operator's saved state from the KV store, a page at a time."""
         incarnation, metadata = self.stream.incarnation, self.stream.facts
         prefix, mark = state_prefix(incarnation), mark_key(incarnation)
         for entries in state_pages(self.kv.store, prefix):
@@ -341,7 +341,7 @@ class StreamRunner:
 
 
 def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
-    """Encode rows as append commands, one run per partition, preserving their order."""
+    """Encode rows as log commands that each append one batch of records to a partition, preserving the rows' order."""
     count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:

@@ -24,7 +24,10 @@ __all__ = [
 ]  # fmt: skip
 
 MAX_STEP_CHANGES: Final = 250
-"""Maximum number of rows, and of state changes, per step, so that computing or applying one does not block the event loop."""
+"""Maximum number of rows, and of state changes, in one step (an atomic update of a continuous query).
+
+The limit keeps computing or applying a step from blocking the event loop.
+"""
 MAX_STEP_BYTES: Final = 1 << 20
 """Soft limit on the size of a step's rows. The step ends after the record that exceeds it."""
 MAX_RECORD_KEY_BYTES: Final = 1000
@@ -47,14 +50,14 @@ class OutRow(NamedTuple):
     key: bytes
     value: bytes
     source_partition: int = 0
-    """Determines the output partition if the row has no key."""
+    """The input record's partition, which determines the output partition if the row has no key."""
     table_key: bytes | None = None
     """The row's key in the table, or ``None`` if it is written only to the topic."""
 
 
 @attrs.define(slots=True)
 class Effects:
-    """The changes made by one step."""
+    """The output rows and state changes that a continuous query commits atomically as one step."""
 
     rows: list[OutRow] = attrs.field(factory=list)
     table: dict[bytes, bytes | None] = attrs.field(factory=dict)
@@ -70,7 +73,7 @@ class Effects:
 
 @attrs.define(slots=True)
 class Counters:
-    """Totals since the query was created."""
+    """A continuous query's record and row counts since it was created."""
 
     records_in: int = 0
     rows_out: int = 0
@@ -110,18 +113,18 @@ class StepRows:
 
 
 class ContinuousMachine(Protocol):
-    """An operator that computes steps. It is synchronous, and the caller supplies the wall-clock time."""
+    """The interface of a continuous query or join operator. It is synchronous, and the caller supplies the wall-clock time."""
 
     stopped_by: str | None
     counters: Counters
     codecs: Sequence[Codec]
     """One codec per source."""
     max_changes: int
-    """Maximum number of rows, and of state changes, in a step. The runner lowers it while steps exceed the log entry size."""
+    """Maximum number of rows, and of state changes, in a step. The runner lowers it if a step does not fit in a log entry."""
     takes_keys: bool
     """Whether batches must include record keys."""
     in_early_1970: int
-    """Number of event times seen by this instance that fell in early 1970, and so were probably not milliseconds."""
+    """Number of event times that fell in early 1970, which suggests that the time field is not in milliseconds."""
 
     def feed(self, batch: Batch) -> int:
         """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
@@ -155,15 +158,15 @@ class ContinuousMachine(Protocol):
         ...
 
     def step_metadata(self) -> Any:
-        """Return the counters and watermark as of the last ``take``, using only types that ``state_codec`` can encode."""
+        """Return the counters and watermark to store with the last ``take``, using only types that ``state_codec`` can encode."""
         ...
 
     def load(self, number: int, state: bytes) -> None:
-        """Load the state that a step saved under ``number``. Call this before ``resume``."""
+        """Restore one saved group or join event, identified by ``number``. Call this for each of them before ``resume``."""
         ...
 
     def resume(self, metadata: Any) -> None:
-        """Resume from the metadata of the last step."""
+        """Restore the counters and watermark from the ``step_metadata`` of the last committed step."""
         ...
 
 
@@ -175,7 +178,10 @@ def key_of(parts: Sequence[str]) -> str:
 
 
 def table_key_of(key: bytes, rules: Rules) -> bytes:
-    """Return the table key for a row key. Under version 1 of the rules, an empty string is treated as having no key."""
+    """Return the KV key under which a row is stored in the output table.
+
+    Under version 1 of the rules (``streams/rules.py``), an empty row key is treated as no key at all.
+    """
     return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 
 

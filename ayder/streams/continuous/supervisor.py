@@ -89,17 +89,17 @@ class StreamSupervisor:
     now_ms: Callable[[], int]
     row_check: RowCheck = attrs.field(init=False)
     steps: int = 0
-    """Steps applied since the process started (metrics)."""
+    """Number of query steps (atomic updates) applied since the process started, for metrics."""
     records: int = 0
     """Records consumed by those steps (metrics)."""
     _tasks: dict[int, _Task] = attrs.field(factory=dict)
-    """Keyed by the query's incarnation, as are ``_pauses`` and ``_interruptions``."""
+    """The running tasks by incarnation, which tells a query from an earlier one of the same name. So are the next two fields."""
     _pauses: dict[int, _Pause] = attrs.field(factory=dict)
     _interruptions: dict[int, str] = attrs.field(factory=dict)
     """The reason for each query's last interruption."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
     _suspensions: int = 0
-    """Number of active ``suspended`` blocks."""
+    """Number of ``suspended()`` contexts that are currently open."""
     _task_ended: trio.Event = attrs.field(factory=trio.Event)
     _swept: tuple[int, int] = (0, 0)
     """Raft term and query table version at the last clean-up of deleted queries' state."""
@@ -133,9 +133,10 @@ class StreamSupervisor:
 
     @asynccontextmanager
     async def suspended(self) -> AsyncIterator[None]:
-        """Stop all queries for the duration of the block. Steps already in the log precede anything that the block proposes.
+        """Stop all continuous queries until the context exits.
 
-        Waits only a few seconds for the tasks to exit. A query that takes longer detects an erasure by itself.
+        Steps that the queries have already proposed precede, in the log, anything proposed inside the context. This waits
+        only a few seconds for the tasks to exit; a query that takes longer notices a new erasure by itself.
         """
         self._suspensions += 1
         try:
@@ -150,7 +151,7 @@ class StreamSupervisor:
             self.poke()
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Start and stop query tasks, and delete the state of deleted queries, until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._reconcile(nursery)
