@@ -24,10 +24,10 @@ from ayder.model.records import check_name
 __all__ = ["MAX_TTL_MS", "KvApi", "KvChange", "KvChanges", "KvFound", "KvListing"]
 
 MAX_TTL_MS: Final = 10 * 366 * 24 * 3600 * 1000
-"""Ten years (guarantee TTL-8)."""
+"""The maximum time to live of a KV key: ten years (guarantee TTL-8)."""
 _FULL_RATIO: Final = 0.9
 _COPIES: Final = 2
-"""Each item is written twice: once as the current value and once in the change history."""
+"""The number of times that a value is stored: once as the current value and once in the change history."""
 _MAX_CACHED_PREFIXES: Final = 1024
 
 
@@ -88,14 +88,18 @@ class KvApi:
         self._capacity_checked_at: LogIndex = -1
         """The applied index at which ``check_capacity`` last succeeded."""
         self._prefixes: dict[str, bytes] = {}
-        """Cache of the stored prefixes of validated namespaces."""
+        """A cache that maps each validated namespace name to the prefix of its keys in the store."""
         configured = Window(log.config.topics.idempotency_window_entries, log.config.topics.idempotency_window_ms)
         self.idempotency_window: Callable[[bytes, bool], Window] = lambda namespace, is_new: configured
-        """Returns the deduplication window for a namespace's stored prefix. May raise ``AyderError`` to reject a new key."""
+        """A function that returns a namespace's deduplication limits, given its key prefix and whether the idempotency key is
+        new.
+
+        It may raise ``AyderError`` to reject a new key.
+        """
 
     @property
     def store(self) -> KvStateMachine:
-        """The applied state."""
+        """The KV state machine, which holds the state as of the last applied log entry."""
         return self._store
 
     # -- writing --------------------------------------------------------------------------------------------------
@@ -163,7 +167,7 @@ class KvApi:
         return encode_delete(stored, ANY_VERSION if expected is None else expected)
 
     def _submit_once(self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter) -> None:
-        """Submit a command with an idempotency key. Recording a new key takes space, so a full store accepts only retries."""
+        """Submit a command with an idempotency key. A full store accepts only retries, because a new key takes space."""
         prefix = self._prefix(namespace)
         is_new = self.is_new_idempotency_key(prefix + retry_key)
         window = self.idempotency_window(prefix, is_new)
@@ -259,7 +263,7 @@ class KvApi:
         return KvListing([self._found(entry, len(space)) for entry in page.entries], next_after, page.revision)
 
     def namespaces(self, after: str = "", *, limit: int = 100) -> tuple[str, ...]:
-        """Return the non-empty namespaces that follow ``after``, in stored-key order. Raises ``AyderError``."""
+        """Return the non-empty namespaces after ``after``, in the store's internal key order. Raises ``AyderError``."""
         names: list[str] = []
         first = prefix_end(self._prefix(after)) if after else b""
         try:
@@ -337,7 +341,7 @@ class KvApi:
         return found
 
     def stored_key(self, namespace: str, key: bytes) -> bytes:
-        """Return the stored form of a key. Raises ``AyderError`` (invalid_request) if the namespace or key is invalid."""
+        """Return the namespace and key as one stored key. Raises ``AyderError`` (invalid_request) if either is invalid."""
         stored = (self._prefixes.get(namespace) or self._prefix(namespace)) + key
         if not key or len(stored) > MAX_STORED_KEY_BYTES:
             raise AyderError(

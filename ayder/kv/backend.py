@@ -62,7 +62,7 @@ class KvBatch(NamedTuple):
     """Changes that are written in one transaction."""
 
     items: Mapping[bytes, bytes | None]
-    """Items by stored key. ``None`` means that the key was removed."""
+    """The encoded item (version, expiry and value) of each changed key, or ``None`` if the key was removed."""
     expiries: Sequence[Expiry]
     """New expiry index entries. Some may also appear in ``ended``."""
     ended: Sequence[tuple[int, int]]
@@ -107,7 +107,10 @@ class KvBackend(Protocol):
 
     @property
     def shortage(self) -> str:
-        """Why the backend cannot grow (a full disk, for example), or empty. If set, only ``reusable_bytes`` can be written."""
+        """The reason why the backend cannot grow, such as a full disk, or an empty string if it can.
+
+        While this is set, no more than ``reusable_bytes`` can be written.
+        """
         ...
 
     @property
@@ -120,7 +123,7 @@ class KvBackend(Protocol):
         ...
 
     def get(self, key: bytes) -> bytes | None:
-        """Return the item for a stored key, or ``None``."""
+        """Return the encoded item (version, expiry and value) of a stored key, or ``None`` if the key is absent."""
         ...
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
@@ -155,7 +158,7 @@ class KvBackend(Protocol):
         ...
 
     def check_free_space(self) -> None:
-        """Update ``shortage`` and ``reusable_bytes``."""
+        """Check whether the backend can grow, and update ``shortage`` and ``reusable_bytes`` accordingly."""
         ...
 
     def sync(self) -> None:

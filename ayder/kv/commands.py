@@ -56,7 +56,7 @@ MAX_STORED_KEY_BYTES: Final = 511
 """LMDB's maximum key length."""
 FENCES: Final = "_fences"
 STREAM_STATE: Final = "_streams"
-"""Internal namespaces for continuous queries. Clients cannot use them, because their names may not start with "_"."""
+"""Internal namespaces for continuous queries. Clients cannot use them: a client's namespace may not start with "_"."""
 
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")
@@ -66,7 +66,11 @@ _HIGH_BIT: Final = 0x80
 
 
 class KvPut(NamedTuple):
-    """A put command. ``expected`` is the required version (0 if absent) or ``ANY_VERSION``. A ``ttl_ms`` of 0 means no expiry."""
+    """A command that stores a value under a key.
+
+    ``expected`` is the version that the key must have: 0 requires it to be absent, and ``ANY_VERSION`` accepts any version. A
+    ``ttl_ms`` of 0 means no expiry.
+    """
 
     expected: int
     ttl_ms: int
@@ -75,7 +79,7 @@ class KvPut(NamedTuple):
 
 
 class KvDelete(NamedTuple):
-    """A delete command. ``expected`` has the same meaning as in ``KvPut``."""
+    """A command that deletes a key. ``expected`` is the version that the key must have, or ``ANY_VERSION``."""
 
     expected: int
     key: bytes
@@ -88,12 +92,12 @@ def namespace_prefix(namespace: str) -> bytes:
 
 
 def stored_key(namespace: str, key: bytes) -> bytes:
-    """Return the stored key for ``key`` in ``namespace``."""
+    """Return the stored key: ``namespace`` and ``key`` combined into the one byte string that the backend uses."""
     return namespace_prefix(namespace) + key
 
 
 def fence_key(stream: str) -> bytes:
-    """Return the stored key of a continuous query's fence."""
+    """Return the stored key of a continuous query's fence, the item that decides which of its commands take effect."""
     return stored_key(FENCES, stream.encode())
 
 

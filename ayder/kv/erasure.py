@@ -31,7 +31,7 @@ RenamedAt = Callable[[LogIndex, int], Renamed]
 
 
 def name_for(digest: bytes) -> bytes:
-    """Return the stored key that replaces the erased key with this digest."""
+    """Return the anonymous stored key that replaces an erased key. ``digest`` is the erased key's hash."""
     return stored_key(ERASED, digest)
 
 
@@ -60,7 +60,7 @@ class ViewWithout:
     """A ``KvView`` with erased keys anonymised and their values removed. It omits the history, which also contains them."""
 
     def __init__(self, view: KvView, renamed_at: RenamedAt) -> None:
-        """Read the whole of ``view``, propagating its errors."""
+        """Scan all of ``view`` to find erased keys and adjust the stats. Errors from ``view`` propagate."""
         self._view = view
         self._renamed = renamed = renamed_at(view.stats.applied_index, view.stats.log_time_ms)
         saved = 0

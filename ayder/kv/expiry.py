@@ -36,7 +36,7 @@ class ExpiryQueue:
         self._is_current = is_current
         self._unwritten: list[Expiry] = []
         self.push: Callable[[Expiry], None] = partial(heappush, self._unwritten)
-        """Adds the expiry of a newly written key. This is a partial because a method would slow down every put."""
+        """A function that queues the expiry of a newly written key. It is a partial because a method would slow every put."""
 
     def written(self, left: Sequence[Expiry]) -> None:
         """Record that the backend has indexed every expiry except those in ``left``."""

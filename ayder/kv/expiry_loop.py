@@ -40,7 +40,7 @@ class ExpiryLoop:
         self._clock_ms = clock_ms
 
     async def run(self) -> None:
-        """Run until cancelled."""
+        """Propose the removal of expired keys, whenever this node is the leader, until cancelled."""
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _TICK_MS / 1000))
             now_ms = self._clock_ms()  # followers read it too: the clock can only limit jumps that it observes

@@ -41,7 +41,7 @@ _T = TypeVar("_T")
 
 FORMAT_VERSION: Final = 1
 KEPT: Final = 2
-"""Number of newest exports that ``prune`` always keeps."""
+"""Number of newest KV export files that ``prune`` always keeps."""
 
 _NAME: Final = re.compile(r"kv-([0-9a-fA-F]{16})\.kvx")
 _MAGIC: Final = b"AYKX"
@@ -57,7 +57,7 @@ _TOTALS: Final = struct.Struct("<QQ")
 _ITEMS, _HISTORY, _END = 1, 2, 3
 _PIECE_BYTES: Final = 256 << 10
 _PAUSE_RECORDS, _PAUSE_S = 500, 0.001
-"""A worker sleeps ``_PAUSE_S`` seconds after this many records, to release the GIL to the event loop."""
+"""A worker thread sleeps ``_PAUSE_S`` seconds every ``_PAUSE_RECORDS`` records, so that the event loop can run."""
 _MAX_FRAME_BYTES: Final = 1 << 30
 
 
@@ -71,7 +71,7 @@ def _index_of(name: str) -> LogIndex | None:
 
 
 class KvExports:
-    """The exports in one directory. Called from worker threads, one call at a time."""
+    """The KV export files (full copies of the store) in one directory. Called from worker threads, one at a time."""
 
     def __init__(self, directory: str, files: Files = REAL_FILES) -> None:
         """Use ``directory``, creating it if necessary. Raises ``OSError``."""
@@ -79,7 +79,7 @@ class KvExports:
         self._files = files
         self._poison = Poison()
         self._damaged: set[LogIndex] = set()
-        """Exports known to be corrupt. They remain listed, because log entries may have been removed in reliance on them."""
+        """Indexes of export files known to be corrupt. They stay listed, because the log before them may have been removed."""
         files.mkdir(directory)
         for name in files.listdir(directory):
             if name.startswith("kv-") and name.endswith(".tmp"):
@@ -88,33 +88,33 @@ class KvExports:
 
     @property
     def files(self) -> Files:
-        """The ``Files`` through which exports are written, which may draw on reserved disk space."""
+        """The file access through which export files are written, which may use reserved disk space."""
         return self._files
 
     def indexes(self) -> list[LogIndex]:
-        """Return the log indexes of all exports, newest first."""
+        """Return the log index of every KV export file, newest first."""
         found = (_index_of(name) for name in self._files.listdir(self._directory))
         return sorted((index for index in found if index is not None), reverse=True)
 
     def newest_until(self, limit: LogIndex) -> tuple[LogIndex, str] | None:
-        """Return the index and path of the newest export at or before ``limit``, or ``None``."""
+        """Return the log index and path of the newest KV export file at or before ``limit``, or ``None``."""
         index = next((index for index in self.indexes() if index <= limit), None)
         return None if index is None else (index, self.path(index))
 
     def newest_intact(self) -> LogIndex:
-        """Return the index of the newest export not known to be corrupt, or 0 if there is none."""
+        """Return the log index of the newest KV export file not known to be corrupt, or 0 if there is none."""
         return max((index for index in self.indexes() if index not in self._damaged), default=0)
 
     def is_newest_damaged(self) -> bool:
-        """Return whether the newest export is known to be corrupt and must be replaced."""
+        """Return whether the newest KV export file is known to be corrupt and must be replaced."""
         return bool(self._damaged) and max(self.indexes(), default=0) in self._damaged
 
     def is_damaged(self, index: LogIndex) -> bool:
-        """Return whether the export at ``index`` is known to be corrupt."""
+        """Return whether the KV export file for log index ``index`` is known to be corrupt."""
         return index in self._damaged
 
     def verifies(self, index: LogIndex) -> bool:
-        """Read the export at ``index`` and return whether it is intact, remembering any corruption. Raises ``OSError``."""
+        """Read the KV export file at ``index`` and return whether it is intact, remembering if not. Raises ``OSError``."""
         try:
             with closing(self.open(index)) as export:
                 export.verify(partial(time.sleep, _PAUSE_S))
@@ -125,11 +125,14 @@ class KvExports:
         return True
 
     def path(self, index: LogIndex) -> str:
-        """Return the path of the export at ``index``."""
+        """Return the path of the KV export file for log index ``index``."""
         return f"{self._directory}/{_name(index)}"
 
     def open(self, index: LogIndex) -> ExportReader:
-        """Open the export at ``index``. Raises ``CorruptLog`` if its header is invalid or has another index, or ``OSError``."""
+        """Open the KV export file for log index ``index``.
+
+        Raises ``CorruptLog`` if its header is invalid or names another index, or ``OSError``.
+        """
         reader = ExportReader(self.path(index), self._files)
         if reader.stats.applied_index != index:
             reader.close()
@@ -139,11 +142,13 @@ class KvExports:
         return reader
 
     def write(self, view: KvView, pause: Callable[[], None] = lambda: None, *, overwrite: bool = False) -> LogIndex:
-        """Write an export of ``view`` and return its log index. ``pause`` is called every 500 records and every 256 KiB.
+        """Write the whole store, as seen in ``view``, to an export file and return its log index.
 
-        An intact export at the same index is reused unless ``overwrite`` is true, which erasure needs because that export may
-        contain erased keys. Raises ``StorageFull`` (no file is left behind), ``CorruptLog`` if the file reads back
-        incorrectly, or ``StoragePoisoned``.
+        ``pause`` is called every 500 records and every 256 KiB. An intact export at the same index is reused unless
+        ``overwrite`` is true. Erasure overwrites it, because it may contain erased keys.
+
+        Raises ``StorageFull`` (no file is left behind), ``CorruptLog`` if the file reads back incorrectly, or
+        ``StoragePoisoned``.
         """
         self._poison.check()
         index = view.stats.applied_index
@@ -185,7 +190,7 @@ class KvExports:
             self._files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
-        """Return all exports, for periodic background verification."""
+        """Return a ``Scrub`` for each KV export file, for periodic background verification."""
         return [Scrub(_name(index), partial(self._scrub, index)) for index in self.indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:
@@ -197,14 +202,17 @@ class KvExports:
             yield from reader.scrub()
 
     def prune(self, needed_until: LogIndex) -> None:
-        """Delete all but the newest two and the newest one at or before ``needed_until``. Raises ``OSError``."""
+        """Delete old KV export files, keeping the newest two and the newest one at or before ``needed_until``.
+
+        Raises ``OSError``.
+        """
         base = self.newest_until(needed_until)
         for index in self.indexes()[KEPT:]:
             if base is None or index != base[0]:
                 self._files.unlink(self.path(index))
 
     def remove_before(self, index: LogIndex) -> None:
-        """Delete all exports older than ``index``. Raises ``OSError``."""
+        """Delete all KV export files older than log index ``index``. Raises ``OSError``."""
         for older in self.indexes():
             if older < index:
                 self._files.unlink(self.path(older))
@@ -212,7 +220,7 @@ class KvExports:
 
 
 def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Iterator[bytes]:
-    """Yield the encoded export of ``view`` in chunks of about 256 KiB, calling ``pause`` periodically."""
+    """Yield the contents of a KV export file for ``view`` in chunks of about 256 KiB, calling ``pause`` periodically."""
     head = _HEAD.pack(FORMAT_VERSION, 0, 0, *view.stats)
     crc = crc32c(head)
     yield _MAGIC + crc.to_bytes(_CRC_BYTES, "little") + head

@@ -60,7 +60,7 @@ _IDLE_POLL_S: Final = 0.25
 
 
 class _Verified:
-    """A ``KvView`` that verifies every checksum. An export replaces log entries, so it must not copy corrupt data."""
+    """A ``KvView`` that verifies every checksum. An export file replaces log entries, so it must not copy corrupt data."""
 
     def __init__(self, view: KvView) -> None:
         self._view = view
@@ -79,7 +79,7 @@ class _Verified:
 
 
 class KvFlusher:
-    """Runs one node's flush and export loops. ``exports`` is ``None`` if the log is in memory."""
+    """Writes a node's KV changes to the backend and to export files. ``exports`` is ``None`` for an in-memory log."""
 
     def __init__(self, log: Log, exports: KvExports | None = None) -> None:
         self._store: KvStateMachine = log.state.kv
@@ -138,7 +138,10 @@ class KvFlusher:
                 await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S if dirty_bytes else _IDLE_POLL_S))
 
     async def _try_flush(self) -> bool:
-        """Flush, and return false if the disk is full or the backend is damaged. Only the first failure is logged."""
+        """Flush the KV changes, and return false if the disk is full or the backend is damaged.
+
+        A full disk is logged only when it is first detected.
+        """
         knew = self._store.backend.shortage
         try:
             await self.flush()
@@ -199,7 +202,10 @@ class KvFlusher:
             self._require_undamaged()
 
     async def flush_until(self, index: LogIndex) -> None:
-        """Flush if the backend is behind ``index``. On a full disk, leave it to the next checkpoint; a restart replays more."""
+        """Flush the KV changes if the backend has not reached log index ``index``.
+
+        On a full disk the flush is left to the next checkpoint, so a restart meanwhile has more entries to replay.
+        """
         if self._store.backend.stats.applied_index < index:
             await self._try_flush()
 
@@ -222,7 +228,10 @@ class KvFlusher:
         return index
 
     async def _flush_using_reserve(self) -> LogIndex:
-        """Flush, drawing on the log's reserve if the disk is full, because log space cannot be freed until the flush succeeds."""
+        """Flush the KV changes, using the log's reserved space if the disk is full, and return the log index reached.
+
+        The reserve may be used because log space cannot be freed until the flush succeeds.
+        """
         length = 2 * self._store.dirty_bytes + _MIN_ALLOCATION_BYTES
         for _ in range(_ALLOCATIONS):
             with suppress(StorageFull):
@@ -277,7 +286,11 @@ class KvFlusher:
         return True
 
     def _exported(self, limit: LogIndex) -> tuple[LogIndex, LogIndex, bytes]:
-        """Return the newest intact export's index, and the index and hash of the newest one at or before ``limit``. Blocking."""
+        """Return the log index of the newest intact KV export file, then the index and state hash of the base export.
+
+        The base export is the newest one at or before ``limit``. If it is missing or corrupt, its index is 0. This method
+        blocks.
+        """
         exports = self._exports
         assert exports is not None
         base = exports.newest_until(limit)
@@ -294,7 +307,10 @@ class KvFlusher:
 
     # -- exports --------------------------------------------------------------------------------------------------
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
-        """Export the store unless no key has changed since the newest export. Returns its index, or 0 if the store is unused."""
+        """Write a KV export file unless the newest one is still current, and return the current export's log index.
+
+        Returns 0 if the store has never been used or the log is in memory.
+        """
         if self._exports is None or self._store.state_hash == EMPTY_STATS.state_hash:
             return 0
         _, base, state_hash = await trio.to_thread.run_sync(self._exported, self._store.applied_index)
@@ -326,7 +342,10 @@ class KvFlusher:
             logger.warning("cannot export the KV store: out of space; the export will be retried", extra={"reason": str(full)})
 
     async def _replace_damaged_export_loop(self) -> None:
-        """Replace the newest export if it is corrupt. The log that it covers is gone, and a follower may need it at any time."""
+        """Write a new KV export file whenever the newest one is found to be corrupt.
+
+        The log entries that it covers may have been removed, and a follower may need the export at any time.
+        """
         exports = self._exports
         while exports is not None:
             await trio.sleep_until(next_wake(trio.current_time(), _EXPORT_CHECK_INTERVAL_S))
@@ -362,7 +381,7 @@ class KvFlusher:
             return copy_kv(self._config, self._directory, _Verified(view))
 
     async def drop_exports_before(self, index: LogIndex) -> None:
-        """Delete the exports before ``index``. Both checkpoints must already be past it."""
+        """Delete the KV export files before log index ``index``. Both retained checkpoints must already be past that index."""
         if self._exports is not None and index:
             await trio.to_thread.run_sync(self._exports.remove_before, index)
 
@@ -397,7 +416,7 @@ class KvFlusher:
 
 
 def _write_export(exports: KvExports, backend: KvBackend, needed_until: LogIndex | None, *, overwrite: bool) -> LogIndex:
-    """Write an export and prune old ones. Runs in a worker thread."""
+    """Write a KV export file, delete obsolete ones, and return the new file's log index. Runs in a worker thread."""
     with backend.view() as view:
         index = exports.write(_Verified(view), partial(time.sleep, _EXPORT_PAUSE_S), overwrite=overwrite)
     if needed_until is not None:

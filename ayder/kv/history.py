@@ -19,7 +19,10 @@ _first_revision = attrgetter("first_revision")
 
 
 class ChangeRing:
-    """Runs of changes, oldest first. The buffer exceeds ``max_bytes`` only to hold changes that are not yet flushed."""
+    """A buffer of the latest KV changes, oldest first, grouped by the log entry that made them.
+
+    The buffer exceeds ``max_bytes`` only to hold changes that are not yet flushed.
+    """
 
     def __init__(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
@@ -34,7 +37,7 @@ class ChangeRing:
             self.trim(written_revision)
 
     def trim(self, written_revision: int) -> None:
-        """Evict the oldest runs until the buffer fits in ``max_bytes``, but none after ``written_revision``."""
+        """Evict the oldest changes until the buffer fits in ``max_bytes``, keeping all those after ``written_revision``."""
         runs = self._runs
         while self._size_bytes > self._max_bytes and runs and runs[0].last_revision <= written_revision:
             self._size_bytes -= runs.popleft().size_bytes

@@ -42,18 +42,18 @@ _WINDOW: Final = struct.Struct("<QQ")
 _PLACE: Final = struct.Struct(">Q")
 _SPACE: Final = namespace_prefix("_retries")
 HEADS: Final = _SPACE + b"w"
-"""Prefix of the items that hold the bounds of each namespace's window."""
+"""Key prefix of the internal items that hold the bounds of each namespace's deduplication window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
 _STORED, _DELETED, _ABSENT, _MISMATCH = 1, 2, 3, 4
 """Result codes: stored, deleted, nothing to delete, and version mismatch."""
 TRANSACTION: Final = 5
 """The result code of a transaction (``transactions.py``), whose details are stored after the identity."""
 MAX_EVICTIONS: Final = 8
-"""Maximum number of keys that one command evicts. It exceeds 1 so that a window shrinks when its limits are lowered."""
+"""Maximum number of idempotency keys that one command evicts. It exceeds 1 so that lowered limits shrink a window."""
 
 
 class InternalItems(Protocol):
-    """The part of ``KvStateMachine`` that this module uses."""
+    """The ``KvStateMachine`` methods for applying commands and storing internal items, which clients cannot see."""
 
     def recall(self, key: bytes) -> bytes | None:
         """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
@@ -69,22 +69,26 @@ class InternalItems(Protocol):
 
 
 class Window(NamedTuple):
-    """Deduplication limits: keep the newest ``entries`` keys and all within ``minimum_s``, but none beyond ``maximum_ms``."""
+    """The limits on how many idempotency keys a namespace remembers, and for how long.
+
+    The newest ``entries`` keys are kept, and so is every key younger than ``minimum_s`` seconds. No key is kept for longer
+    than ``maximum_ms``.
+    """
 
     entries: int
     maximum_ms: int
     minimum_s: int = 0
-    """Always 0 below feature level 2, because older releases ignore this byte of the command."""
+    """Minimum time, in seconds, that a key is kept. Always 0 below feature level 2, because older releases ignore it."""
 
     def keeps(self, held: int, age_ms: int) -> bool:
-        """Return whether the oldest of ``held`` keys is kept when another key is added."""
+        """Return whether the oldest of ``held`` idempotency keys, aged ``age_ms``, is kept when another key is added."""
         if age_ms > self.maximum_ms:
             return False
         return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
 
 
 class _Once(NamedTuple):
-    """A decoded KV_ONCE command. The wrapped command is ``payload[position : position + length]``."""
+    """A decoded put or delete with an idempotency key. The wrapped command is ``payload[position : position + length]``."""
 
     digest: bytes
     window: Window
@@ -115,7 +119,7 @@ class Remembered(NamedTuple):
     one: int
     other: int
     identity: bytes
-    """For a transaction, the identity is followed by the encoded outcome."""
+    """The namespace and idempotency key as one stored key. For a transaction, the encoded outcome follows it."""
 
     def answer(self, identity: bytes, digest: bytes) -> KvResult:
         """Return the original result for a retry, or an ``idempotency_key_reused`` error for a different request."""
@@ -169,7 +173,7 @@ def _decode(payload: bytes, position: int, length: int) -> _Once:
 
 # -- deduplication state ------------------------------------------------------------------------------------------
 def apply_once(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
-    """Apply the wrapped command, or return the original result for a retry. Raises like ``InternalItems.apply``."""
+    """Apply a command with an idempotency key, or return a retry's original result. Raises ``CorruptLog`` or ``KvDamaged``."""
     once = _decode(payload, position, length)
     first = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
     if first is not None:
@@ -203,7 +207,7 @@ def _hash(identity: bytes) -> bytes:
 
 
 def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:
-    """Record the first use of an idempotency key and its result. ``details`` must start with the identity."""
+    """Record the first use of an idempotency key and its result. ``details`` must start with ``use.identity``."""
     space = _NAMESPACE.match(use.identity)
     if space is None:
         raise CorruptLog("the idempotency key of a KV command has no namespace")
@@ -219,7 +223,7 @@ def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int
 
 
 def _ends(store: InternalItems, namespace: bytes) -> tuple[int, int]:
-    """Return the first and next sequence numbers of a namespace's window."""
+    """Return the sequence numbers of a namespace's oldest remembered idempotency key and of the next one to be added."""
     first, place = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
     return first, place
 
@@ -234,7 +238,7 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
 
 
 def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:
-    """Evict up to ``max_keys`` of the oldest keys outside the window. Returns the first sequence number still in use."""
+    """Evict up to ``max_keys`` idempotency keys that exceed the limits, and return the oldest remaining sequence number."""
     first, place = ends
     for _ in range(max_keys):
         if first == place:
@@ -255,13 +259,16 @@ def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: W
 
 # -- eviction without a new key -----------------------------------------------------------------------------------
 def held_keys(store: InternalItems, namespace: bytes) -> int:
-    """Return the number of keys in the window of ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    """Return how many idempotency keys are remembered for ``namespace``, given as its key prefix. Raises ``KvDamaged``."""
     first, place = _ends(store, namespace)
     return place - first
 
 
 def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: int) -> bool:
-    """Return whether KV_FORGET would evict any key from ``namespace``, a stored prefix. Raises ``KvDamaged``."""
+    """Return whether a KV_FORGET command would evict any idempotency key from ``namespace``, given as its key prefix.
+
+    Raises ``KvDamaged``.
+    """
     first, place = _ends(store, namespace)
     key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
     if key is None:
@@ -272,12 +279,12 @@ def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: i
 
 
 def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:
-    """Encode a KV_FORGET command, which shrinks a namespace's window after a burst of keys."""
+    """Encode a KV_FORGET command, which evicts a namespace's surplus idempotency keys after a burst of requests."""
     return _FORGET.pack(window.maximum_ms, window.entries, max_keys, window.minimum_s) + namespace
 
 
 def apply_forget(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvExpired:
-    """Apply a KV_FORGET command. Raises like ``InternalItems.apply``."""
+    """Evict a namespace's surplus idempotency keys (a KV_FORGET command). Raises ``CorruptLog`` or ``KvDamaged``."""
     if length <= _FORGET.size:
         raise CorruptLog(f"a command to evict idempotency keys has no namespace ({length} bytes)")
     maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)

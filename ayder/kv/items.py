@@ -70,7 +70,7 @@ class Change(NamedTuple):
     revision: int
     kind: ChangeKind
     key: bytes
-    """Stored key."""
+    """The namespace and key, combined as they are stored in the backend."""
     item: bytes
     log_index: int
     log_time_ms: int
@@ -116,7 +116,10 @@ class ChangeRun:
             yield Change(number, ChangeKind(kind), key, item, self.log_index, self.log_time_ms)
 
     def effects(self) -> bytes:
-        """Return the input to the state hash. Per change: u8 kind, u64 revision, u64 expiry, u32 item checksum, key."""
+        """Return the bytes that these changes add to the state hash, which nodes use to compare their KV state.
+
+        Each change gives: u8 kind, u64 revision, u64 expiry, u32 item checksum, key.
+        """
         return b"".join(
             [
                 _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key  # parts of the item
@@ -137,7 +140,7 @@ class ChangeRun:
 
 
 def encode_item(key: bytes, version: int, expires_at_ms: int, value: bytes) -> bytes:
-    """Encode the item for a stored key."""
+    """Encode a key's version, expiry time and value as an item, with a checksum that also covers the key."""
     covered = _METADATA.pack(version, expires_at_ms) + value
     return _CRC.pack(_checksum(key, covered)) + covered
 

@@ -57,7 +57,7 @@ class Log(Protocol):
 
     @property
     def driver(self) -> _Driver:
-        """The driver of the log."""
+        """The Raft driver, which reports whether this node is ready to act as the leader."""
         ...
 
     @property

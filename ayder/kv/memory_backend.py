@@ -90,7 +90,7 @@ class MemoryKv:
         """Do nothing: the store does not outlive the process."""
 
     def trust(self) -> None:
-        """Do nothing."""
+        """Do nothing: an in-memory store keeps no count of crashes."""
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
@@ -120,13 +120,13 @@ class MemoryKv:
         del history[:drop]
 
     def check_free_space(self) -> None:
-        """Do nothing."""
+        """Do nothing: an in-memory store needs no disk space."""
 
     def sync(self) -> None:
-        """Do nothing."""
+        """Do nothing: an in-memory store has nothing to sync."""
 
     def close(self) -> None:
-        """Do nothing."""
+        """Do nothing: an in-memory store has no files to close."""
 
     # -- worker ---------------------------------------------------------------------------------------------------
     @contextmanager

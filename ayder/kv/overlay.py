@@ -19,13 +19,13 @@ _ENTRY_OVERHEAD_BYTES: Final = 150
 
 
 class Generation:
-    """The changes that will be flushed as one batch."""
+    """A set of applied KV changes that will be flushed to the backend as one batch."""
 
     __slots__ = ("_new_keys", "_sorted_keys", "ended", "expiries", "history", "items", "size_bytes")
 
     def __init__(self) -> None:
         self.items: dict[bytes, bytes | None] = {}
-        """Items by stored key. ``None`` means that the key was removed."""
+        """The encoded item (version, expiry and value) of each changed key, or ``None`` if the key was removed."""
         self.expiries: list[Expiry] = []
         self.ended: list[tuple[int, int]] = []
         self.history: list[ChangeRun] = []
@@ -47,7 +47,7 @@ class Generation:
         self.size_bytes += run.size_bytes
 
     def absorb(self, later: Generation) -> None:
-        """Merge a later generation into this one, so that one batch holds both. The later items take precedence."""
+        """Merge a later set of changes into this one, so that one batch holds both. The later items take precedence."""
         self._new_keys += [key for key in later.items if key not in self.items]
         self.items |= later.items
         self.expiries += later.expiries
@@ -56,12 +56,12 @@ class Generation:
         self.size_bytes += later.size_bytes
 
     def keys_between(self, first: bytes, stop: bytes | None) -> list[bytes]:
-        """Return this generation's keys with ``first <= key < stop``, in order."""
+        """Return the changed keys with ``first <= key < stop``, in order."""
         keys = self._in_order()
         return keys[bisect_left(keys, first) : len(keys) if stop is None else bisect_left(keys, stop)]
 
     def key_from(self, first: bytes) -> bytes | None:
-        """Return this generation's first key at or after ``first``, even if it records a removal."""
+        """Return the first changed key at or after ``first``, even if the change is a removal, or ``None``."""
         keys = self._in_order()
         at = bisect_left(keys, first)
         return keys[at] if at < len(keys) else None
@@ -106,7 +106,7 @@ def _stored(backend: KvBackend, first: bytes, stop: bytes | None, page: int) -> 
 
 
 def _recent(generations: Sequence[Generation], first: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:
-    """Yield the newest item of each key across the generations, in key order."""
+    """Yield each key in the range that has unflushed changes, with its newest item (``None`` if removed), in key order."""
     ranked = [[(key, rank) for key in generation.keys_between(first, stop)] for rank, generation in enumerate(generations)]
     last = None
     for key, rank in merge(*ranked):

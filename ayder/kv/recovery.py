@@ -2,12 +2,12 @@
 
 Everything here blocks, and runs in a worker thread before the node starts serving.
 
-KV data exists in three places: LMDB (at log index K), the exports and the log. All other state is restored from the newest
+KV data exists in three places: LMDB (at log index K), the export files and the log. All other state is restored from the newest
 checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If C < K, the state machine skips
 the commands that the store already has.
 
-If LMDB is corrupt, marked as damaged, or at an index that the log does not continue, it is moved aside and rebuilt from the
-newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a
+If LMDB is corrupt, marked as damaged, or at an index from which the log cannot be replayed, it is moved aside and rebuilt from
+the newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a
 full disk), startup fails and the store is left unchanged.
 
 Invariant: no entry that has been removed from the log changed a key after the newest export (``flusher.py``), so replay can
@@ -63,7 +63,7 @@ _REPLAY_BYTES: Final = 4 << 20
 _FLUSH_BYTES: Final = 8 << 20
 _ITEMS_PER_BATCH: Final = 20_000
 _HISTORY_SHARE: Final = 4
-"""The history is limited to a quarter of the store, so that frequent changes to a few keys cannot fill a small one."""
+"""The history may use one part in this many of ``kv.map_bytes``, so that frequent changes cannot fill a small store."""
 K = TypeVar("K")
 
 
@@ -137,9 +137,9 @@ def prepare_kv(
 
 
 def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str]:
-    """Build a store in a sibling of ``directory`` with only the items of ``view``, and no history or stale pages.
+    """Copy the current items of ``view`` into a new store next to ``directory``, and return the store and its path.
 
-    Raises like ``prepare_kv``.
+    The copy has no history and no stale pages. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
     """
     place = f"{directory}{REPAIRED}{view.stats.applied_index:016x}"
     shutil.rmtree(place, ignore_errors=True)
@@ -172,10 +172,10 @@ def remove_aside(directory: str) -> None:
 
 
 def replace_kv(directory: str, place: str, backend: LmdbKv, *, keep_old: bool = False) -> None:
-    """Replace the store in ``directory`` with one built by ``prepare_kv``. Startup recovers from a crash between the renames.
+    """Replace the store in ``directory`` with the one that ``prepare_kv`` built in ``place``.
 
-    If ``keep_old`` is true, the old store is damaged and is kept for inspection. Otherwise it is deleted, since its log is
-    gone.
+    If ``keep_old`` is true, the old store is damaged and is kept for inspection. Otherwise it is deleted. If a crash
+    interrupts the renames, the next start recovers.
     """
     if keep_old:
         _move_aside(directory)
@@ -195,13 +195,13 @@ def _newest_usable(exports: KvExports, log: LogStore) -> LogIndex:
 
 
 def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
-    """Open LMDB, first rebuilding it if it is damaged or the log does not continue from it."""
+    """Open the LMDB store, first rebuilding it if it is damaged or the log cannot be replayed from its position."""
     try:
         backend = _open(config, directory)
         index = backend.stats.applied_index
         if not _newest_usable(exports, log) <= index <= log.last_index:
             backend.close()
-            raise KvDamaged(f"{directory} is at entry {index}, which the log does not continue")
+            raise KvDamaged(f"{directory} is at entry {index}, but the log cannot be replayed from that entry")
     except KvDamaged as damage:
         logger.error("rebuilding the KV store", extra={"reason": str(damage)})
         _rebuild(config, directory, log, exports)
@@ -242,9 +242,10 @@ def _numbers_aside(directory: str) -> Iterator[int]:
 
 
 def _rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> None:
-    """Install the newest valid export that the log continues, or an empty store if there is none.
+    """Rebuild the KV store from the newest valid export file from which the log can be replayed.
 
-    The old store stays in place until the new one is complete.
+    If there is no such file, the store starts empty, unless ``CorruptLog`` is raised because a damaged export held data that
+    the log no longer has. The old store stays in place until the new one is complete.
     """
     damaged: list[str] = []
     for index in exports.indexes():
@@ -293,7 +294,7 @@ def require_matching_kv(store: KvStateMachine, log: LogStore, checkpoints: Check
 
 
 def install_export(config: KvConfig, directory: str, exports: KvExports, index: LogIndex) -> None:
-    """Replace the store in ``directory``, which must not be open, with the contents of the export at ``index``.
+    """Replace the store in ``directory``, which must not be open, with the KV export file for log index ``index``.
 
     The whole export is verified before the old store is moved aside. After ``CorruptLog``, ``StorageFull`` or ``OSError``,
     the old store is still in place.

@@ -35,7 +35,7 @@ _READ_BYTES: Final = 4 << 20
 
 
 class KvRepair:
-    """Replaces the backend of ``store``, whose files are in ``directory``."""
+    """Rebuilds the damaged backend of ``store``, whose files are in ``directory``, while the node keeps running."""
 
     def __init__(self, config: KvConfig, directory: str, store: KvStateMachine, log: LogStore, exports: KvExports) -> None:
         self._config = config
@@ -80,7 +80,7 @@ class KvRepair:
         )
 
     def _build_from(self, index: LogIndex, stats: KvStats) -> tuple[LmdbKv, str]:
-        """Build a backend from the export at ``index`` (none if 0) and the log after it."""
+        """Build a backend from the KV export file at ``index`` (or from nothing if it is 0) and the log entries after it."""
         backend, place = prepare_kv(
             self._config,
             self._directory,

@@ -58,7 +58,7 @@ class RepairLoop:
         self.progress = ""
         """A human-readable status of the repair."""
         self.hand_over: Callable[[], Awaitable[None]] | None = None
-        """Transfers leadership to another node, if there is one."""
+        """A callback that transfers leadership to another node, if there is one."""
         self._store.on_damage, self._store.repair_now = self._begin, self._repair_now
 
     def _begin(self, reason: str) -> None:
@@ -68,7 +68,10 @@ class RepairLoop:
         self._damaged.set()
 
     async def run(self) -> None:
-        """Run until cancelled. Raises ``LostBytes`` if only other nodes have the data; they repair this one after a restart."""
+        """Repair the store whenever it is reported as damaged, until cancelled.
+
+        Raises ``LostBytes`` if only other nodes still have the data. They repair this node after it restarts.
+        """
         while True:
             await self._damaged.wait()
             self._damaged = trio.Event()

@@ -4,7 +4,7 @@ A snapshot at index C contains an export at or before C, and its sealed segments
 If there is no export, they contain every entry that ever did (``flusher.py``). A follower builds a store at C next to its
 own, so the switch itself is only two renames and an assignment.
 
-After a crash at any point, the next start uses the store only if the log continues from it (``recovery.py``).
+After a crash at any point, the next start uses the store only if the log can be replayed from it (``recovery.py``).
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _EXPORT = f"{CHECKPOINTS}/kv-"
 
 
 class KvSnapshots:
-    """The KV store's ``SnapshotCompanion`` (``node/snapshots.py``). ``directory`` holds the store in use."""
+    """Adds KV data to outgoing snapshots and installs it from received ones. ``directory`` holds the store in use."""
 
     def __init__(self, config: KvConfig, directory: str, exports: KvExports, flusher: KvFlusher, log: LogStore) -> None:
         self._config = config
@@ -42,13 +42,16 @@ class KvSnapshots:
         self._prepared: tuple[LmdbKv, str] | None = None
 
     def names(self, index: LogIndex) -> list[str]:
-        """Return the file name of the export to include in a snapshot at ``index``, as a list that is empty if none is needed."""
+        """Return a list with the name of the KV export file for a snapshot at ``index``, or an empty list if none is needed."""
         wanted = [at for at in self._exports.indexes() if at <= index]
         for at in wanted:
             if self._is_continued(at, newest=at == wanted[0]) and self._exports.verifies(at):
                 return [os.path.basename(self._exports.path(at))]
         if wanted and self._log.first_index > 1:
-            raise LookupError("no intact KV export is continued by the log; a new export will be written")
+            raise LookupError(
+                "cannot build a snapshot yet: there is no intact KV export file from which the log can be replayed; a new "
+                "export will be written"
+            )
         return []
 
     def _is_continued(self, index: LogIndex, *, newest: bool) -> bool:
@@ -59,7 +62,7 @@ class KvSnapshots:
         return newest or self._log.first_index - 1 <= index
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
-        """Build a store at the snapshot's index, next to the one in use."""
+        """Build a KV store from a received snapshot, next to the store in use."""
         if self._prepared is not None:  # left by a snapshot that was never installed
             (backend, place), self._prepared = self._prepared, None
             backend.close()

@@ -89,7 +89,7 @@ class KvEntry(NamedTuple):
     """A key that exists and has not expired."""
 
     key: bytes
-    """Stored key."""
+    """The namespace and key, combined as they are stored in the backend."""
     value: bytes
     version: int
     expires_at_ms: int
@@ -114,7 +114,7 @@ class KvStateMachine:
         self.on_change: Callable[[ChangeRun], None] | None = None
         """Called after each entry that changed a key, with its changes."""
         self.on_begin: Callable[[], None] | None = None
-        """Called when the whole state is replaced, so that any key may have changed."""
+        """A callback that runs when the whole state is replaced, after which any key may have changed."""
         self._history_from = 0
         """The oldest revision that watchers may see (``hide_history``)."""
         self._max_overlay_bytes = _UNLIMITED
@@ -154,7 +154,7 @@ class KvStateMachine:
         self._changes: list[tuple[int, bytes, bytes]] = []
         """Changes of the entry that is being applied: kind, stored key, item (empty: the key was removed)."""
         self._hidden_effects: list[bytes] = []
-        """That entry's effects on internal items (``keep``), which count towards the state hash but not the history."""
+        """The current entry's changes to internal items, which count towards the state hash but not the history."""
         self._recently_expired: dict[bytes, None] = {}
         """The last ``_REMEMBERED_EXPIRIES`` keys that were removed by expiry, oldest first."""
         if self.on_begin is not None:
@@ -204,7 +204,10 @@ class KvStateMachine:
             self._on_overflow()
 
     def mark_at(self, index: LogIndex) -> int:
-        """Return the KV fingerprint for a checkpoint, or 0 if the state is not at ``index`` or has never had any keys."""
+        """Return a fingerprint of the KV state, which a checkpoint stores so that lost KV data can be detected.
+
+        Returns 0 if the state is not at ``index`` or has never had any keys.
+        """
         return int.from_bytes(self.state_hash[:_MARK_BYTES], "little") if self.applied_index == index else 0
 
     def replay(self, entry: LogEntry) -> None:
@@ -223,9 +226,10 @@ class KvStateMachine:
         self.applied(entry)
 
     def apply_to_fence(self, command: StreamCommand, entry: LogEntry) -> bool | None:
-        """Apply a continuous query's command to its fence (``model/fence.py``), which is an internal item.
+        """Apply a continuous query's command to its fence, the internal item that decides which commands take effect.
 
-        Returns whether the fence accepts the command, or ``None`` if the store has already applied this entry.
+        Returns whether the fence (``model/fence.py``) accepts the command, or ``None`` if the store has already applied this
+        entry.
         """
         if entry.index <= self.applied_index:
             return None
@@ -397,7 +401,7 @@ class KvStateMachine:
         return KvEntry(key, item_value(item), version, expires_at_ms)
 
     def has_expired(self, key: bytes) -> bool:
-        """Return whether a key that ``get`` did not find has expired. Returns false if the expiry has been forgotten."""
+        """Return whether a key that ``get`` did not find is missing because it expired. Only recent expiries are known."""
         return key in self._recently_expired or self._current(key) is not None
 
     def page(self, prefix: bytes, after: bytes, limit: int, max_bytes: int) -> KvPage:
@@ -563,13 +567,13 @@ class KvStateMachine:
         self._ring.trim(self.backend.stats.revision)
 
     def thaw(self) -> None:
-        """Merge the frozen batch, which was not written, back into the active generation."""
+        """Return the changes of a batch that could not be written to the pending changes, so that they are flushed later."""
         assert self._frozen is not None
         self._frozen.absorb(self._active)
         self._active, self._frozen = self._frozen, None
 
     def replace_backend(self, backend: KvBackend) -> None:
-        """Switch to another backend whose state equals ``stored``, keeping the unflushed changes."""
+        """Switch to another backend with the same contents as the current one should have, keeping the unflushed changes."""
         assert backend.stats.state_hash == self.stored.state_hash, "the new backend has a different state"
         self.backend, self.damage = backend, ""
         self._expiries = ExpiryQueue(backend, self._is_current)

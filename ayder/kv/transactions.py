@@ -35,7 +35,7 @@ NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)
 
 
 class _StoredOutcome(msgspec.Struct, array_like=True, frozen=True):
-    """The transaction result that is stored after the identity."""
+    """The result of a transaction, as stored with its idempotency key so that a retry can return it."""
 
     outcome: bytes
     versions: tuple[int, ...]
@@ -83,7 +83,7 @@ def _torn() -> CorruptLog:
 
 
 def apply_transaction(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvDecided:
-    """Apply the changes and record the outcome. Raises like ``InternalItems.apply``."""
+    """Apply a transaction's KV changes and record its outcome for retries. Raises ``CorruptLog`` or ``KvDamaged``."""
     if length < _HEAD.size:
         raise _torn()
     digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEAD.unpack_from(payload, position)

@@ -43,9 +43,9 @@ __all__ = ["AofLogStore", "AofOptions"]
 _Result = TypeVar("_Result")
 _MAX_BUFFERS = 512  # pwritev accepts at most 1024 buffers
 _SWITCH_BYTES = 256 << 10
-"""Bytes released from the reserve for the small files written when a snapshot replaces the log."""
+"""Bytes released from the reserved disk space for the small files written when a snapshot replaces the log."""
 _CLEANER_ENTRY_BYTES = 256
-"""Upper bound for the empty commands that the log cleaner appends in order to end a segment."""
+"""Maximum total size, in bytes, of the empty commands that the log cleaner appends in order to end a segment."""
 _NS_PER_MS = 1_000_000
 
 
@@ -74,13 +74,13 @@ class AofLogStore:
         reserve: Reserve,
         is_member: bool,
     ) -> None:
-        """Do not call the constructor directly; use ``open``."""
+        """Wrap an opened log directory. Callers use ``open`` instead of this constructor."""
         log = opened.log
         self.report = log.report
         """The findings and repairs of crash recovery."""
         self._reader = reader
         self._files = reserve.without
-        """File access for client writes, which must not use the reserve. ``reader.files`` may use it."""
+        """File access for client writes, which must not use the reserved disk space. ``reader.files`` may use it."""
         self._reserve = reserve
         self._directory = reader.directory
         self._options = options
@@ -100,7 +100,7 @@ class AofLogStore:
         Until it is synced, an open segment with a lost header is indistinguishable from one that was created but never used.
         """
         self._may_use_reserve = False
-        """Whether the next append may use the reserve on a full disk."""
+        """Whether the next append may use the reserved disk space if the disk is full."""
         self._on_corruption: Callable[[], None] | None = None
         """The corruption callback registered with ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
@@ -167,7 +167,7 @@ class AofLogStore:
         self._is_member = is_member
 
     def _start(self) -> None:
-        """Save the watermark of the recovered log, and reserve disk space."""
+        """Save the position up to which the recovered log is synced (the watermark), and reserve disk space."""
         if self._meta.state.watermark != self._watermark():
             self._watermark_needs_sync = True
             with suppress(StorageFull):
@@ -359,7 +359,7 @@ class AofLogStore:
             raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
     def _index(self, segment: UnsealedSegment, entries: Sequence[LogEntry], starts: list[int], state: HardState | None) -> None:
-        """Update the in-memory index after the entries and the hard state have been synced."""
+        """Update the in-memory index after the entries and the hard state (term and vote) have been synced."""
         if state is not None:
             self._hard_state = state
         if not entries:
@@ -393,7 +393,7 @@ class AofLogStore:
         return segment_limit(self._options.segment_bytes, self._files.free_bytes(self._directory))
 
     def _preallocation(self, files: Files) -> int:
-        """Return the preallocation step: one byte if the space would come from the reserve or is needed to refill it."""
+        """Return how many bytes to preallocate at a time. While disk space is scarce this is 1, so nothing extra is taken."""
         is_scarce = self._reserve.is_short or self._reserve.reclaiming or files is not self._files
         return min(1 if is_scarce else self._max_segment_bytes, self._options.preallocate_bytes)
 
@@ -444,9 +444,9 @@ class AofLogStore:
         return self._may_use_reserve
 
     def _files_for(self, entries: Sequence[LogEntry]) -> Files:
-        """Return the ``Files`` for the next append.
+        """Return the file access for the next append, which determines how much reserved disk space it may use.
 
-        Raises ``StorageFull`` if only reserved space is left and it is off limits.
+        Raises ``StorageFull`` if only reserved space is left and this append may not use it.
         """
         reserve = self._reserve
         if self._may_use_reserve:
@@ -558,7 +558,10 @@ class AofLogStore:
         return self._segment_changes.drop(segment_id)
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Compact a sealed segment. On ``LookupError``, ``StorageFull`` or ``CorruptLog``, the old file is kept."""
+        """Compact a sealed segment and return the number of bytes freed.
+
+        On ``LookupError``, ``StorageFull`` or ``CorruptLog``, the old file is kept.
+        """
         return self._segment_changes.rewrite([segment_id], log_starts)
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
@@ -602,7 +605,10 @@ class AofLogStore:
         return [Scrub(one.name, partial(self._scrub, one)) for one in self._views.current.sealed]
 
     def _scrub(self, segment: SealedSegment) -> Iterator[int]:
-        """Scrub one segment in steps. The file is held open, so a concurrent rewrite cannot swap it mid-scrub."""
+        """Verify one segment's checksums, yielding the number of bytes read at each step.
+
+        The file is held open, so a concurrent rewrite cannot swap it partway through.
+        """
         path = f"{self._directory}/{segment.name}"
         with ExitStack() as held:
 

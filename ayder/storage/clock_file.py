@@ -32,7 +32,10 @@ class _Content(msgspec.Struct):
 
 
 def load_clock(directory: str, files: Files = REAL_FILES) -> ClockReading | None:
-    """Return the saved reading: ``None`` if the file is missing, or a blank reading if it is corrupt. Raises ``OSError``."""
+    """Return the clock reading saved in ``directory``, or ``None`` if there is no ``clock`` file.
+
+    A corrupt file gives a blank reading. Raises ``OSError``, or ``NewerFormat`` for an unknown version.
+    """
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{CLOCK_FILE}"), type=_Content)
     except FileNotFoundError:
@@ -45,6 +48,6 @@ def load_clock(directory: str, files: Files = REAL_FILES) -> ClockReading | None
 
 
 def save_clock(directory: str, reading: ClockReading, files: Files = REAL_FILES) -> None:
-    """Durably replace the file. On ``OSError``, the previous reading is kept."""
+    """Durably save ``reading`` in the directory's ``clock`` file. On ``OSError``, the previous reading is kept."""
     content = _Content(**attrs.asdict(reading))
     replace_file(files, directory, CLOCK_FILE, msgspec.json.encode(content))

@@ -50,7 +50,7 @@ __all__ = [
 
 @attrs.define(slots=True)
 class _ValidEnd:
-    """The end of the valid prefix, which includes the segment's bytes before ``position``."""
+    """The point at which the undamaged beginning of a log ends: byte ``position`` of segment ``segment_id``."""
 
     segment_id: int = 0
     position: int = 0
@@ -92,10 +92,10 @@ def is_marked_unusable(names: list[str]) -> bool:
 def truncate_to_valid_prefix(
     reader: SegmentReader, ids: list[int], dropped: DroppedSegments, meta: MetaFile, incarnation: int, *, thorough: bool
 ) -> bool:  # fmt: skip
-    """Truncate the log to its valid prefix. Returns ``False`` if that is impossible; call ``start_over`` then.
+    """Truncate a damaged log to its longest valid prefix, and return whether that was possible.
 
-    If ``thorough`` is true, sealed segments are read in full instead of only their trailers. Raises ``OSError`` or
-    ``StoragePoisoned``.
+    If it was not, the caller must call ``start_over``. If ``thorough`` is true, sealed segments are read in full instead of
+    only their trailers. Raises ``OSError`` or ``StoragePoisoned``.
     """
     end = _valid_end(reader, ids, dropped, meta.state.cluster_id, thorough=thorough)
     if not end.segment_id or end.compacted:
@@ -146,7 +146,10 @@ def _put_aside(files: Files, directory: str, name: str) -> None:
 
 
 def _make_last(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
-    """If the last segment needs no truncation, rewrite and sync the bytes that only the new watermark will cover."""
+    """Make the last kept segment durable up to ``end`` by rewriting and syncing its bytes after the old watermark.
+
+    A segment that extends beyond ``end`` is left alone, because ``_shorten`` replaces it with a synced copy.
+    """
     fd = reader.files.open(f"{reader.directory}/{segment_name(end.segment_id)}")
     try:
         start = mark.position if mark.segment_id == end.segment_id else 0
@@ -195,11 +198,11 @@ def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, 
 
 
 _Found = tuple[int, _ValidEnd]
-"""A segment's incoming chain checksum and the end of its valid part."""
+"""The checksum of the last frame before a segment, and the point at which the segment's valid data ends."""
 
 
 def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: bool, thorough: bool) -> _Found | None:
-    """Examine a segment through its trailer. Returns ``None`` if there is no valid trailer and a scan is needed."""
+    """Return where a sealed segment's valid data ends, or ``None`` if it has no valid trailer and must be scanned."""
     if newest:
         return None
     name = segment_name(segment_id)
@@ -219,7 +222,7 @@ def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: 
 
 
 def _scanned(reader: SegmentReader, segment_id: int, cluster_id: str) -> _Found | None:
-    """Scan a segment for valid frames. Returns ``None`` if its header or first frame is invalid."""
+    """Scan a segment's frames and return where the valid ones end, or ``None`` if the header or first frame is invalid."""
     fd = reader.files.open(f"{reader.directory}/{segment_name(segment_id)}", write=False)
     try:
         header = SegmentHeader.decode(reader.files.pread(fd, SEGMENT_HEADER_BYTES, 0))

@@ -27,7 +27,10 @@ class _Content(msgspec.Struct):
 
 
 def load_erased(directory: str, files: Files = REAL_FILES) -> LogIndex:
-    """Return the saved log index, or 0 if the file is missing or invalid. Raises ``OSError``."""
+    """Return the log index up to which erasures have been applied to the directory's files.
+
+    Returns 0 if the ``erased`` file is missing or invalid. Raises ``OSError``.
+    """
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{ERASED_FILE}"), type=_Content)
     except (FileNotFoundError, msgspec.MsgspecError, UnicodeDecodeError):
@@ -36,12 +39,12 @@ def load_erased(directory: str, files: Files = REAL_FILES) -> LogIndex:
 
 
 def save_erased(directory: str, until: LogIndex, files: Files = REAL_FILES) -> None:
-    """Durably replace the file. Raises ``OSError``."""
+    """Durably record that erasures up to log index ``until`` have been applied. Raises ``OSError``."""
     replace_file(files, directory, ERASED_FILE, msgspec.json.encode(_Content(until)))
 
 
 def forget_erased(directory: str, files: Files = REAL_FILES) -> None:
-    """Durably remove the file. Raises ``OSError``."""
+    """Durably remove the ``erased`` file, so that the next start scans the whole log again. Raises ``OSError``."""
     with suppress(FileNotFoundError):
         files.unlink(f"{directory}/{ERASED_FILE}")
         files.fsync_dir(directory)

@@ -188,12 +188,12 @@ class Poison:
         self.reason: str | None = None
 
     def check(self) -> None:
-        """Raise ``StoragePoisoned`` if the flag is set."""
+        """Raise ``StoragePoisoned`` if an earlier write or sync has failed."""
         if self.reason is not None:
             raise StoragePoisoned(self.reason)
 
     def raise_for(self, what: str, error: BaseException) -> NoReturn:
-        """Set the flag and raise ``StoragePoisoned``. Only the first failure's reason is kept."""
+        """Mark the store as unusable and raise ``StoragePoisoned``. Only the first failure's reason is kept."""
         if self.reason is None:
             self.reason = f"{what}: {error}"
         raise StoragePoisoned(self.reason) from error
@@ -208,7 +208,7 @@ def pread_exactly(files: Files, fd: int, length: int, position: int) -> bytes:
 
 
 def pread_readable(files: Files, fd: int, length: int, position: int) -> bytes:
-    """Like ``pread``, but return no data on EIO, so that the caller treats bad sectors like a checksum failure."""
+    """Read up to ``length`` bytes, returning no data on EIO so that callers treat a bad sector like a checksum failure."""
     try:
         return files.pread(fd, length, position)
     except OSError as error:

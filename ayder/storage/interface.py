@@ -53,7 +53,7 @@ class RunEntry(NamedTuple):
     """Offset of the run's first record, assigned when the run was applied."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     bytes_before: int
-    """Total bytes of keys and values written to the partition before this run. Subtract two to get the size of a range."""
+    """Bytes of keys and values written to the partition before this run. Two of these values give the size of a range."""
     log_time_ms: int
     position: int
     """Byte position of the run in its segment."""
@@ -62,7 +62,7 @@ class RunEntry(NamedTuple):
 
 
 class RunRead(NamedTuple):
-    """A run's index entry and its checksum-verified bytes."""
+    """A record run that was read from the log: its index entry and its checksum-verified bytes."""
 
     entry: RunEntry
     data: bytes
@@ -101,7 +101,7 @@ class Scrub(NamedTuple):
 
 
 class LogStore(Protocol):
-    """The Raft log, which contains the records, and an index from (partition, offset) to runs."""
+    """The Raft log, which contains the records, with an index from (partition, offset) to runs (record batches)."""
 
     # -- memory ---------------------------------------------------------------------------------------------------
     @property
@@ -146,7 +146,7 @@ class LogStore(Protocol):
         ...
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
-        """Add an applied run to the offset index. Ignored for sealed segments, which are already indexed. Event loop only."""
+        """Add an applied record run to an unsealed segment's offset index; ignore a sealed segment. Event loop only."""
         ...
 
     def forget_partition(self, uid: int) -> None:
@@ -221,27 +221,27 @@ class LogStore(Protocol):
         ...
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
-        """Return the index entry of the run that contains ``offset``, or else of the next run, or ``None`` past the end."""
+        """Return the index entry of the record run that contains ``offset`` (or else the next run), or ``None``."""
         ...
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
-        """Return the first run whose log time is at least ``time_ms``, or ``None`` if all runs are older."""
+        """Return the first record run whose log time is at least ``time_ms``, or ``None`` if all runs are older."""
         ...
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        """Return the last run whose ``bytes_before`` is at most the given value. Size-based retention uses this."""
+        """Return the last record run that starts at most ``bytes_before`` bytes into the partition, or ``None``."""
         ...
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Return the size of the retained runs in a sealed segment. Partitions missing from ``log_starts`` count as deleted."""
+        """Return the bytes of retained records in a sealed segment. Partitions not in ``log_starts`` count as deleted."""
         ...
 
     def drop_segment(self, segment_id: int) -> int:
-        """Durably remove a sealed segment that has no retained runs. Returns the number of bytes freed."""
+        """Durably remove a sealed segment that has no retained records. Returns the number of bytes freed."""
         ...
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Atomically replace a sealed segment with one that has only its retained runs. Returns the number of bytes freed."""
+        """Atomically rewrite a sealed segment with only its retained record runs. Returns the number of bytes freed."""
         ...
 
     def start_over_next(self, reason: str) -> bool:
@@ -282,12 +282,12 @@ class MemberLogStore(LogStore, Protocol):
 
     @property
     def founders(self) -> str:
-        """The value last passed to ``record_founders``, or an empty string for a new log."""
+        """The comma-separated IDs of the cluster's initial voters, or an empty string if they were not recorded."""
         ...
 
     @property
     def had_log(self) -> bool:
-        """Whether this disk lost an earlier log that is not yet repaired. Such a node must not bootstrap a cluster."""
+        """Whether this node lost an earlier log and is not yet repaired. Such a node must not bootstrap a cluster."""
         ...
 
     def on_rot(self, tell: Callable[[], None]) -> None:
@@ -336,7 +336,7 @@ class FillingLogStore(LogStore, Protocol):
     """A log store that prepares disk space between appends."""
 
     def fill_ahead(self) -> None:
-        """Prepare for the next append. The writer thread calls this after each append. Errors are deferred to the next call."""
+        """Prepare disk space for the next append. The writer thread calls this after each append; errors are deferred."""
         ...
 
 
@@ -349,7 +349,7 @@ class CompactingLogStore(LogStore, Protocol):
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Return the size of the unretained runs in any segment. Raises ``LookupError`` or ``CorruptLog``."""
+        """Return the bytes of a segment's record runs that are no longer retained. Raises ``LookupError``, ``CorruptLog``."""
         ...
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
@@ -377,7 +377,7 @@ class CompactingLogStore(LogStore, Protocol):
         ...
 
     def has_room(self) -> bool:
-        """Resize the reserve for deletions, and return whether it is large enough to allow client writes."""
+        """Resize the disk space reserved for deletions, and return whether enough is reserved to allow client writes."""
         ...
 
     def lend_reserve(self) -> None:
@@ -389,7 +389,7 @@ class CompactingLogStore(LogStore, Protocol):
 
     # -- memory ---------------------------------------------------------------------------------------------------
     def take_reserve(self) -> None:
-        """End the loan made by ``lend_reserve``. ``append`` succeeds again as soon as the reserve can be refilled."""
+        """Undo ``lend_reserve``. ``append`` succeeds again as soon as the reserved disk space can be refilled."""
         ...
 
 
@@ -397,10 +397,10 @@ class ErasingLogStore(LogStore, Protocol):
     """A log store that can rewrite sealed segments without erased records. Called from worker threads."""
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
-        """Return whether a sealed segment contains data that matches ``mask``. Raises ``LookupError`` or ``CorruptLog``."""
+        """Return whether a sealed segment holds data that ``mask`` erases. Raises ``LookupError`` or ``CorruptLog``."""
 
     def erase_records(self, segment_id: int, log_starts: Mapping[int, int], mask: Mask) -> None:
-        """Like ``rewrite_segment``, but also replace the records that match ``mask`` with their erased form."""
+        """Compact a sealed segment, replacing the records that match ``mask`` with their erased form."""
 
 
 class Pinnable(Protocol):
@@ -468,7 +468,7 @@ class CheckpointStore(Protocol):
         ...
 
     def newest_until(self, limit: LogIndex | None) -> tuple[LogIndex, bytes] | None:
-        """Like ``newest``, but consider only checkpoints at or before ``limit``, unless it is ``None``."""
+        """Return the index and state of the newest valid checkpoint at or before ``limit`` (``None``: no limit)."""
         ...
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
@@ -480,7 +480,7 @@ class CheckpointStore(Protocol):
         ...
 
     def keys_mark(self, index: LogIndex) -> int:
-        """Return the ``keys_mark`` that was written with the checkpoint at ``index``."""
+        """Return the KV store fingerprint that was saved with the checkpoint at ``index``, or 0 if it is unknown."""
         ...
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:

@@ -28,7 +28,7 @@ class OtherMember(msgspec.Struct, frozen=True):
 
 
 class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
-    """The contents of the ``member`` file."""
+    """The cluster settings that are saved when a running standalone node becomes a cluster member."""
 
     cluster_id: str
     """The log's cluster ID, as 32 hexadecimal digits."""
@@ -48,7 +48,10 @@ class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def load_member(directory: str, files: Files = REAL_FILES) -> MemberFile | None:
-    """Return the file's contents, or ``None`` if it is missing. Raises ``CorruptLog`` (corrupt or too new) or ``OSError``."""
+    """Return the cluster settings in the directory's ``member`` file, or ``None`` if there is no such file.
+
+    Raises ``CorruptLog`` if the file is corrupt or in a newer format, or ``OSError``.
+    """
     path = f"{directory}/{MEMBER_FILE}"
     try:
         found = msgspec.json.decode(read_file(files, path), type=MemberFile)
@@ -65,11 +68,11 @@ def load_member(directory: str, files: Files = REAL_FILES) -> MemberFile | None:
 
 
 def save_member(directory: str, content: MemberFile, files: Files = REAL_FILES) -> None:
-    """Durably replace the file. On ``OSError``, the previous contents are kept."""
+    """Durably save the cluster settings in the ``member`` file. On ``OSError``, the previous contents are kept."""
     replace_file(files, directory, MEMBER_FILE, msgspec.json.encode(content))
 
 
 def remove_member(directory: str, files: Files = REAL_FILES) -> None:
-    """Durably remove the file. Raises ``OSError``."""
+    """Durably remove the directory's ``member`` file. Raises ``OSError``."""
     remove_if_exists(files, f"{directory}/{MEMBER_FILE}")
     files.fsync_dir(directory)

@@ -43,7 +43,7 @@ class _Segment:
     """The frames on the simulated disk, in write order."""
     data: bytearray = attrs.field(factory=lambda: bytearray(_FIRST_POSITION))
     placed: dict[LogIndex, tuple[LogEntry, int]] = attrs.field(factory=dict)
-    """The entries that were not replaced, with the position of their payload."""
+    """The entries that no later append has replaced, by log index, each with the position of its payload."""
     runs: dict[int, list[RunEntry]] = attrs.field(factory=dict)
     blocks: int = 0
     sealed: bool = False
@@ -144,10 +144,10 @@ class MemoryLogStore:
         self.cluster_id = cluster_id
 
     def serve_member(self, is_member: bool) -> None:
-        """Do nothing: an in-memory log is lost at every restart, whether or not the node is a member."""
+        """Ignore whether the node is a cluster member. That affects only the repair of files, and this log has none."""
 
     def on_rot(self, tell: Callable[[], None]) -> None:
-        """Do nothing: this log has no files that could be corrupted."""
+        """Ignore the corruption callback: this log has no files that could be corrupted."""
 
     def mark_damaged(self, incarnation: int) -> None:
         self._check()
@@ -158,7 +158,7 @@ class MemoryLogStore:
         self.damaged = False
 
     def _replay(self, segment: _Segment) -> None:
-        """Rebuild a segment's entry index from its frames. Runs are added later through ``note_run``."""
+        """Rebuild a segment's entry index from its frames. Record runs are indexed later, through ``note_run``."""
         segment.data = bytearray(_FIRST_POSITION)
         segment.placed.clear()
         segment.runs.clear()
@@ -214,7 +214,7 @@ class MemoryLogStore:
         return [segment.info() for segment in self._disk.segments]
 
     def end_segment(self) -> None:
-        """Do nothing: an in-memory log gains nothing from sealing a segment early."""
+        """Ignore the request to start a new segment: an in-memory log gains nothing from sealing one early."""
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
         for segment in self._disk.segments:
@@ -269,7 +269,7 @@ class MemoryLogStore:
             raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
     def release_reserve(self) -> bool:
-        """Return false: this store has no reserve."""
+        """Return false, because this store reserves no disk space that could be released."""
         return False
 
     def idle(self) -> None:
@@ -365,7 +365,7 @@ class MemoryLogStore:
         return len(segment.data)
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Drop the unretained runs from the index. Retained runs keep their positions."""
+        """Drop the record runs that are no longer retained from a segment's index, and return their size in bytes."""
         segment = self._sealed(segment_id)
         before = sum(entry.length for entries in segment.runs.values() for entry in entries)
         segment.runs = _live(segment, log_starts)
@@ -373,7 +373,7 @@ class MemoryLogStore:
         return before - self.live_bytes(segment_id, log_starts)
 
     def start_over_next(self, reason: str) -> bool:
-        """Return false: this log is empty after every restart anyway."""
+        """Ignore the request to restart with an empty log, and return false: this log is empty after every restart."""
         return False
 
     def scrubs(self) -> list[Scrub]:

@@ -48,7 +48,7 @@ DROPPED_FILE = "dropped"
 CORRUPTION_MARKER = "rot"
 """Marker file created when a reader detects corruption, and removed once a restart has verified the whole log."""
 UNUSABLE_MARKER = "useless"
-"""Marker file created when the state that precedes the log is lost. The next start begins with an empty log."""
+"""Marker file created when the state that removed log entries produced is lost. The next start empties the log."""
 LOST_SUFFIX = ".lost"
 """Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
 FORMAT_VERSION = 1
@@ -157,7 +157,10 @@ class DroppedSegments:
 
     @classmethod
     def load(cls, files: Files, directory: str, names: list[str]) -> DroppedSegments:
-        """Load the file if it is in the directory listing ``names``. Raises ``LostBytes`` if it is corrupt."""
+        """Load the list of removed segments, which is empty if the directory listing ``names`` has no ``dropped`` file.
+
+        Raises ``LostBytes`` if the file is corrupt.
+        """
         if DROPPED_FILE not in names:
             return cls(files, directory, [])
         path = f"{directory}/{DROPPED_FILE}"

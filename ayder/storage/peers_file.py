@@ -22,7 +22,7 @@ class _Content(msgspec.Struct):
 
 
 def load_peer_versions(directory: str, files: Files = REAL_FILES) -> dict[str, int]:
-    """Return the saved versions by node ID, or an empty dict if the file is missing or unreadable."""
+    """Return each peer's saved protocol version by node ID, or an empty dict if the file is missing or unreadable."""
     try:
         found = msgspec.json.decode(read_file(files, f"{directory}/{_NAME}"), type=_Content)
     except (OSError, msgspec.MsgspecError, UnicodeDecodeError):
@@ -31,5 +31,5 @@ def load_peer_versions(directory: str, files: Files = REAL_FILES) -> dict[str, i
 
 
 def save_peer_versions(directory: str, versions: dict[str, int], files: Files = REAL_FILES) -> None:
-    """Replace the file durably. Raises ``OSError``."""
+    """Durably save each peer's protocol version in the ``peers`` file. Raises ``OSError``."""
     replace_file(files, directory, _NAME, msgspec.json.encode(_Content(versions)))

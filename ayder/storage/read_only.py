@@ -41,14 +41,14 @@ class ReadOnlyFiles:
         return REAL_FILES.free_bytes(path)
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
-        """Raise ``OSError`` unless the file already contains these bytes, as it does when recovery rewrites data in place."""
+        """Accept a write that would change nothing, as when recovery rewrites data in place. Otherwise raise ``OSError``."""
         return len(data) if self.pread(fd, len(data), position) == data else _refused(fd)
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
         return _refused(fd)
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
-        """Do nothing."""
+        """Do nothing: a read-only check leaves the page cache alone."""
 
     def rename(self, old: str, new: str) -> None:
         _refused(old)
@@ -57,22 +57,22 @@ class ReadOnlyFiles:
         _refused(old)
 
     def fsync(self, fd: int) -> None:
-        """Do nothing."""
+        """Skip the sync, because nothing is ever written."""
 
     def fdatasync(self, fd: int) -> None:
-        """Do nothing."""
+        """Skip the sync, because nothing is ever written."""
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
-        """Do nothing."""
+        """Skip the allocation, because the directory is read-only."""
 
     def ftruncate(self, fd: int, length: int) -> None:
-        """Do nothing."""
+        """Skip the truncation, because the directory is read-only."""
 
     def unlink(self, path: str) -> None:
-        """Do nothing."""
+        """Leave the file in place, because the directory is read-only."""
 
     def fsync_dir(self, path: str) -> None:
-        """Do nothing."""
+        """Skip the directory sync, because nothing is ever written."""
 
     def mkdir(self, path: str) -> None:
-        """Do nothing."""
+        """Skip creating the directory, because nothing may be written."""

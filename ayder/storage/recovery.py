@@ -72,7 +72,7 @@ class TermStarts:
         self._terms: list[Term] = []
 
     def add(self, index: LogIndex, term: Term) -> None:
-        """Record an appended entry."""
+        """Record the term of an appended entry, if the entry starts a new term."""
         if not self._terms or self._terms[-1] != term:
             self._terms.append(term)
             self._starts.append(index)
@@ -121,7 +121,7 @@ class Listing:
 
     @classmethod
     def of(cls, names: list[str], dropped: DroppedSegments) -> Listing:
-        """Classify the names."""
+        """Sort the file names of a log directory into segments, leftovers of interrupted operations and unknown files."""
         listing = cls()
         for name in sorted(names):
             segment_id = segment_id_of(name)
@@ -137,12 +137,12 @@ class Listing:
 
 
 def recover_log(reader: SegmentReader, listing: Listing, dropped: DroppedSegments, meta: MetaState) -> Recovered:
-    """Read all segments, then complete interrupted operations. If it raises ``LostBytes``, nothing was changed."""
+    """Read all segments, complete interrupted operations and return the log. ``LostBytes`` leaves the files unchanged."""
     return _Recovery(reader, dropped, meta).run(listing)
 
 
 class _Recovery:
-    """One pass over the segments, oldest first."""
+    """One crash recovery of a log, which reads the segments once, oldest first."""
 
     def __init__(self, reader: SegmentReader, dropped: DroppedSegments, meta: MetaState) -> None:
         self._reader = reader
@@ -157,9 +157,9 @@ class _Recovery:
         self._floor = 1
         """The lowest index that a frame of an unsealed segment may replace."""
         self._missing_from = 0
-        """The first index whose replacement has yet to be found in an unsealed segment, or 0 if none is missing.
+        """The first index of entries that a sealed segment omits and that no later segment has supplied yet, or 0.
 
-        A sealed segment may omit trailing entries that a later segment replaced.
+        Sealing omits trailing entries that a later segment replaced, so recovery must find their replacements.
         """
 
     def run(self, listing: Listing) -> Recovered:
@@ -278,7 +278,7 @@ class _Recovery:
         return True
 
     def _scan(self, fd: int, segment_id: int) -> UnsealedSegment | None:
-        """Replay a segment's frames. Returns ``None`` if its header or initial hard state frame is invalid."""
+        """Read an unsealed segment's frames and return its index, or ``None`` if its header or first frame is invalid."""
         header = SegmentHeader.decode(self._files.pread(fd, SEGMENT_HEADER_BYTES, 0))
         if header is None:
             return None

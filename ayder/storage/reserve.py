@@ -29,22 +29,25 @@ RESERVE_FILE: Final = "reserve"
 
 _Result = TypeVar("_Result")
 _DISK_FULL: Final = frozenset((errno.ENOSPC, errno.EDQUOT))
-"""Like ``NO_SPACE``, but without EFBIG: freeing space does not help with a file size limit."""
+"""Errors that freeing disk space can cure. EFBIG is not among them, because it reports a file size limit."""
 _BLOCK_BYTES: Final = 4096
 _MIN_STEP_BYTES: Final = 16 << 10
-"""Several blocks, so that one is still free when the write is retried, however fast another program takes them."""
+"""Minimum number of bytes released at a time.
+
+It is several blocks, so that one is still free when the write is retried, however fast another program takes them.
+"""
 _MAX_STEP_BYTES: Final = 1 << 20
 _PIECE_BYTES: Final = 128 << 10
-"""Space is allocated in pieces, because a failed allocation keeps nothing."""
+"""Maximum bytes per allocation. Space is allocated in pieces, because a failed allocation keeps nothing."""
 _SMALL_RESERVE_BYTES: Final = 1 << 20
-"""A configured size above this is capped at half of the free disk space."""
+"""A reserve configured to be larger than this many bytes is capped at half of the free disk space."""
 _MIN_SEGMENT_BYTES: Final = 512 << 10
 _SEGMENTS_THAT_FIT: Final = 8
 _PROBE_S: Final = 0.03
 _PROBE_INTERVAL_S: Final = 3.0
 _FULL_BYTES: Final = 64 << 10
 _LOW_SPACE_SEGMENTS: Final = 64
-"""The reserve grows beyond its configured size only if fewer than this many of the largest segment fit on the disk."""
+"""The reserve exceeds its configured size only if the free space is less than this many times the largest segment."""
 
 
 def segment_limit(configured_bytes: int, free_bytes: int) -> int:
@@ -53,7 +56,7 @@ def segment_limit(configured_bytes: int, free_bytes: int) -> int:
 
 
 class Reserve:
-    """The reserve file of one log directory. Thread-safe."""
+    """The disk space that a log directory holds in its ``reserve`` file for use on a full disk. Thread-safe."""
 
     def __init__(self, files: Files, directory: str, configured_bytes: int) -> None:
         self._files = files
@@ -67,9 +70,9 @@ class Reserve:
             )
         self._configured_bytes = configured_bytes
         self._normal_bytes = configured_bytes
-        """The size that is restored after a write has drawn on the reserve."""
+        """The size, in bytes, to which the reserve is refilled after a write has drawn on it."""
         self._reclaiming_bytes = configured_bytes
-        """The size that is allowed while ``reclaiming``, so that each compaction keeps the space that the next one needs."""
+        """The reserve's target size while ``reclaiming``, so that each compaction keeps the space that the next one needs."""
         self._next_probe = 0.0
         self.held_bytes = 0
         self.reclaiming = False
@@ -88,7 +91,7 @@ class Reserve:
         """File access for compaction and the KV store."""
 
     def load(self) -> None:
-        """Adopt the reserve that an earlier process left."""
+        """Take over the reserve file that an earlier process left, counting its size as already reserved."""
         self.held_bytes = self._stored_bytes()
         self._normal_bytes = max(self._configured_bytes, self.held_bytes)
 
@@ -112,7 +115,7 @@ class Reserve:
         return self.free_bytes < min(_FULL_BYTES, self._configured_bytes // 16)
 
     def resize(self, largest_segment_bytes: int) -> None:
-        """Choose the size for the current segments and free space, then ``refill``."""
+        """Choose the reserve's target size from the largest segment and the free disk space, then refill it."""
         with self._lock:
             wanted = configured = self._configured_bytes
             free = self._files.free_bytes(self._directory)
@@ -154,15 +157,15 @@ class Reserve:
                     self.held_bytes += length
 
     def release(self, length: int) -> None:
-        """Return up to ``length`` bytes to the file system."""
+        """Shrink the reserve by up to ``length`` bytes, returning that space to the file system."""
         with self._lock, suppress(FileNotFoundError), self._opened() as fd:
             self._shrink(fd, max(0, self.held_bytes - length))
 
     def require_uncontested(self) -> None:
-        """Raise ``StorageFull`` if another program takes freed space at once. Sleeps briefly; call it before a large draw.
+        """Raise ``StorageFull`` if another program takes freed space at once. Call this before using much of the reserve.
 
-        Such a program wins a share of all space that changes hands, so one compaction could exhaust the reserve for good. The
-        probe releases a single block and checks that it can be taken back a moment later.
+        Such a program takes part of any space that is released, so one compaction could exhaust the reserve for good. This
+        method releases a single disk block, sleeps briefly, and checks that the block can be reserved again.
         """
         if time.monotonic() >= self._next_probe:
             before = self.held_bytes
@@ -210,7 +213,10 @@ class Reserve:
 
     @contextmanager
     def _opened(self, *, create: bool = False) -> Iterator[int]:
-        """Open the reserve file, and remove it afterwards if it is empty. Raises ``FileNotFoundError`` unless ``create``."""
+        """Yield a descriptor for the reserve file, and remove the file afterwards if it is empty.
+
+        A missing file is created if ``create`` is true, and otherwise raises ``FileNotFoundError``.
+        """
         try:
             fd = self._files.open(self._path)
         except FileNotFoundError:
@@ -227,13 +233,13 @@ class Reserve:
 
 
 def reserve_of(store: object) -> Reserve | None:
-    """Return the log store's reserve, or ``None`` if it has none to share. Plug-in stores need not provide one."""
+    """Return the log store's reserved disk space, or ``None`` if it has none. Plug-in stores need not reserve any."""
     reserve = getattr(store, "reserve", None)
     return reserve if isinstance(reserve, Reserve) else None
 
 
 class ReserveFiles:
-    """``Files`` whose writes draw on a reserve when the disk is full, until ``floor`` bytes of it are left."""
+    """A ``Files`` wrapper whose writes use reserved space when the disk is full, leaving at least ``floor`` bytes."""
 
     def __init__(self, files: Files, reserve: Reserve, floor: int) -> None:
         self._files = files
@@ -248,7 +254,7 @@ class ReserveFiles:
         return self._files.free_bytes(path) + max(0, self._reserve.held_bytes - self._floor)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """Open a file. Creating one may need a new directory block."""
+        """Open a file, using reserved space if the disk is full, because creating a file may enlarge its directory."""
         return self._reserve.draw(partial(self._files.open, path, create=create, write=write), 0, self._floor)
 
     def rename(self, old: str, new: str) -> None:

@@ -36,7 +36,10 @@ __all__ = ["SegmentChanges"]
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
 _CHEAP_COPY_RATIO = 8
-"""A copy this many times smaller than its segment repays the reserve even if another program takes most of the freed space."""
+"""A compacted copy at least this many times smaller than its segment may always use the reserve.
+
+It frees enough space to refill the reserve even if another program takes most of that space.
+"""
 
 
 class SegmentChanges:
@@ -120,7 +123,7 @@ class SegmentChanges:
         self._files.fsync_dir(self._directory)
 
     def rewrite(self, segment_ids: Sequence[int], log_starts: Mapping[int, int], mask: Mask = _NO_MASK) -> int:
-        """Rewrite adjacent sealed segments as one, without unretained runs or erased data. Returns the bytes freed.
+        """Rewrite adjacent sealed segments as one, keeping only retained, unerased records. Returns the bytes freed.
 
         Raises ``ValueError`` if the segments are not adjacent, ``StorageFull``, ``CorruptLog`` (the old files are kept) or
         ``StoragePoisoned``.
@@ -191,7 +194,7 @@ class SegmentChanges:
             yield
 
     def begin_again(self, dropped: DroppedSegments, terms: TermStarts) -> None:
-        """Switch to the metadata of a log that has replaced the previous one."""
+        """Adopt the list of removed segments and the terms of a new log that has replaced the previous one."""
         self._dropped, self._terms = dropped, terms
 
     def verify(self) -> list[str]:
@@ -204,7 +207,10 @@ class SegmentChanges:
             return found
 
     def _change(self, what: str, change: Callable[[], _Result], undo: Callable[[], None] = lambda: None) -> _Result:
-        """Call ``change``, then ``undo`` if the disk is full. Raises ``StorageFull`` (nothing changed) or ``StoragePoisoned``."""
+        """Call ``change`` and return its result. If the disk is full, call ``undo`` and raise ``StorageFull``.
+
+        Any other I/O error raises ``StoragePoisoned``.
+        """
         try:
             try:
                 return change()

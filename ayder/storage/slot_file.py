@@ -23,7 +23,7 @@ class SlotFile(abc.ABC, Generic[_State]):
 
     file_name: ClassVar[str]
     slot_bytes: ClassVar[int]
-    """Maximum record size in bytes."""
+    """Maximum size, in bytes, of the encoded state that one slot holds."""
     slot_step: ClassVar[int]
     """Distance in bytes between the starts of the two slots."""
     lost: ClassVar[str]
@@ -32,7 +32,7 @@ class SlotFile(abc.ABC, Generic[_State]):
     def __init__(
         self, files: Files, directory: str, poison: Poison, fd: int, state: _State, *, sequence: int, stable: int
     ) -> None:
-        """``sequence`` is the number of the latest save, and ``stable`` is the slot that was synced last."""
+        """Wrap an open file. ``sequence`` is the number of the latest save, and ``stable`` is the slot synced last."""
         self._files = files
         self._directory = directory
         self._poison = poison

@@ -40,7 +40,7 @@ MAX_PEERS = 64
 
 @attrs.frozen(slots=True)
 class HighWater:
-    """The highest values observed for one member within one incarnation."""
+    """The highest start count, term and confirmed index observed for one member within one incarnation of its log."""
 
     incarnation: int = 0
     starts: int = 0
@@ -67,10 +67,10 @@ class PeerRecord:
     """The recorded state of one peer."""
 
     run_id: int = 0
-    """The run ID of the peer process that reported most recently, or 0 if none has."""
+    """The random ID of the peer process that reported most recently, or 0 if none has."""
     seen: HighWater = HighWater()
     before: HighWater = HighWater()
-    """The values observed before that process started."""
+    """The values that had been observed for the peer before its current process started."""
 
 
 @attrs.frozen(slots=True)
@@ -85,14 +85,14 @@ class StartRecord:
     committed_index: int = 0
     """The last entry that this node has synced and knows to be committed."""
     committed_term: int = 0
-    """The term of that entry."""
+    """The term of the entry at ``committed_index``."""
     copied_incarnation: int = 0
     """The incarnation that began when the data directory was found to be stale, or 0 if that never happened."""
     peers: tuple[tuple[str, PeerRecord], ...] = ()
 
     @property
     def runs(self) -> tuple[object, ...]:
-        """The fields that must be synced when they change: the start counts and run IDs, but not the indexes."""
+        """The fields that must be synced when they change: start counts and random process IDs, but not log indexes."""
         return (
             self.incarnation, self.starts, self.run_id, self.copied_incarnation,
             [(name, one.run_id, one.seen.incarnation, one.seen.starts) for name, one in self.peers],
@@ -145,7 +145,7 @@ class StartFile(SlotFile[StartRecord]):
         return _decode(data)
 
     def remember(self, record: StartRecord) -> None:
-        """Replace the record, syncing it if it contains a new start. Raises ``StoragePoisoned``."""
+        """Save ``record`` in the ``starts`` file, syncing it if it contains a new start. Raises ``StoragePoisoned``."""
         self.save(record, sync=record.runs != self.state.runs)
 
 

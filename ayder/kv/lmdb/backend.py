@@ -52,7 +52,7 @@ _REVISION: Final = struct.Struct(">Q")
 _HEADROOM_BYTES: Final = 64 << 20
 _MAX_RETRIES: Final = 3
 _PROBE_GROWTH: Final = 8
-"""Factor by which the free space probed for grows with each retry."""
+"""Factor by which each retry of a failed commit increases the amount of free space that it checks for."""
 _SPACE_MARGIN_BYTES: Final = 1 << 20
 _KEPT_FREE_BYTES: Final = 256 << 10
 """On a full disk, puts leave this many bytes of free pages, because deletions also have to write pages."""
@@ -60,7 +60,10 @@ _NOTHING: Final = KvBatch({}, (), (), (), EMPTY_STATS)
 
 
 _READ_ERRORS: Final = (lmdb.Error, struct.error)
-"""Errors that a corrupt page causes. Items have checksums, but corrupt keys in the other trees show only by their length."""
+"""Errors that a corrupt LMDB page causes.
+
+``struct.error`` is included because expiry and history keys have no checksum, so corruption shows only as a wrong length.
+"""
 
 
 class LmdbKv:
@@ -390,7 +393,7 @@ class _View:
             yield _REVISION.unpack(revision)[0], change
 
     def _records(self, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
-        """Yield a tree's records. This consumes ``steps``, so each tree can be iterated only once."""
+        """Yield the records of one LMDB tree. This exhausts the page validator ``steps``, so it works only once per tree."""
         try:
             with self._txn.cursor(tree) as cursor:
                 more = cursor.first()

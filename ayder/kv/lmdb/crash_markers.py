@@ -47,9 +47,10 @@ def condemn(directory: str, reason: str) -> None:
 
 
 def require_intact(directory: str, reason: str = "") -> None:
-    """Raise ``KvDamaged`` if the store is marked as damaged, or is suspect and fails verification.
+    """Raise ``KvDamaged`` if the store is marked as damaged, or if it fails verification.
 
-    A non-empty ``reason`` forces verification. Raises ``OSError`` if the store cannot be read for some other reason.
+    The store is verified only after signs of trouble, such as repeated crashes, or if ``reason`` is not empty. Raises
+    ``OSError`` if the store cannot be read for some other reason.
     """
     try:
         with open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:

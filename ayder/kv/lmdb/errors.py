@@ -62,7 +62,7 @@ def _system_error(error: Exception) -> int:
 
 
 def is_ambiguous(error: Exception) -> bool:
-    """Return whether the error is ambiguous: a corrupt page is one of several possible causes."""
+    """Return whether an LMDB error may be due to a corrupt page but has other possible causes too."""
     return not isinstance(error, OSError) and type(error).__name__ not in _DAMAGE and _system_error(error) == errno.EINVAL
 
 

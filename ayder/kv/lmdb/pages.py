@@ -57,7 +57,7 @@ class Meta(NamedTuple):
 
     @property
     def end(self) -> int:
-        """The end of the last page. The file may be shorter, because pages freed before the commit are never written."""
+        """The file position just after the last page. The file may be shorter, because freed pages may never be written."""
         return (self.last_page + 1) * self.page_bytes
 
 
@@ -72,7 +72,7 @@ class Steps:
         self._left = next(leaves, _FAR)
 
     def take(self) -> None:
-        """Call this before each cursor step. Raises ``KvDamaged`` if the leaf that the cursor may enter next is corrupt."""
+        """Validate pages ahead of the cursor's next move. Raises ``KvDamaged`` if a leaf that it may enter is corrupt."""
         self._left -= 1
         if self._left <= 0:
             self._left += next(self._leaves, _FAR)
@@ -121,21 +121,25 @@ class PageReader:
         return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
 
     def free_pages(self) -> Iterator[tuple[bytes, bytes]]:
-        """Like ``records``, but for LMDB's free list."""
+        """Yield the ``(key, value)`` pairs of LMDB's list of free pages. Raises ``KvDamaged``."""
         root = self.newest_meta().free_root
         return iter(()) if root == _NO_PAGE else self._records(root, _MAX_DEPTH)
 
     # -- trees ----------------------------------------------------------------------------------------------------
     def steps(self, name: bytes, first: bytes, transaction: int) -> Steps:
-        """Return the ``Steps`` for a cursor in tree ``name``, positioned at or after ``first``. Raises ``KvDamaged``.
+        """Return a page validator for a cursor that starts at or after key ``first`` in tree ``name``.
 
-        ``transaction`` is the ID of the commit that the cursor sees.
+        ``transaction`` is the ID of the commit that the cursor sees. Raises ``KvDamaged``.
         """
         root = self._root_of(name, transaction)
         return Steps(iter(()) if root == _NO_PAGE else self._leaves(root, first, _MAX_DEPTH))
 
     def _root_of(self, name: bytes, transaction: int) -> int:
-        """Return a tree's root page, or ``_NO_PAGE`` (check nothing) if it is empty or the meta page has been overwritten."""
+        """Return the root page number of tree ``name`` as of ``transaction``.
+
+        Returns ``_NO_PAGE``, so that no pages are checked, if the tree is empty or that transaction's meta page has been
+        overwritten.
+        """
         known, roots = self._roots
         if known != transaction:
             roots = {}

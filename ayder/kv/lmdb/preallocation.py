@@ -31,7 +31,7 @@ _RESERVE: Final = "reserve"
 _RESERVE_BYTES: Final = 128 << 10
 _BYTES_PER_START: Final = 16 << 10
 _LOW_SPACE_BYTES: Final = 64 << 10
-"""With less free space than this, the disk counts as full. With 16 times as much, the reserve is refilled."""
+"""The disk counts as full with fewer free bytes than this. The reserve is refilled once 16 times as many are free."""
 _PROBE_BYTES: Final = 1 << 20
 _LOCK_BYTES: Final = 8192
 _UNSUPPORTED: Final = frozenset((errno.EOPNOTSUPP, errno.EINVAL))
@@ -58,7 +58,10 @@ class DataFile:
         return os.fstat(self.fd).st_size
 
     def reserve(self, end: int) -> OSError | None:
-        """Preallocate space after ``end``, the end of the data. Returns an out-of-space error, and raises any other error."""
+        """Preallocate disk space after ``end``, the end of the data.
+
+        Returns ``None`` on success, or the error if the disk is full. Any other error is raised.
+        """
         if self.length < end:
             os.ftruncate(self.fd, end)  # takes no space
         error = None
@@ -69,9 +72,10 @@ class DataFile:
         return error
 
     def allocate(self, files: Files, end: int, length: int) -> None:
-        """Allocate about ``length`` bytes through ``files``, if there is space: holes first, then after ``end``.
+        """Allocate about ``length`` bytes of disk space for the file through ``files``, as far as space allows.
 
-        LMDB reuses the lowest free pages first. Raises errors other than lack of space.
+        Holes in the file are filled first, because LMDB reuses the lowest free pages first. Space after ``end`` comes next.
+        Raises any error other than lack of space.
         """
         enough = self._disk_bytes() + length
         while self._first_hole < end and self._disk_bytes() < enough:
@@ -112,7 +116,7 @@ class DataFile:
 
 
 def use_reserve(directory: str) -> None:
-    """If the disk is full, release enough of the reserve for one start. Raises ``OSError``."""
+    """If the disk is full, free enough of the ``reserve`` file for the node to start once. Raises ``OSError``."""
     path = f"{directory}/{_RESERVE}"
     if os.path.exists(path) and _free_bytes(directory) < _LOW_SPACE_BYTES:
         os.truncate(path, max(0, os.stat(path).st_size - _BYTES_PER_START))

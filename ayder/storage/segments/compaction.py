@@ -1,4 +1,6 @@
-"""Compaction: rewrites one or more sealed segments as a single segment, without the runs that retention has removed.
+"""Compaction: rewrites one or more sealed segments as a single segment, without the records that retention removed.
+
+Records are kept or dropped in whole *runs*, each a batch of one partition's records.
 
 The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
@@ -48,12 +50,12 @@ assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAN
 
 
 def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
-    """Return the size of the segment's retained runs."""
+    """Return the size in bytes of the segment's record runs (batches) that are still retained."""
     return _live_runs(segment, log_starts)[1]
 
 
 def dead_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
-    """Return the size of the segment's unretained runs."""
+    """Return the size in bytes of the segment's record runs (batches) that are no longer retained."""
     if isinstance(segment, SealedSegment):
         return segment.run_bytes - live_bytes(segment, log_starts)
     return segment.run_bytes - segment.live_runs(log_starts)[1]
@@ -71,10 +73,10 @@ def compacted_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mappin
 
 
 def _live_runs(segment: SealedSegment, log_starts: Mapping[int, int]) -> tuple[int, int]:
-    """Return the number and total size of the retained runs.
+    """Return the number and total size of the segment's record runs (batches) that are still retained.
 
-    This runs for every segment whenever a log start offset moves, and most segments are fully retained. For those, it reads
-    only the directory and one page per partition; the total size of all runs is cached.
+    This is called for every segment whenever a log start offset moves, and most segments are fully retained. For those, it
+    reads only the footer's list of partitions and one index page per partition; the total size of all runs is cached.
     """
     dead = dead_bytes = 0
     for number, end in enumerate(segment.directory(), 1):
@@ -93,12 +95,12 @@ def _live_runs(segment: SealedSegment, log_starts: Mapping[int, int]) -> tuple[i
 
 
 def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:
-    """Return the first index entry in ``range(first, stop)`` that ends after ``log_start``, or ``stop`` if there is none."""
+    """Return the number of the first record run in ``range(first, stop)`` that ends after ``log_start``, or ``stop``."""
     return bisect_right(range(stop), log_start, lo=first, key=lambda i: words[_STEP * i + BASE_OFFSET] + words[_STEP * i + COUNT])
 
 
 class _IndexedRuns:
-    """Looks up the base offsets of runs, which must be requested in file order.
+    """Looks up the first offset of each record run in a segment. Runs must be requested in file order.
 
     The index lists a partition's runs in the same order, so one cursor per partition is enough. Building a table of all runs
     would hold the GIL, and block the event loop, for a quarter of a second.
@@ -110,7 +112,7 @@ class _IndexedRuns:
         self._stop = {end.uid: end.first_run + end.runs for end in segment.directory()}
 
     def base_offset(self, uid: int, position: int) -> int | None:
-        """Return the run's base offset, or ``None`` if the run is no longer indexed."""
+        """Return the first offset of the record run at byte ``position``, or ``None`` if the run is no longer indexed."""
         number = self._next.get(uid, 0)
         if number >= self._stop.get(uid, 0) or self._words[_STEP * number + POSITION] != position:
             return None
@@ -147,7 +149,7 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
 
 @attrs.define(slots=True)
 class _NewFrames:
-    """The frames written to the new file so far, and their indexes."""
+    """The frames written to the compacted segment so far, with the position and term indexes for its footer."""
 
     seed: int
     """The checksum of the last frame."""
@@ -170,17 +172,17 @@ class _NewFrames:
 
 @attrs.define(slots=True)
 class _LiveRuns:
-    """The retained runs of one source segment, and their positions in the new file."""
+    """The retained record runs (batches) of one segment being compacted, and their positions in the new file."""
 
     segment: SealedSegment
     runs: memoryview
-    """The source segment's RUNS part."""
+    """The source segment's offset index (the RUNS part of its footer), as 64-bit words."""
     live: dict[int, range]
     """For each partition, the range of its retained entries in ``runs``."""
     moved: array[int]
     """The new position of each run in ``runs``, or 0 if the run is dropped."""
     lengths: array[int]
-    """The new length of each run."""
+    """The length in bytes of each record run in the new file. Erasure can change it."""
     mask: Mask
 
     @classmethod
@@ -216,7 +218,7 @@ class _LiveRuns:
                 yield new.add(frame, commands), start
 
     def _command(self, data: bytes, frame_position: int, number: int) -> bytes:
-        """Verify run ``number`` and return the command that contains it, including the command header."""
+        """Verify the record run with index entry ``number``, and return its command with any erased records replaced."""
         position, length = self.runs[_STEP * number + POSITION], self.runs[_STEP * number + LENGTH]
         at = position - frame_position
         start = at - _COMMAND_HEADER.size
@@ -235,7 +237,7 @@ class _LiveRuns:
         return data[start:at] + run
 
     def entries(self, uid: int) -> array[int]:
-        """Return a partition's index entries for the new RUNS part."""
+        """Return a partition's offset index entries, updated with the positions and lengths in the new file."""
         numbers = self.live.get(uid, range(0))
         found = array("q", self.runs[_STEP * numbers.start : _STEP * numbers.stop].tobytes())
         found[POSITION::_STEP] = self.moved[numbers.start : numbers.stop]
@@ -285,7 +287,7 @@ def rewrite_into(
 
 
 def _directory(ends: Sequence[PartitionEnd], sources: Sequence[_LiveRuns]) -> bytes:
-    """Build the new DIRECTORY part: the state of each remaining partition at the end of the newest segment."""
+    """Build the new footer's DIRECTORY part, which gives each remaining partition's state after the newest segment."""
     directory = array("q")
     first = 0
     for end in ends:

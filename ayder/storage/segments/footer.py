@@ -34,11 +34,11 @@ __all__ = [
 
 FORMAT_VERSION = 1
 COMPACTED = 1
-"""Flag of a segment that was rewritten without its unretained runs. Its frames can no longer be read as log entries."""
+"""Flag of a segment that was rewritten with only its retained records. It can no longer be read as log entries."""
 
 BLOCKS, TERMS, RUNS, DIRECTORY = range(4)
 ELEMENT_BYTES = (16, 16, 48, 48)
-"""The element size of each part, in bytes."""
+"""The size in bytes of one element of each footer index: BLOCKS, TERMS, RUNS and DIRECTORY."""
 
 _MAGIC = int.from_bytes(b"AYTR", "little")
 _PAGE_BYTES = 4096
@@ -52,20 +52,20 @@ assert TRAILER_BYTES == 208
 
 
 class Part(NamedTuple):
-    """The location of one footer part in the segment file."""
+    """The location in the segment file of one of the footer's four indexes."""
 
     position: int
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     """The number of elements."""
     crc: int
-    """The checksum of the whole part, including its page checksums."""
+    """The checksum of the whole footer index, including its page checksums."""
     length: int
-    """The number of bytes."""
+    """The size of the footer index in bytes, including page padding and checksums."""
 
 
 @attrs.frozen(slots=True)
 class Trailer:
-    """The last ``TRAILER_BYTES`` of a sealed segment."""
+    """The fixed-size record at the end of a sealed segment, which summarises it and locates its footer indexes."""
 
     segment_id: int
     flags: int
@@ -89,7 +89,7 @@ class Trailer:
 
     @property
     def compacted(self) -> bool:
-        """Whether the segment was rewritten without its dead runs."""
+        """Whether the segment was rewritten with only its retained records."""
         return bool(self.flags & COMPACTED)
 
     @property
@@ -150,18 +150,18 @@ def _salt(own_chain: int, part: int, page: int) -> int:
 
 
 class FooterWriter:
-    """Writes the four parts in order, in chunks, so that a large index is never held in memory twice."""
+    """Writes a segment footer's four indexes in order, in chunks, so that a large one is never held in memory twice."""
 
     def __init__(self, write: Callable[[bytes, int], None], position: int, own_chain: int) -> None:
         """Start the footer at ``position``. ``write(data, position)`` must write to the segment file."""
         self._write = write
         self._own_chain = own_chain
         self.position = position
-        """The file position of the next part."""
+        """The file position at which the next footer index will be written."""
         self.parts: tuple[Part, ...] = ()
 
     def add(self, chunks: Iterable[bytes | bytearray]) -> None:
-        """Write the next part. Each chunk must contain whole elements."""
+        """Write the next of the footer's four indexes. Each chunk must contain whole elements."""
         part = len(self.parts)
         start = self.position
         size = crc = page = 0
@@ -189,7 +189,7 @@ class FooterWriter:
 
 
 def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, own_chain: int) -> bytes:
-    """Encode the first ``pages`` pages of ``data`` with their checksums. The last page of a part may be short."""
+    """Encode the first ``pages`` pages of ``data`` with their checksums. The last page of a footer index may be short."""
     found = []
     for number in range(pages):
         body = bytes(data[number * step : (number + 1) * step])
@@ -200,12 +200,12 @@ def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, o
 
 
 def page_of(part: int, element: int) -> int:
-    """Return the number of the page that contains an element."""
+    """Return the number of the page that contains element ``element`` of the footer index ``part``."""
     return element // (_PAGE_CAPACITY // ELEMENT_BYTES[part])
 
 
 def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
-    """Return a page's position, its length and the number of its first element."""
+    """Return a footer page's file position, its length and the number of its first element."""
     per_page = _PAGE_CAPACITY // ELEMENT_BYTES[part]
     first = page * per_page
     left = where.count - first

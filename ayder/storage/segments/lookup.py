@@ -34,9 +34,9 @@ _Result = TypeVar("_Result")
 Segment = SealedSegment | UnsealedSegment
 
 _GAP_BYTES = 16 << 10
-"""Runs separated by no more than this many bytes are read together, which is cheaper than another system call."""
+"""Record runs separated by at most this many bytes are read together, which is cheaper than another system call."""
 _MAX_COMBINED_READ_BYTES = 1 << 20
-"""Maximum size of a combined read."""
+"""Maximum size, in bytes, of one read that fetches several record runs."""
 _READ_AHEAD_BYTES = 64 << 10
 """Minimum read size for log entries."""
 
@@ -49,7 +49,7 @@ class View:
     unsealed: tuple[UnsealedSegment, ...] = ()
 
     _sealed_complete_from: LogIndex = attrs.field(init=False, repr=False, eq=False)
-    """The first index of the gap-free series of sealed segments that ends at the unsealed ones, or 0 if there is none."""
+    """The first log index in the unbroken series of uncompacted sealed segments just before the unsealed ones, or 0."""
 
     @_sealed_complete_from.default
     def _find_sealed_complete_from(self) -> LogIndex:
@@ -63,7 +63,7 @@ class View:
         return first
 
     copied: frozenset[int] = attrs.field(init=False, repr=False, eq=False)
-    """IDs of sealed segments whose runs have been copied into an earlier, merged segment, and which only await removal."""
+    """IDs of sealed segments whose records have been copied into an earlier, merged segment, and which await removal."""
 
     @copied.default
     def _find_copied(self) -> frozenset[int]:
@@ -98,7 +98,7 @@ class View:
 
 
 class Views:
-    """Holds the current view, which all threads share.
+    """Holds the current ``View`` (the list of segments), which all threads share.
 
     Both the writer thread and workers derive new views from the current one, and the lock prevents lost updates. Readers
     fetch the current view atomically, without that lock.
@@ -159,7 +159,7 @@ class Views:
 
 
 def _sealed_table(segment: SealedSegment, uid: int) -> PagedRuns | None:
-    """Return a partition's offset index in a sealed segment, or ``None`` if it has no runs there."""
+    """Return a partition's offset index in a sealed segment, or ``None`` if it has no records there."""
     end = segment.partition(uid)
     return PagedRuns(segment, end.first_run, end.runs) if end and end.runs else None
 
@@ -184,7 +184,7 @@ def _open_tables(view: View, uid: int) -> list[tuple[UnsealedSegment, RunTable]]
 
 
 def _runs_from(view: View, uid: int, offset: int) -> Iterator[tuple[Segment, RunEntry]]:
-    """Yield ``(segment, run)`` for a partition's runs, starting with the one that contains ``offset``."""
+    """Yield ``(segment, index entry)`` for a partition's record runs, starting with the one that contains ``offset``."""
     tables = _open_tables(view, uid)
     if not tables or tables[0][1].word(0, BASE_OFFSET) > offset:
         yield from _sealed_runs_from(view.sealed, uid, offset)
@@ -261,7 +261,7 @@ def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_reco
 
 
 def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
-    """Return the end of the group of runs, starting at ``at``, that can be fetched with one read."""
+    """Return the index just after the last of the record runs from ``chosen[at]`` onwards that one read can fetch."""
     segment, first = chosen[at]
     end = first.position + first.length
     for stop in range(at + 1, len(chosen)):
@@ -293,7 +293,7 @@ def _verified(reader: SegmentReader, segment: Segment, uid: int, entry: RunEntry
 
 # -- entries --------------------------------------------------------------------------------------------------------
 def read_from(reader: SegmentReader, first: LogIndex, last: LogIndex, max_bytes: int, view: View) -> list[LogEntry]:
-    """Return the entries in ``first..last`` that one read of about ``max_bytes`` fetches from the segment of ``first``."""
+    """Return the leading entries of ``first..last``, using one read of about ``max_bytes`` from a single segment."""
     segment, positions, end = _positions(view, first, last)
     start = positions[0]
     fits = len(positions)

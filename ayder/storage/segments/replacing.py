@@ -27,7 +27,7 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 __all__ = ["Change", "is_changed", "replace_payloads"]
 
 Change = Callable[[Frame, bytes], bytes]
-"""Returns a frame's new payload, which must have the same commands in the same order. Only their bodies may differ."""
+"""A function that returns a frame's new payload. It may change command bodies, but not their number or order."""
 _BLOCK_WORDS = ELEMENT_BYTES[BLOCKS] // 8
 
 
@@ -67,7 +67,7 @@ def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Ch
 
 
 class _Moved:
-    """Tracks the frames written so far and updates the indexes with their new positions."""
+    """Tracks the frames of a rewritten segment, and updates the footer indexes with their new positions."""
 
     def __init__(self, segment: SealedSegment, seed: int) -> None:
         self.seed = seed
@@ -108,6 +108,6 @@ class _Moved:
 
 
 def _runs(old: bytes, new: bytes) -> dict[int, tuple[int, int]]:
-    """Map each run's position in the old payload to its position and length in the new one."""
+    """Map each record run's position in the old payload to its position and length in the new one."""
     pairs = zip(decode_block(old), decode_block(new), strict=True)
     return {before: (after, length) for (tag, before, _, _), (_, after, length, _) in pairs if tag == RUN}

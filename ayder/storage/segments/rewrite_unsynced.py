@@ -29,16 +29,22 @@ def rewrite_in_place(files: Files, fd: int, position: int, end: int) -> None:
         try:
             data = pread_exactly(files, fd, min(_CHUNK_BYTES, end - position), position)
         except EOFError as error:
-            raise OSError(errno.EIO, f"a file became shorter while it was read: {error}") from error
+            raise OSError(
+                errno.EIO,
+                "a log or snapshot file became shorter while it was read for rewriting; check the disk, and that no other "
+                f"process changes the data directory: {error}",
+            ) from error
         write_exactly(files, fd, data, position)
         position += len(data)
 
 
 def rewrite_unsynced_tail(files: Files, fd: int, header: SegmentHeader, end: int, chain: int, mark: Watermark) -> int:
-    """Rewrite the data after ``mark`` in the newest segment, whose frames end at ``end`` with checksum ``chain``.
+    """Rewrite the newest segment's possibly unsynced data (everything after ``mark``), and return its size in bytes.
 
-    Returns the number of bytes rewritten. The caller must sync before advancing the watermark. Raises ``OSError``, including
-    when the pages were evicted meanwhile and the disk holds different data; the next start recovers from that data.
+    The segment's frames end at byte ``end`` with checksum ``chain``. The caller must sync before advancing the watermark.
+
+    Raises ``OSError`` on an I/O error, or if the pages were evicted meanwhile and the disk holds different data. In the
+    second case, the next start recovers from the data on disk.
     """
     start, seed = (mark.position, mark.chain) if mark.segment_id == header.segment_id else (0, header.seed)
     if start == end:

@@ -21,16 +21,16 @@ RUN_ENTRY_WORDS = RUN_ENTRY_BYTES // _WORD.size
 _pack = _ENTRY.pack
 
 BASE_OFFSET, COUNT, BYTES_BEFORE, LOG_TIME_MS, POSITION, LENGTH = range(RUN_ENTRY_WORDS)
-"""Word positions within an entry, in the order of ``RunEntry``'s fields."""
+"""The position of each 64-bit field within an offset index entry, in the order of ``RunEntry``'s fields."""
 
 
 def pack_entry(entry: RunEntry) -> bytes:
-    """Return the 48-byte encoding of an entry, which is used both in memory and in footers."""
+    """Return the 48-byte encoding of an offset index entry, which is used both in memory and in footers."""
     return _pack(*entry)
 
 
 class RunTable(Protocol):
-    """The index entries of one partition in one segment, in offset order."""
+    """The offset index of one partition in one segment: one entry per record run (batch), in offset order."""
 
     @property
     def count(self) -> int:
@@ -64,16 +64,16 @@ class PackedRuns:
 
 
 def first_after(table: RunTable, offset: int) -> int:
-    """Return the number of the run that contains ``offset``, or else of the next run, or ``count`` if there is none."""
+    """Return the number of the record run that contains ``offset``, or else of the next run, or else ``table.count``."""
     word = table.word
     return bisect_right(range(table.count), offset, key=lambda i: word(i, BASE_OFFSET) + word(i, COUNT))
 
 
 def first_at_time(table: RunTable, time_ms: int) -> int:
-    """Return the number of the first run whose log time is at least ``time_ms``, or ``count`` if all are older."""
+    """Return the number of the first record run with a log time of at least ``time_ms``, or else ``table.count``."""
     return bisect_left(range(table.count), time_ms, key=lambda i: table.word(i, LOG_TIME_MS))
 
 
 def last_at_bytes(table: RunTable, bytes_before: int) -> int:
-    """Return the number of the last run whose ``bytes_before`` is at most the given value, or -1 if there is none."""
+    """Return the number of the last record run that starts at most ``bytes_before`` bytes into the partition, or -1."""
     return bisect_right(range(table.count), bytes_before, key=lambda i: table.word(i, BYTES_BEFORE)) - 1

@@ -68,20 +68,20 @@ class SegmentReader:
 
 
 class PartitionEnd(NamedTuple):
-    """The state of a partition at the end of a segment: an element of the directory (``footer.py``)."""
+    """The state of a partition at the end of a sealed segment, as stored in the footer's DIRECTORY part."""
 
     uid: int
     end_offset: int
     first_run: int
-    """The number of the partition's first entry in the RUNS part."""
+    """The number of the partition's first entry in the segment's offset index (the footer's RUNS part)."""
     runs: int
-    """The number of entries that the partition has in the RUNS part."""
+    """The number of record runs (batches) that the partition has in this segment."""
     last_bytes_before: int
     last_time_ms: int
 
 
 def _partition_ends(words: memoryview) -> list[PartitionEnd]:
-    """Decode directory elements from their words."""
+    """Decode the per-partition elements of a footer's DIRECTORY part from their 64-bit words."""
     size = ELEMENT_BYTES[DIRECTORY] // _WORD_BYTES
     values = words.tolist()
     return [PartitionEnd(*values[at : at + size]) for at in range(0, len(values), size)]
@@ -95,7 +95,7 @@ class SealedSegment:
     def __init__(self, reader: SegmentReader, name: str, trailer: Trailer, size_bytes: int) -> None:
         self._reader = reader
         self._run_bytes = -1
-        """Cached total size of all runs, or -1 if it has not been computed."""
+        """Cached total size in bytes of the segment's record runs, or -1 if it has not been computed."""
         self.generation = next(_generations)
         self.name = name
         self.trailer = trailer
@@ -111,7 +111,7 @@ class SealedSegment:
         return self._reader.read(self, length, position)
 
     def page(self, part: int, element: int) -> tuple[memoryview, int]:
-        """Return the verified page that contains an element, and the number of the page's first element."""
+        """Return the verified footer page that contains an element of index ``part``, and the page's first element number."""
         where = self.trailer.parts[part]
         number = footer.page_of(part, element)
         position, length, first = footer.page_span(where, part, number)
@@ -123,18 +123,18 @@ class SealedSegment:
         return page, first
 
     def element(self, part: int, i: int) -> list[int]:
-        """Return the words of element ``i`` of a part."""
+        """Return the 64-bit words of element ``i`` of the footer index ``part``."""
         page, first = self.page(part, i)
         words = ELEMENT_BYTES[part] // _WORD_BYTES
         return page[words * (i - first) : words * (i - first + 1)].tolist()
 
     def word(self, part: int, i: int, field: int) -> int:
-        """Return one word of element ``i`` of a part."""
+        """Return one 64-bit word of element ``i`` of the footer index ``part``."""
         page, first = self.page(part, i)
         return page[ELEMENT_BYTES[part] // _WORD_BYTES * (i - first) + field]
 
     def slices(self, part: int, first: int, count: int) -> Iterator[memoryview]:
-        """Yield the words of ``count`` elements starting at ``first``, one verified page at a time, bypassing the cache."""
+        """Yield ``count`` elements of a footer index from ``first`` on, one verified page at a time, bypassing the cache."""
         where = self.trailer.parts[part]
         words = ELEMENT_BYTES[part] // _WORD_BYTES
         stop = first + count
@@ -158,7 +158,7 @@ class SealedSegment:
             raise CorruptLog(f"{self._reader.directory}/{self.name}, byte {position}: {error}") from error
 
     def part(self, part: int) -> memoryview:
-        """Return all words of a part."""
+        """Return the whole footer index ``part`` as 64-bit words."""
         words = bytearray()
         for found in self.slices(part, 0, self.trailer.parts[part].count):
             words += found.cast("B")
@@ -166,7 +166,7 @@ class SealedSegment:
 
     @property
     def run_bytes(self) -> int:
-        """The total size of the segment's runs in bytes, computed on first use."""
+        """The total size of the segment's record runs in bytes, computed on first use."""
         if self._run_bytes < 0:
             pages = self.slices(RUNS, 0, self.trailer.parts[RUNS].count)
             self._run_bytes = sum(sum(words[LENGTH::RUN_ENTRY_WORDS]) for words in pages)
@@ -174,7 +174,7 @@ class SealedSegment:
 
     # -- partitions -----------------------------------------------------------------------------------------------
     def partition(self, uid: int) -> PartitionEnd | None:
-        """Return a partition's directory element, or ``None`` if the partition did not exist."""
+        """Return a partition's state at the end of this segment, or ``None`` if the partition did not exist then."""
         total = self.trailer.parts[DIRECTORY].count
         i = bisect_left(range(total), uid, key=lambda i: self.word(DIRECTORY, i, 0))
         if i == total:
@@ -183,11 +183,14 @@ class SealedSegment:
         return end if end.uid == uid else None
 
     def directory(self) -> list[PartitionEnd]:
-        """Return all directory elements."""
+        """Return the state of every partition at the end of this segment."""
         return _partition_ends(self.part(DIRECTORY))
 
     def readable_directory(self) -> tuple[list[PartitionEnd], str]:
-        """Return the readable directory elements and a description of the first corrupt page (empty if there is none)."""
+        """Return the partition states that can be read from the footer, skipping corrupt pages.
+
+        The second value describes the first corrupt page, and is empty if there is none.
+        """
         try:
             return self.directory(), ""
         except CorruptLog as error:

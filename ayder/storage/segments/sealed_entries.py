@@ -19,7 +19,10 @@ __all__ = ["sealed_entries"]
 
 
 def sealed_entries(directory: str, names: Sequence[str], after: LogIndex, files: Files = REAL_FILES) -> Iterator[LogEntry]:
-    """Yield the verified entries after ``after`` from ``names`` (oldest first). Raises ``CorruptLog`` or ``OSError``."""
+    """Yield the verified log entries after index ``after`` from the segment files ``names``, given oldest first.
+
+    Raises ``CorruptLog`` or ``OSError``.
+    """
     reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
     try:
         for name in names:

@@ -20,7 +20,7 @@ from ayder.storage.segments.segment import UnsealedSegment
 __all__ = ["seal_file"]
 
 _NEVER = (-1, -1)
-"""``last_bytes_before`` and ``last_time_ms`` of a partition that has never had a run."""
+"""The ``last_bytes_before`` and ``last_time_ms`` of a partition that has never had any records."""
 _BLOCKS_PER_CHUNK = 4096
 
 
@@ -31,8 +31,8 @@ def seal_file(
     """Write a full segment's footer and trailer. Returns the trailer and the file size. Raises ``OSError``.
 
     ``terms`` lists the first index and term of each term in the segment. ``end_offsets`` maps each live partition to its next
-    offset at the end of the segment. ``older`` is the previous segment's directory, and ``all_known`` is false if part of
-    that directory is corrupt.
+    offset at the end of the segment. ``older`` holds the partition states from the previous segment's footer, and
+    ``all_known`` is false if some of those could not be read.
     """
     fd = files.open(path)
     try:
@@ -73,7 +73,7 @@ def _sealed_trailer(segment: UnsealedSegment, terms: Sequence[tuple[LogIndex, Te
 
 
 def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
-    """Yield the BLOCKS part in chunks."""
+    """Yield, in chunks, the footer's BLOCKS part, which maps each log index to the position of its frame."""
     for at in range(0, len(segment.positions), _BLOCKS_PER_CHUNK):
         blocks = array("q")
         for index, position in enumerate(segment.positions[at : at + _BLOCKS_PER_CHUNK], segment.start + at):

@@ -38,12 +38,15 @@ assert SEGMENT_HEADER_BYTES == 64
 _UNLIMITED = 1 << 62
 """The value of ``allocated`` when preallocation is not in use."""
 _SMALL_BYTES = 256 << 10
-"""Zeros are written ahead only after appends up to this size. For larger ones, the journal commit is negligible."""
+"""Zeros are written ahead only after appends of up to this many bytes.
+
+Doing so saves a file system journal commit, whose cost is negligible for larger appends.
+"""
 _MIN_FILL_BYTES = 128 << 10
 _APPENDS_FILLED = 4
-"""Zeros are written for at least this many appends of the last one's size, while the node is responding to clients."""
+"""Minimum number of future appends, each as large as the last one, for which zeros are written ahead."""
 PAUSE_PARTITIONS, PAUSE_S = 100, 0.001
-"""A worker that iterates over partitions sleeps ``PAUSE_S`` seconds after this many, to release the GIL to the event loop."""
+"""A worker thread sleeps ``PAUSE_S`` seconds every ``PAUSE_PARTITIONS`` partitions, so that the event loop can run."""
 _NAME = re.compile(r"seg-([0-9a-f]{16})\.log")
 
 
@@ -82,7 +85,7 @@ class SegmentHeader:
 
     @property
     def seed(self) -> int:
-        """The seed of the first frame: the checksum of the header."""
+        """The checksum of the header, which the first frame includes to start the segment's checksum chain."""
         return int.from_bytes(self.encode()[-4:], "little")
 
     @classmethod
@@ -110,7 +113,7 @@ class UnsealedSegment:
     """
 
     generation = 0
-    """Always 0, because the file cannot be replaced before the segment is sealed."""
+    """The number that distinguishes rewritten versions of a file. It is 0, because an unsealed file is never rewritten."""
 
     __slots__ = (
         "blocks", "first_time_ms", "header", "last_time_ms", "name", "positions", "run_bytes", "runs", "segment_id", "start",
@@ -125,9 +128,9 @@ class UnsealedSegment:
         """The index of the entry at ``positions[0]``."""
         self.positions = array("Q")
         self.runs: dict[int, bytearray] = {}
-        """Packed index entries by partition (``run_index.py``)."""
+        """Each partition's encoded offset index entries (``run_index.py``), one per record run."""
         self.run_bytes = 0
-        """Total size of all runs added with ``note_run``, including those of deleted topics."""
+        """Total size in bytes of all record runs added with ``note_run``, including those of deleted topics."""
         self.tail = SEGMENT_HEADER_BYTES
         """The end of the last synced frame."""
         self.tail_chain = header.seed
@@ -169,7 +172,10 @@ class UnsealedSegment:
         self.run_bytes += entry.length
 
     def forget_runs(self, log_starts: Mapping[int, int]) -> None:
-        """Drop unretained runs from the index, except each partition's newest: the footer needs its time and byte count."""
+        """Drop the record runs that are no longer retained from the offset index.
+
+        Each partition's newest run is kept, because the footer needs its time and byte count.
+        """
         for uid, log_start in log_starts.items():
             packed = self.runs.get(uid)
             if packed:
@@ -178,7 +184,7 @@ class UnsealedSegment:
                 self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers continue with the old buffer
 
     def live_runs(self, log_starts: Mapping[int, int]) -> tuple[int, int]:
-        """Return the number and total size of the retained runs. Called from worker threads."""
+        """Return the number and total size of the record runs that are still retained. Called from worker threads."""
         count = size = 0
         for number, (uid, packed) in enumerate(self.runs.copy().items(), 1):
             if number % PAUSE_PARTITIONS == 0:
@@ -191,7 +197,7 @@ class UnsealedSegment:
         return count, size
 
     def table(self, uid: int) -> PackedRuns | None:
-        """Return a partition's offset index, or ``None`` if it has no runs in this segment."""
+        """Return a partition's offset index, or ``None`` if it has no records in this segment."""
         packed = self.runs.get(uid)
         return PackedRuns(packed) if packed else None
 
@@ -205,7 +211,10 @@ class SegmentWriter:
     __slots__ = ("_files", "_filled", "_last_length", "_poison", "allocated", "fd", "path", "step", "tail")
 
     def __init__(self, files: Files, poison: Poison, path: str, fd: int, *, tail: int, allocated: int, step: int) -> None:
-        """``tail`` is the next write position, ``allocated`` the file size, and ``step`` the preallocation unit (0: none)."""
+        """Append to ``fd`` from position ``tail``.
+
+        ``allocated`` is the file size, and ``step`` is the number of bytes to preallocate at a time (0 for none).
+        """
         self._files = files
         self._poison = poison
         self.step = step
@@ -255,8 +264,9 @@ class SegmentWriter:
             poison.raise_for(f"removing {path}", error)
 
     def use(self, files: Files, step: int) -> None:
-        """Set the ``Files`` for subsequent writes, which determines whether they may use the reserve, and the preallocation
-        unit.
+        """Set the file access and the preallocation unit for later writes.
+
+        ``files`` determines whether those writes may use the reserved disk space.
         """
         self._files, self.step = files, step
 
@@ -308,7 +318,7 @@ class SegmentWriter:
         self.tail += length
 
     def allocate(self, length: int) -> None:
-        """Preallocate ``length`` more bytes, rounded up to a multiple of the step if possible. Raises ``StorageFull``."""
+        """Preallocate ``length`` more bytes, rounded up to the preallocation unit if possible. Raises ``StorageFull``."""
         if not self.step:
             return
         needed = self.tail + length

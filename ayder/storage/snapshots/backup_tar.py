@@ -59,17 +59,17 @@ class BackupPart(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The first member of a backup archive, which gives its format, origin and list of parts."""
+    """The first file in a backup archive, which gives the backup's format, its origin and the files that it contains."""
 
     format: int
     release: str
     """The release that wrote the backup. Informational only."""
     created_ms: _Count
-    """Wall-clock creation time in milliseconds since the Unix epoch. Also used as every member's modification time."""
+    """Wall-clock creation time in milliseconds since the Unix epoch. Also the modification time of every archived file."""
     node_id: str
     """The node from which the backup was taken."""
     clustered: bool
-    """Whether that node was a cluster member."""
+    """Whether the node from which the backup was taken was a cluster member."""
     cluster_id: Annotated[str, msgspec.Meta(pattern="^[0-9a-f]{32}$")]
     index: _Count
     term: _Count
@@ -80,7 +80,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def set(self) -> Manifest:
-        """The manifest of the snapshot set. Raises ``CorruptLog`` if the parts do not form a valid set."""
+        """The snapshot manifest for the backup's files. Raises ``CorruptLog`` if they do not form a valid snapshot."""
         parts = tuple(Part(part.name, part.size, int(part.crc32c, 16)) for part in self.parts)
         manifest = Manifest(
             index=self.index,
@@ -99,7 +99,7 @@ class _Version(msgspec.Struct):
 
 
 def make_backup_manifest(manifest: Manifest, *, release: str, created_ms: int, node_id: str, clustered: bool) -> BackupManifest:
-    """Build the backup manifest for a snapshot set."""
+    """Build a backup's manifest from the manifest of the snapshot that the backup contains."""
     return BackupManifest(
         format=FORMAT_VERSION,
         release=release,
@@ -136,16 +136,17 @@ def _padding(size: int) -> bytes:
 
 
 def _trailer(size: int, crc: int, created_ms: int) -> bytes:
-    """Return the final member and the end-of-archive blocks."""
+    """Return the end of a backup: the ``ayder-backup.complete`` file and tar's end-of-archive blocks."""
     text = b"ayder backup, complete\nbytes %d\ncrc32c %08x\n" % (size, crc)
     return _header(COMPLETE, len(text), created_ms) + text + _padding(len(text)) + _END
 
 
 def archive_pieces(manifest: BackupManifest, read: Callable[[int, int, int], bytes]) -> Iterator[bytes]:
-    """Yield a backup archive in chunks of at most ``PIECE_BYTES``. ``read(part, offset, length)`` supplies the parts.
+    """Yield a backup archive in chunks of at most ``PIECE_BYTES``.
 
-    Propagates errors from ``read``, and raises ``CorruptLog`` if a part does not match its checksum in the manifest. In both
-    cases the archive is left without its final member.
+    ``read(part, offset, length)`` supplies the contents of file number ``part`` in the manifest, and its errors propagate.
+    Raises ``CorruptLog`` if a file does not match its checksum in the manifest. After any error, the archive lacks its
+    completion marker.
     """
     crc = size = 0
     for piece in filter(None, _before_trailer(manifest, read)):  # consumers would mistake an empty chunk for the end
@@ -176,7 +177,7 @@ def _before_trailer(manifest: BackupManifest, read: Callable[[int, int, int], by
 # -- reading ----------------------------------------------------------------------------------------------------------
 @attrs.frozen(slots=True)
 class _Place:
-    """The position of a part in the archive."""
+    """A backed-up file and the byte position of its contents in the archive."""
 
     part: Part
     position: int
@@ -217,7 +218,7 @@ class Archive:
         return CorruptLog(f"{self.path} is not a valid backup: {what}")
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
-        """Return the manifest and the position of the first part's header."""
+        """Return the backup's manifest and the position of the tar header that follows it."""
         head = self._files.pread(self._fd, _BLOCK, 0)
         if head.startswith(_COMPRESSED):
             raise self._damage("it is compressed: uncompress it first")
@@ -253,7 +254,7 @@ class Archive:
             raise self._damage(f"{COMPLETE} does not match the preceding data")
 
     def _before_parts(self) -> bytes:
-        """Verify and return all bytes before the first part."""
+        """Verify the manifest's tar header and padding, and return all bytes before the first backed-up file."""
         first = next(iter(self.places.values())).position - _BLOCK
         data = self._files.pread(self._fd, first, 0)
         size = int(data[_SIZE_FIELD], 8)
@@ -262,7 +263,7 @@ class Archive:
         return data
 
     def _check_part(self, place: _Place, at: int, crc: int) -> int:
-        """Verify a part's header, contents and padding. Returns the archive's running checksum at the end of the part."""
+        """Verify one backed-up file's tar header, contents and padding, and return the archive's checksum so far."""
         part = place.part
         header = self._files.pread(self._fd, _BLOCK, at)
         if header != _header(part.name, part.size, self.manifest.created_ms):
@@ -280,36 +281,36 @@ class Archive:
         return crc32c(padding, crc)
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of a part in 1 MiB chunks. Raises ``OSError``."""
+        """Yield the contents of the backed-up file ``name`` in 1 MiB chunks. Raises ``OSError``."""
         place = self.places[name]
         for at in range(0, place.part.size, _READ_BYTES):
             yield self._files.pread(self._fd, min(_READ_BYTES, place.part.size - at), place.position + at)
 
     def size_of(self, name: str) -> int:
-        """Return the size of a part in bytes."""
+        """Return the size in bytes of the backed-up file ``name``."""
         return self.places[name].part.size
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read ``length`` bytes of a part, or fewer at its end. Raises ``OSError``."""
+        """Read ``length`` bytes of the backed-up file ``name``, or fewer at its end. Raises ``OSError``."""
         place = self.places[name]
         return self._files.pread(self._fd, max(0, min(length, place.part.size - position)), place.position + position)
 
 
 class ArchiveFiles(ReadOnlyFiles):
-    """The parts of an archive as read-only files, so that code for data directories can read them without unpacking."""
+    """Presents a backup's contents as read-only files, so that code for data directories can read it without unpacking."""
 
     def __init__(self, archive: Archive) -> None:
         self._archive = archive
         self._names = list(archive.places)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        """Return a pseudo-descriptor that is valid only for this object."""
+        """Open a file in the backup, and return a pseudo-descriptor that is valid only for this object."""
         if create or path not in self._archive.places:
             raise FileNotFoundError(errno.ENOENT, "the backup has no such part", path)
         return self._names.index(path)
 
     def close(self, fd: int) -> None:
-        """Do nothing."""
+        """Do nothing: a pseudo-descriptor holds no resources."""
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         return self._archive.read(self._names[fd], length, position)

@@ -166,7 +166,10 @@ class FileCheckpointStore:
             self._poison.raise_for(f"writing a checkpoint to {self._directory}", error)
 
     def _remove_older(self) -> bool:
-        """Free space by deleting older checkpoints, provided the newest is intact. A new one lets more of the log be freed."""
+        """Free space for a new checkpoint by deleting the older ones, and return whether any were deleted.
+
+        Nothing is deleted unless the newest checkpoint is intact.
+        """
         newest, *older = self._indexes() or [0]
         if not older or self._read(newest) is None:
             return False
@@ -228,7 +231,7 @@ class MemoryCheckpointStore:
         return []
 
     def keys_mark(self, index: LogIndex) -> int:
-        """Return 0: an in-memory KV store can only be lost together with the checkpoints."""
+        """Return 0 (no KV fingerprint). None is needed: an in-memory KV store is lost only together with the checkpoints."""
         return 0
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:

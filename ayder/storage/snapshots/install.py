@@ -61,7 +61,7 @@ _INSTALL_HEADER = struct.Struct("<HHIQQQ")
 
 
 def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
-    """Return whether parts of a snapshot have been received but not yet installed. Raises ``OSError``."""
+    """Return whether files of a snapshot have been received but not yet installed. Raises ``OSError``."""
     try:
         return bool(files.listdir(f"{data_directory}/{INCOMING}/{LOG}"))
     except FileNotFoundError:
@@ -74,7 +74,7 @@ def is_installing(data_directory: str) -> bool:
 
 
 class IncomingSet:
-    """The parts of a snapshot set received so far. Called from worker threads, one call at a time."""
+    """The files (parts) of a snapshot that have been received so far. Called from worker threads, one call at a time."""
 
     def __init__(self, data_directory: str, files: Files = REAL_FILES) -> None:
         """Create the ``incoming`` directories. Call ``finish_switch`` first. Raises ``OSError``."""
@@ -84,9 +84,9 @@ class IncomingSet:
             files.mkdir(self._directory + name)
 
     def begin(self, manifest: Manifest) -> list[int]:
-        """Start or resume receiving a set, and return the number of bytes already present for each part.
+        """Start or resume receiving a snapshot, and return the number of bytes already present for each of its files.
 
-        Parts of other sets are removed. Raises ``StorageFull`` or ``OSError``.
+        Files left from other snapshots are removed. Raises ``StorageFull`` or ``OSError``.
         """
         same = set(manifest.parts) & set(self._earlier())
         wanted = {part.name for part in same} | {part.name + _INCOMPLETE for part in same}
@@ -100,9 +100,9 @@ class IncomingSet:
         return [self._resume(part) for part in manifest.parts]
 
     def _resume(self, part: Part) -> int:
-        """Return the number of bytes of a part that are already present.
+        """Prepare to resume receiving one snapshot file, and return the number of its bytes that are already on disk.
 
-        An incomplete part is rewritten in place, because an earlier sync of it may have failed
+        The bytes of an incomplete file are rewritten in place, because an earlier sync of them may have failed
         (``segments/rewrite_unsynced.py``).
         """
         here = self._here(part)
@@ -117,7 +117,7 @@ class IncomingSet:
         return here
 
     def _earlier(self) -> tuple[Part, ...]:
-        """Return the parts of the previously received set, or none if its manifest is missing or corrupt."""
+        """Return the files listed in the saved manifest of an earlier transfer, or none if it is missing or corrupt."""
         try:
             return Manifest.decode(read_file(self._files, f"{self._directory}/{_MANIFEST}")).parts
         except (FileNotFoundError, CorruptLog):
@@ -140,12 +140,12 @@ class IncomingSet:
         return 0
 
     def is_complete(self, part: Part) -> bool:
-        """Return whether the part is complete, verified and durable."""
+        """Return whether a snapshot file has been fully received, verified and synced."""
         where, name = part.name.split("/")
         return name in self._files.listdir(f"{self._directory}/{where}")
 
     def write(self, part: Part, offset: int, data: bytes) -> None:
-        """Write the next bytes of a part. Raises ``StorageFull``, ``OSError``."""
+        """Write received bytes of a snapshot file at ``offset``. Raises ``StorageFull`` or ``OSError``."""
         path = f"{self._directory}/{part.name}{_INCOMPLETE}"
         with _StorageFullFor(path):
             fd = _open_or_create(self._files, path)
@@ -155,7 +155,10 @@ class IncomingSet:
                 self._files.close(fd)
 
     def complete(self, part: Part) -> bool:
-        """Verify a fully received part and make it durable. If it is corrupt, remove it and return false. Raises ``OSError``."""
+        """Verify and sync a fully received snapshot file, and return whether it is intact.
+
+        A corrupt file is removed. Raises ``OSError``.
+        """
         path = f"{self._directory}/{part.name}"
         fd = _open_or_create(self._files, path + _INCOMPLETE)
         try:
@@ -170,15 +173,15 @@ class IncomingSet:
         return True
 
     def read(self, name: str) -> bytes:
-        """Return the contents of a complete part. Raises ``OSError``."""
+        """Return the contents of a fully received snapshot file. Raises ``OSError``."""
         return read_file(self._files, f"{self._directory}/{name}")
 
     def path(self, name: str) -> str:
-        """Return the path that a complete part has before the switch."""
+        """Return the path that a fully received snapshot file has until the snapshot is installed."""
         return f"{self._directory}/{name}"
 
     def check(self, manifest: Manifest) -> None:
-        """Raise ``CorruptLog`` unless all parts are complete and form a log that can be continued. May raise ``OSError``."""
+        """Raise ``CorruptLog`` unless all snapshot files have arrived and form one unbroken log. May raise ``OSError``."""
         missing = [part.name for part in manifest.parts if not self.is_complete(part)]
         if missing:
             raise CorruptLog(f"parts of the snapshot at {manifest.index} are missing: {missing[:3]}")
@@ -192,7 +195,9 @@ class IncomingSet:
 
 
 def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardState, files: Files = REAL_FILES) -> None:
-    """Perform steps 1 and 2 of the switch on the writer thread. All parts must be complete; ``finish_switch`` must follow.
+    """Commit to replacing the log with a received snapshot (steps 1 and 2 in the module docstring).
+
+    Runs on the writer thread. All snapshot files must be complete, and ``finish_switch`` must be called next.
 
     Raises ``StorageFull`` (nothing has changed), ``CorruptLog`` if the segments do not end where the manifest says, or
     ``OSError``.
@@ -206,7 +211,10 @@ def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardStat
 
 
 def continuation(trailer: Trailer, manifest: Manifest, hard_state: HardState) -> tuple[str, bytes, Watermark]:
-    """Return the name, initial contents and watermark of the segment that follows a set ending with ``trailer``."""
+    """Return the name, initial contents and watermark of the new open segment that follows a snapshot.
+
+    ``trailer`` is the trailer of the snapshot's last segment.
+    """
     segment_id = trailer.segment_id + 1
     header = SegmentHeader(segment_id, manifest.index + 1, trailer.chain_out, trailer.cluster_id, manifest.log_time_ms)
     frame, chain = encode_hard_state(header.seed, manifest.index, hard_state)
@@ -268,7 +276,9 @@ def _decode_install(data: bytes) -> tuple[Manifest, Watermark]:
 
 
 def finish_switch(data_directory: str, files: Files = REAL_FILES) -> LogIndex | None:
-    """Perform steps 3 to 6 of the switch if step 2 was reached. Returns the new log's last index, or ``None`` otherwise.
+    """Replace the log with the snapshot that ``prepare_switch`` committed to (steps 3 to 6 in the module docstring).
+
+    Returns the new log's last index, or ``None`` if no installation is pending.
 
     The writer thread calls this after ``prepare_switch``, and every start calls it before opening the log. If it raises
     ``CorruptLog`` or ``OSError``, the next start retries.
@@ -321,7 +331,7 @@ def _point_meta(files: Files, directory: str, cluster_id: str, mark: Watermark) 
 
 
 def _sweep(files: Files, incoming: str) -> None:
-    """Remove the files of a set that was discarded, or installed and therefore linked elsewhere."""
+    """Remove the received files of a snapshot that was discarded, or that was installed and so is linked elsewhere."""
     for where in (LOG, CHECKPOINTS):
         files.mkdir(f"{incoming}/{where}")
         for name in files.listdir(f"{incoming}/{where}"):

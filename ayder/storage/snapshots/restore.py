@@ -43,19 +43,19 @@ class RestorableSet(Protocol):
     """A snapshot set that can be read file by file, such as a backup."""
 
     path: str
-    """The location of the set, for use in messages."""
+    """The location of the snapshot or backup, for use in messages."""
     set: Manifest
 
     def size_of(self, name: str) -> int:
-        """Return the size of a part in bytes."""
+        """Return the size in bytes of the snapshot file ``name``."""
         ...
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of a part in chunks. Raises ``CorruptLog`` or ``OSError``."""
+        """Yield the contents of the snapshot file ``name`` in chunks. Raises ``CorruptLog`` or ``OSError``."""
         ...
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read a range of bytes from a part. Raises ``CorruptLog`` or ``OSError``."""
+        """Read a range of bytes from the snapshot file ``name``. Raises ``CorruptLog`` or ``OSError``."""
         ...
 
 
@@ -103,7 +103,10 @@ def write_directory(
     files: Files = REAL_FILES,
     finish: Callable[[], None] = _nothing,
 ) -> None:
-    """Like ``restore_archive``, for a directory that is already locked and empty. Raises ``CorruptLog`` or ``OSError``."""
+    """Restore ``archive`` into a data directory that the caller has locked and found empty.
+
+    The arguments are those of ``restore_archive``. Raises ``CorruptLog`` or ``OSError``.
+    """
     write_pieces(files, f"{data_directory}/{RESTORING}", iter((archive.path.encode() + b"\n",)))
     files.fsync_dir(data_directory)
     for where in (LOG, CHECKPOINTS):
@@ -134,7 +137,7 @@ def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, file
 
 
 def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: Callable[[bytes], bytes]) -> Iterator[bytes]:
-    """Yield a part's contents, with the transformed state or the new cluster ID substituted."""
+    """Yield one file's contents for the restore, with a checkpoint's state transformed or a segment's cluster ID set."""
     if part.name == archive.set.checkpoint:
         checkpoint = archive.read(part.name, part.size, 0)
         index, data = read_checkpoint(checkpoint)

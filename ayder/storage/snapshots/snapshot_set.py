@@ -35,7 +35,7 @@ from ayder.storage.snapshots.checkpoints import checkpoint_name
 __all__ = ["CHECKPOINTS", "LOG", "Manifest", "Part", "Pinnable", "PinnedSet", "SnapshotSets", "crc_of_file", "pinned_files"]
 
 LOG, CHECKPOINTS = "log", "checkpoints"
-"""The subdirectories of a data directory that may contain parts."""
+"""The subdirectories of a data directory that may contain the files of a snapshot."""
 OUTGOING = "outgoing"
 FORMAT_VERSION = 1
 
@@ -72,12 +72,12 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of all parts."""
+        """The total size of the snapshot's files, in bytes."""
         return sum(part.size for part in self.parts)
 
     @property
     def checkpoint(self) -> str:
-        """The name of the part that holds the state."""
+        """The name of the snapshot's checkpoint file, relative to the data directory."""
         return f"{CHECKPOINTS}/{checkpoint_name(self.index)}"
 
     @property
@@ -123,7 +123,7 @@ class Manifest:
         return manifest
 
     def check(self) -> None:
-        """Raise ``CorruptLog`` if a part's name is invalid or duplicated, or a required part is missing."""
+        """Raise ``CorruptLog`` if a file name is invalid or duplicated, or if the checkpoint or all segments are missing."""
         names = [part.name for part in self.parts]
         strange = [name for name in names if not _NAME.fullmatch(name)]
         if strange or len(set(names)) != len(names):
@@ -139,10 +139,13 @@ class PinnedSet:
     manifest: Manifest
     _files: Files
     _paths: list[str]
-    """The path of each part, in the order of the manifest."""
+    """The path of the hard link to each snapshot file, in the order of the manifest."""
 
     def read(self, part: int, offset: int, length: int) -> bytes:
-        """Read from a part. Raises ``LookupError`` if the range is invalid, or ``OSError`` (for example, after ``release``)."""
+        """Read ``length`` bytes from file number ``part`` of the snapshot.
+
+        Raises ``LookupError`` if the range is invalid, or ``OSError`` (for example, after ``release``).
+        """
         if part >= len(self._paths) or offset + length > self.manifest.parts[part].size:
             raise LookupError(
                 f"bytes {offset} to {offset + length} of part {part} are out of range for this set of {len(self._paths)} parts"
@@ -156,13 +159,16 @@ class PinnedSet:
             self._files.close(fd)
 
     def release(self) -> None:
-        """Remove the links, freeing the space of any files that were deleted while pinned. Raises ``OSError``."""
+        """Remove the snapshot's hard links, freeing the space of any files deleted meanwhile. Raises ``OSError``."""
         for path in self._paths:
             remove_if_exists(self._files, path)
 
 
 def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
-    """Return the link names of all unreleased sets. A process never reuses a name. Raises ``OSError``."""
+    """Return the names of the hard links that unreleased snapshots hold. A process never reuses a name.
+
+    Raises ``OSError``.
+    """
     try:
         return set(files.listdir(f"{data_directory}/{OUTGOING}"))
     except FileNotFoundError:
@@ -170,10 +176,10 @@ def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
 
 
 class SnapshotSets:
-    """Pins snapshot sets in one data directory. Called from worker threads."""
+    """Creates snapshots of one data directory by hard-linking (pinning) their files. Called from worker threads."""
 
     def __init__(self, data_directory: str, files: Files = REAL_FILES) -> None:
-        """Remove the pins of an earlier process. Raises ``OSError``."""
+        """Use ``data_directory``, removing the snapshot hard links that an earlier process left. Raises ``OSError``."""
         self._data = data_directory
         self._directory = f"{data_directory}/{OUTGOING}"
         self._files = files
@@ -181,7 +187,7 @@ class SnapshotSets:
         self._links = 0
         """Number of links created so far, which is used to name them."""
         self._known: dict[tuple[str, int], Part] = {}
-        """The last set's parts by file name and generation, so that each segment is checksummed once instead of once per set."""
+        """The last snapshot's files by name and generation, so that each segment is checksummed only once."""
         try:
             names = files.listdir(self._directory)
         except FileNotFoundError:
@@ -192,10 +198,13 @@ class SnapshotSets:
     def pin(
         self, store: Pinnable, index: LogIndex, term: Term, log_time_ms: int, membership: bytes, extra: Iterable[str] = ()
     ) -> PinnedSet:
-        """Pin the set for the checkpoint at ``index``. ``extra`` names other files in ``checkpoints/`` to include.
+        """Hard-link the files of the snapshot at checkpoint ``index`` so that they cannot change, and return the snapshot.
 
-        Reads every part that was not in the previous set. Calls are serialised. Raises ``LookupError`` if the sealed segments
-        do not end at ``index``, or ``OSError`` (``FileNotFoundError`` if a file has already been removed).
+        ``extra`` names other files in ``checkpoints/`` to include. Every file that was not in the previous snapshot is read
+        to compute its checksum. Calls are serialised.
+
+        Raises ``LookupError`` if the sealed segments do not end at ``index``, or ``OSError`` (``FileNotFoundError`` if a file
+        has already been removed).
         """
         with self._lock:
             self._files.mkdir(self._directory)

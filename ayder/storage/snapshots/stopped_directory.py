@@ -58,7 +58,7 @@ def locked_for_reading(directory: str) -> Iterator[None]:
 
 @attrs.frozen
 class StoppedLog:
-    """The log that the next start would find."""
+    """A stopped node's log, as its next start would recover it."""
 
     meta: MetaState
     recovered: Recovered
@@ -95,23 +95,23 @@ def open_stopped_log(directory: str) -> Iterator[StoppedLog]:
 
 @attrs.define
 class DirectorySet:
-    """Files of the data directory at ``path`` as a ``RestorableSet``."""
+    """Presents the files of the data directory at ``path`` as a snapshot that can be restored (``RestorableSet``)."""
 
     path: str
     set: Manifest
 
     def size_of(self, name: str) -> int:
-        """Return the size of a part in bytes."""
+        """Return the size in bytes of the snapshot file ``name``."""
         return os.path.getsize(f"{self.path}/{name}")
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of a part in 1 MiB chunks. Raises ``OSError``."""
+        """Yield the contents of the snapshot file ``name`` in 1 MiB chunks. Raises ``OSError``."""
         with open(f"{self.path}/{name}", "rb") as file:
             while piece := file.read(_READ_BYTES):
                 yield piece
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read up to ``length`` bytes of a part."""
+        """Read up to ``length`` bytes of the snapshot file ``name``."""
         with open(f"{self.path}/{name}", "rb") as file:
             file.seek(position)
             return file.read(length)
