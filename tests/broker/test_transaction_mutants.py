@@ -64,7 +64,7 @@ MUTANTS: dict[str, tuple[Any, str, Any]] = {
 def test_every_mutant_is_detected(mutant: str, monkeypatch: pytest.MonkeyPatch) -> None:
     owner, name, mistake = MUTANTS[mutant]
     monkeypatch.setattr(owner, name, mistake)
-    search: Callable[[Any], Any] = drawn(400, phases=(Phase.generate,), stateful_step_count=40)
+    search: Callable[[Any], Any] = drawn(4000, phases=(Phase.generate,), stateful_step_count=40)  # stops at the first failure
     assert isinstance(search, settings)
     with pytest.raises((AssertionError, BaseExceptionGroup)):
         run_state_machine_as_test(Serial, settings=search)

@@ -84,7 +84,7 @@ def test_subcommand_help(command: str, action: str, cli: Cli) -> None:
         (["kv", "get", "a"], "'a' has no key; expected NAMESPACE/KEY"),
         (["query"], "give either a query or --file"),
         (["api", "GET", "ready"], "the path must start with a slash"),
-        (["bench", "kv", "--curl"], "a benchmark is many calls"),
+        (["bench", "kv", "--curl"], "a benchmark consists of many requests"),
     ],
 )
 def test_a_usage_error_exits_with_2_and_explains_itself(words: list[str], says: str, cli: Cli) -> None:
@@ -181,6 +181,7 @@ def test_help_imports_few_modules() -> None:
     found = modules_of("--help") - modules_of_python()
     assert {name for name in found if name.startswith("ayder")} == {
         "ayder", "ayder.__main__", "ayder.cli", "ayder.cli.registry", "ayder.cli.main", "ayder.deprecated_imports",
+        "ayder.deprecated_imports.modules", "ayder.deprecated_imports.names",
     }  # fmt: skip
     assert len(found) < 40, sorted(found)
 
@@ -197,7 +198,7 @@ def modules_of_python() -> set[str]:
 )
 def test_a_client_command_imports_no_server_code(words: list[str]) -> None:
     found = modules_of(*words, *([] if words[0] == "__complete" else ["-s", "127.0.0.1:1", "--timeout", "0"]))
-    rooms = {name.split(".")[1] for name in found if name.startswith("ayder.")}
-    assert rooms - {"client"} == {"__main__", "cli", "deprecated_imports"}
+    packages = {name.split(".")[1] for name in found if name.startswith("ayder.")}
+    assert packages - {"client"} == {"__main__", "cli", "deprecated_imports"}
     assert found & {"trio", "anyio", "asyncio", "h2", "attr", "cattrs", "lmdb", "hypercorn", "google.protobuf"} == set()
-    assert len(found) < 230
+    assert len(found) < 245

@@ -1,6 +1,7 @@
 """Records against a real node: sending, reading, groups, the background producer."""
 
 import threading
+import time
 from datetime import UTC, datetime, timedelta
 from typing import Any
 
@@ -65,6 +66,7 @@ def test_start_positions(ayder: Client) -> None:
     topic.create(partitions=4)
     for number in range(20):
         topic.send(str(number), partition=number % 4)
+        time.sleep(0.002)  # "the last three" is ambiguous across partitions if records share a millisecond
 
     def values(start: object, **more: object) -> list[int]:
         return [int(one.value) for one in topic.read(start, **more)]

@@ -118,7 +118,7 @@ async def test_a_member_rejects_an_incomplete_store_and_names_the_missing_method
         f'[[cluster.nodes]]\nid = "{name}"\nhost = "127.0.0.1"\nraft_port = {port}\n'
         for name, port in (("node-1", 1), ("n2", 3), ("n3", 5))
     )
-    with pytest.raises(ConfigError, match=r"'theirs' cannot serve a member of a cluster, it lacks founders, had_log, on_rot"):
+    with pytest.raises(ConfigError, match=r"'theirs' cannot serve a cluster member, because it lacks founders, had_log, on_rot"):
         async with living(tmp_path, "theirs", members, raft__node_id="node-1"):
             pass
 

@@ -212,7 +212,7 @@ def _hello() -> bytes:
 def _read_hello(_path: Path, data: bytes) -> None:
     hello = handshake.HandshakeReader().receive_data(data)
     assert isinstance(hello, handshake.Hello)
-    objection = hello.objection(cluster_id=b"c" * 16, node_id="b")
+    objection = hello.refusal_reason(cluster_id=b"c" * 16, node_id="b")
     if objection:
         raise CorruptLog(objection)
 

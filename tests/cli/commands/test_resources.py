@@ -129,7 +129,7 @@ def test_schemas(cli: Cli, tmp_path: Path) -> None:
     assert cli("schema", "show", "s1").out.decode().strip() == file.read_text()
     file.write_text(file.read_text().replace("int64", "string"))
     checked = cli("schema", "check", "s1", str(file))
-    assert checked.code == 1 and "number 1 was varint" in checked.err
+    assert checked.code == 1 and "number 1 is written as varint" in checked.err
     assert "s1" in cli("schema", "ls").lines and cli("schema", "rm", "s1").code == 0
     assert cli("schema", "put", "s1", "-", stdin=b"{}").code == 2
 

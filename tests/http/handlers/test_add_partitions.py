@@ -289,7 +289,7 @@ class Unseen(dict[int, trio.Event]):
         ),
         pytest.param(
             restart_with_a_queue,
-            lambda patched, _: patched.setattr(QueueTable, "grown", lambda *_: None),
+            lambda patched, _: patched.setattr(QueueTable, "add_partitions", lambda *_: None),
             id="queues do not hear of it",
         ),
     ],

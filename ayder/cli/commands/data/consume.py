@@ -10,6 +10,7 @@ Examples:
 from __future__ import annotations
 
 import argparse
+import inspect
 import sys
 import time
 from collections.abc import Iterator, Sequence
@@ -99,7 +100,7 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     start = None if options.start is None else _start(options.start)
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
-    reader = type(source).read(source, *where, **about)  # Called through the class, `read` returns the page reader.
+    reader = inspect.unwrap(type(source).read)(source, *where, **about)  # Without its decorator, `read` returns the page reader.
     while (page := client.backend.run(reader.next_page())) is not None:
         if page:
             yield page

@@ -341,7 +341,7 @@ async def test_invalid_or_insecure_peer_addresses_are_never_dialled() -> None:
         assert directory.network is not None and set(directory.network.peers) == peers
         for place in ("10.0.0.9:7000", "127.0.0.1", "127.0.0.1:99999"):
             told = Membership(voters=("n9",), addresses=[MemberAddress("n9", place, "http://127.0.0.1:1")])
-            with pytest.raises(ProtocolError, match="n9 is at"):
+            with pytest.raises(ProtocolError, match="as the address of n9"):
                 directory.receive("n2", MembersReply(1, "n2", 99, told))
         told = Membership(voters=("n9",), addresses=[MemberAddress("n9", "127.0.0.1:1", "http://127.0.0.1:2")])
         directory.receive("n2", MembersReply(1, "n2", 99, told))
