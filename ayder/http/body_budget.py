@@ -30,7 +30,10 @@ class BodyBudget:
             self.held += size
 
     def try_add(self, size: int, own: int) -> bool:
-        """Count more bytes for a request that holds ``own`` bytes, if they fit or other requests hold very little."""
+        """Reserve ``size`` more bytes for a request that already holds ``own`` bytes, and return whether that succeeded.
+
+        It succeeds if the total stays within the limit, or if other requests hold at most an eighth of the limit.
+        """
         with self._lock:
             if self.held + size > self.limit and self.held - own > self.limit // 8:
                 return False

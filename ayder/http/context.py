@@ -73,7 +73,7 @@ class NodeServices(Protocol):
 
     @property
     def levels(self) -> FeatureLevels:
-        """Decides whether the cluster's feature level permits a log command."""
+        """The object that decides whether all cluster members support a log command, based on the feature level."""
         ...
 
     @property
@@ -177,7 +177,7 @@ def read_with_consistency(context: Context, query: Query, read: Callable[[], Res
 
 
 def topic_cursors(context: Context, topic: Topic) -> TopicCursors:
-    """Return the cursor codec for a topic, which also holds its partitions.
+    """Return the object that encodes and decodes a topic's cursors. It also holds the topic's partitions.
 
     Raises ``AyderError`` (not_leader, no_quorum) for a rocket topic if this node is not the leader.
     """

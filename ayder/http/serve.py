@@ -51,7 +51,7 @@ class ServedNode:
         node.broker.erased.holders.append(self._fan_out.forget)
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics)
-        """The caller must start ``reloader.run`` as a task."""
+        """Reloads tokens and certificates. The caller must start ``reloader.run`` as a task."""
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
@@ -146,7 +146,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
 
 
 async def _second_signal(signals: AsyncIterator[int], scope: trio.CancelScope) -> None:
-    """Stop waiting for clients when a second signal comes while draining."""
+    """Cancel the wait for clients to finish if a second shutdown signal arrives."""
     async for _ in signals:
         scope.cancel()
         return

@@ -36,7 +36,7 @@ _PERCENT: Final = ord("%")
 
 
 class _CachedRoute(msgspec.Struct, frozen=True):
-    """A match with the scope that it requires and its body limit."""
+    """A cached route match, with the scope that the route requires and its body size limit."""
 
     match: Match
     action: str
@@ -54,11 +54,11 @@ class _CachedToken(msgspec.Struct, frozen=True):
 
 
 class _Tables(msgspec.Struct, frozen=True):
-    """The shared tables that apply to the requests of one ``HeadMemo``."""
+    """The route and token caches that apply to requests with the same method and header layout (one ``HeadMemo``)."""
 
     paths: BoundedCache[bytes, _CachedRoute]
     prefixes: BoundedCache[bytes, _CachedRoute]
-    """For routes such as ``/kv/{ns}/{key*}``, whose paths may never repeat."""
+    """Routes by path prefix. Used for routes such as ``/kv/{ns}/{key*}``, whose full paths may never repeat."""
     tokens: BoundedCache[bytes, _CachedToken]
 
 
@@ -73,7 +73,7 @@ class AccessCache:
         self._paths: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
         self._prefixes: dict[str, BoundedCache[bytes, _CachedRoute]] = defaultdict(partial(BoundedCache, MAX_PATHS))
         self._tokens: dict[bool, BoundedCache[bytes, _CachedToken]] = defaultdict(partial(BoundedCache, MAX_TOKENS))
-        """Token caches, by whether the request comes from another machine, where the token ``dev`` may be invalid."""
+        """Separate token caches for remote (``True``) and local clients, because the token ``dev`` may be valid only locally."""
 
     def admit(self, request: Request, memo: HeadMemo) -> int:
         """Accept and count a request whose route and token are cached, and return its body limit. Return -1 on a miss."""

@@ -20,12 +20,12 @@ from ayder.http.messages import KEY_HEADERS, HeadMemo, Request
 __all__ = ["HeadTemplate", "HeadTemplates", "Signature", "signature_of"]
 
 Signature = tuple[bytes, ...]
-"""The literal parts of a head. It identifies the only template that can match that head."""
+"""The literal parts of a request head, which identify the only template that can match that head."""
 
 MAX_TEMPLATES: Final = 512
 MAX_ANONYMOUS_TEMPLATES: Final = 64
 COMPILATIONS_PER_TICK: Final = 4
-"""Compiling a pattern blocks the event loop for about half a millisecond."""
+"""Maximum number of templates compiled per clock tick. Each blocks the event loop for about half a millisecond."""
 _MAX_CANDIDATES: Final = 4096
 _MAX_SIGNATURE_BYTES: Final = 1024
 _UNSUPPORTED_HEADERS: Final = frozenset((b"transfer-encoding", b"expect", b"upgrade"))
@@ -52,7 +52,7 @@ class HeadTemplate:
         self.keep_alive = keep_alive
         self.length_group = groups.get(b"content-length", compiled.groups)
         self.is_delimited = b"content-length" in groups or method not in BODY_METHODS
-        """False if the client may have forgotten to declare a body (``undeclared_body.py``)."""
+        """Whether the head settles the body length. If not, the client may send an undeclared body (``undeclared_body.py``)."""
         self.memo = HeadMemo(groups, groups.get(b"authorization", compiled.groups))
 
 

@@ -23,7 +23,7 @@ class _Queue(Protocol):
 
 
 class Slot(msgspec.Struct, eq=False):
-    """One pending response. A struct, because one is created for most requests; mypyc cannot compile structs."""
+    """One pending response. It is a msgspec struct for speed, and has its own module because mypyc cannot compile structs."""
 
     queue: _Queue
     request: Request | None
@@ -32,7 +32,7 @@ class Slot(msgspec.Struct, eq=False):
     deferred: Deferred | None = None
     response: Response | None = None
     held_bytes: int = 0
-    """Size of a body that waits for earlier responses, as counted in ``ServerState.held_answer_bytes``."""
+    """Bytes of this response that are counted in ``ServerState.held_answer_bytes`` while it waits for earlier responses."""
     scope: trio.CancelScope | None = None
     streaming: bool = False
 

@@ -18,10 +18,10 @@ from ayder.http.fan_out.feeds import Feed
 __all__ = ["Output", "StreamedBody"]
 
 _LARGE_PIECE_BYTES: Final = 512 << 10
-"""Larger chunks are sent in parts without copying, because all subscribers of a tail send them at the same time."""
+"""Size above which a chunk is sent in parts instead of being copied, since many subscribers may send it at once."""
 _PART_BYTES: Final = 128 << 10
 _OFFLOAD_COOLDOWN_S: Final = 10.0
-"""Seconds before a returned stream may be offloaded again. A stream usually returns because its client reads slowly."""
+"""Seconds before a stream that a frontend handed back may be offloaded again. The usual cause is a slow client."""
 
 
 class Output(Protocol):
@@ -35,11 +35,14 @@ class Output(Protocol):
         ...
 
     async def send_parts(self, parts: Sequence[bytes | memoryview]) -> None:
-        """Like ``send_piece``, but send one part per event-loop iteration. All are sent even if the caller is cancelled."""
+        """Send ``parts``, one per event-loop iteration, and wait until the client can accept more.
+
+        All parts are sent even if the caller is cancelled.
+        """
         ...
 
     async def send_rest(self, piece: bytes, sent: int) -> None:
-        """Like ``send_piece``, but skip the first ``sent`` bytes, which have already been sent."""
+        """Send ``piece`` without its first ``sent`` bytes, which were already sent, and wait until the client can accept more."""
         ...
 
 
@@ -96,7 +99,10 @@ class StreamedBody:
             self._connection.lost()  # which cancels this task
 
     async def _send_rest(self) -> None:
-        """Finish the frontend's partial chunk. It precedes every send, since a final event may follow a failed ``offload``."""
+        """Send the rest of the chunk that a frontend process wrote only in part, if there is one.
+
+        This runs before every send, because a final event may follow a failed ``offload``.
+        """
         if self._rest is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             rest, self._rest = self._rest, None

@@ -33,11 +33,11 @@ _MANY_BINARY_BYTES: Final = 8 << 20
 
 _ESCAPE_BYTES: Final = len(r"\u0000")
 _NOT_CONTROL: Final = b"\b\t\n\f\r" + bytes(range(32, 256))
-"""The bytes that JSON writes as at most two characters."""
+"""The byte values that take at most two characters in a JSON string."""
 _SAMPLED_SLICES: Final = 8
 _SAMPLED_BYTES: Final = 256
 _STEP_BYTES: Final = 48 << 10
-"""A multiple of 3, so that base64 pads only the last step of a value."""
+"""Bytes encoded in one step. It is a multiple of 3, so that base64 adds padding only at the end of a value."""
 _STEP_US: Final = 500
 _encode = msgspec.json.Encoder().encode
 
@@ -83,7 +83,8 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
         if run.flags & KEYS:
             columns.append(run.blob_columns(KEYS, piece.first, piece.last)[1])
         for column in columns:
-            stride = len(column) // _SAMPLED_BYTES | 1  # odd, or UTF-16 would show only one byte of each pair
+            # the stride is odd, because an even one would sample only one byte of each UTF-16 pair
+            stride = len(column) // _SAMPLED_BYTES | 1
             control += len(bytes(column[::stride]).translate(None, _NOT_CONTROL)) * stride
             total += len(column)
     return control * 4 > total
@@ -100,10 +101,11 @@ async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: boo
 
 
 async def join_messages(slices: list[Slice], start: bytes, endings: Iterable[bytes], *, b64: bool) -> bytes:
-    """Return ``start``, then the JSON of each record without its closing brace, each followed by the next of ``endings``.
+    """Build a JSON response body from the records in a worker thread.
 
-    An ending may add fields before it closes the message. ``endings`` is iterated in the worker thread. Put everything that
-    the response needs into ``start`` and the last ending: adding to the result would copy it on the event loop.
+    The body begins with ``start``. Each record follows without its closing brace, and then the next item of ``endings``,
+    which may add fields before it closes the record. ``endings`` is iterated in the worker thread. Put everything that the
+    response needs into ``start`` and the last ending: adding to the result would copy it on the event loop.
     """
 
     def encode(meter: WorkMeter) -> bytes:

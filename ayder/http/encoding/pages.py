@@ -86,7 +86,10 @@ def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: byt
 
 
 def page_fields(page: Page, committed: int | None, extra: bytes = b"") -> bytes:
-    """Return the ``fields`` for a single-partition page. ``extra`` holds more fields, each preceded by a comma."""
+    """Return the JSON fields that follow the ``messages`` array in a single-partition page.
+
+    ``extra`` holds more fields, each preceded by a comma.
+    """
     return b'"count":%d,"next_offset":%d,"committed_offset":%b,"truncated":%b,"log_start_offset":%d,"high_watermark":%d%b}' % (
         page.count,
         page.next_offset,
@@ -120,7 +123,7 @@ def open_messages(slices: list[Slice], *, b64: bool) -> list[bytes]:
 
 
 def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
-    """Encode one record as ``open_messages`` does, but with ``value`` in place of its own value."""
+    """Return the JSON of one record without its closing brace, with ``value`` in place of the record's own value."""
     run, at = record.cached.run, record.first
     offset, partition = record.cached.base_offset + at, partition_of(run.uid)
     (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), _stamps(record)
@@ -258,7 +261,7 @@ def _header_text(value: bytes) -> str:
 
 
 def render_binary(page: Page) -> bytes:
-    """Encode a page as binary frames, one for each run."""
+    """Encode a page as binary frames, one for each run (a batch of one partition's records)."""
     return b"".join(binary_parts(page.slices))
 
 

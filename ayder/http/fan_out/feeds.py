@@ -45,7 +45,10 @@ class Feed(ABC, Generic[S]):
     """The source of one subscriber's events, starting at ``position``."""
 
     kind: Hashable
-    """Feeds with equal ``kind`` and position produce the same bytes. ``join`` sets this attribute and ``pacer``."""
+    """Identifies the feed's content: feeds with equal ``kind`` and position produce the same bytes.
+
+    Set by ``join``, like ``pacer``.
+    """
     pacer: Pacer[Any]
 
     def __init__(self, position: S) -> None:
@@ -67,7 +70,7 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     async def read(self) -> FeedChunk[S] | None:
-        """Return the next portion, or ``None`` if there is nothing to read until the next wake-up.
+        """Return the next portion of events, or ``None`` if there is nothing to read until subscribers are next woken.
 
         A portion without data only advances the position; this method yields to the event loop before it returns one. Raises
         ``AyderError``.
@@ -75,7 +78,7 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     async def wait(self) -> None:
-        """Wait for the next wake-up."""
+        """Wait until the feed's subscribers are next woken, after which there may be more to read."""
 
     @abstractmethod
     def heartbeat(self, position: S) -> bytes:
@@ -83,7 +86,7 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     def count(self, chunk: FeedChunk[S], streams: int) -> None:
-        """Update the metrics for a portion that is sent to ``streams`` streams."""
+        """Update the metrics for a portion of events that is sent to ``streams`` subscribers."""
 
     async def next(self) -> FeedChunk[S] | None:
         """Return the result of ``read``, or a heartbeat if there is no data and one is due. Raises ``AyderError``."""
@@ -94,7 +97,7 @@ class Feed(ABC, Generic[S]):
         return chunk
 
     def take(self, chunk: FeedChunk[S], streams: int = 1) -> bytes:
-        """Advance past a portion that is about to be sent to ``streams`` streams, and return its bytes (possibly empty)."""
+        """Advance the position past ``chunk``, which is about to be sent to ``streams`` subscribers, and return its bytes."""
         self.position = chunk.reached
         if chunk.items:
             self.count(chunk, streams)

@@ -114,7 +114,7 @@ class Watchers:
 
 
 class Hub(Pacer[int]):
-    """Wakes all watchers of the same keys when one of those keys changes. The frontier is a revision."""
+    """Wakes all watchers of the same keys when one of those keys changes. Positions are KV store revisions."""
 
     def __init__(self, broker: Broker, kv: KvApi, target: _Target) -> None:
         self.target = target

@@ -24,7 +24,7 @@ HEARTBEAT_S: Final = 10.0
 POLL_S: Final = 1.0
 """Maximum time, in seconds, before an idle stream notices that it must end."""
 PAUSE_PER_SUBSCRIBER_S: Final = 0.0001
-"""A wake-up costs about 25 µs per subscriber, so this pause limits fan-out to about a quarter of a core."""
+"""Seconds of pause between wake-ups, per subscriber. Waking one costs about 25 µs, so fan-out uses about a quarter of a core."""
 MAX_PAUSE_S: Final = 0.25
 MAX_OFFLOADED_PAUSE_S: Final = 0.1
 """Maximum pause, in seconds, for offloaded subscribers. It is shorter because they cost the node's process nothing."""
@@ -87,7 +87,7 @@ class Pacer(Generic[T]):
         return not self._position() <= self.frontier
 
     def _advance(self) -> None:
-        """Move the frontier to the end of the sequence."""
+        """Move the frontier (the position up to which subscribers may read) to the end of the sequence."""
         self.frontier = self._position()
 
     async def _pace(self) -> None:

@@ -73,7 +73,10 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
     """Wakes the subscribers of a partition or topic together, and reads records for them."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition, uid: int, position: Callable[[], T]) -> None:
-        """The streams end when ``partition`` is no longer live. ``uid`` identifies the partition or topic to ``Broker.grown``."""
+        """Create a hub whose streams end when ``partition`` is no longer live.
+
+        ``uid`` identifies the partition or topic to ``Broker.grown``.
+        """
         self.partition = partition
         self.uid = uid
         self.epoch = partition.epoch if isinstance(partition, RocketPartition) else ""
@@ -94,7 +97,7 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
 
     @abstractmethod
     def has_more(self, position: S) -> bool:
-        """Return whether there are records between ``position`` and the frontier."""
+        """Return whether there are records between ``position`` and the frontier (the limit for subscribers' reads)."""
 
     @abstractmethod
     def skip(self, position: S) -> Skip[S] | None:
@@ -166,7 +169,7 @@ class FanOut:
 
 
 class PartitionHub(Hub[int, int]):
-    """The hub of one partition. Positions are offsets."""
+    """Serves the subscribers of one partition. Positions are offsets."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition) -> None:
         super().__init__(broker, fetcher, partition, partition.uid, lambda: partition.next_offset)

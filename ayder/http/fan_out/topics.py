@@ -18,7 +18,7 @@ _MAX_ID_BYTES: Final = 64 << 10
 
 
 class TopicHub(Hub[tuple[int, ...], TopicPosition]):
-    """The hub of one topic. The frontier holds the end offset of each partition."""
+    """Serves the subscribers of one topic. Its frontier (the limit for reads) holds the end offset of each partition."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, cursors: TopicCursors) -> None:
         partitions = cursors.partitions

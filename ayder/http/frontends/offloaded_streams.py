@@ -34,7 +34,7 @@ __all__ = ["OffloadedStream", "OffloadedStreams"]
 _WRITE_TIMEOUT_S: Final = 10.0
 """Seconds that a frontend may take to write a chunk before it is stopped."""
 _MAX_PIECE_BYTES: Final = 4 << 20
-"""The node sends larger chunks itself, because copying them to the frontend would block the event loop."""
+"""Maximum size of a chunk passed to a frontend. The node sends larger ones itself, as copying them would block the loop."""
 _PART_BYTES: Final = 128 << 10
 """Maximum number of chunk bytes per packet."""
 logger = logging.getLogger("ayder.http.fronts")
@@ -63,7 +63,10 @@ class OffloadedStream:
             self._group.dismiss(self)
 
     def return_to_node(self, group: Feed[Any], piece: bytes = b"", sent: int = 0) -> None:
-        """Return the stream to the node at the group's position. Only ``sent`` bytes of the last chunk, ``piece``, were sent."""
+        """Make the node resume writing this stream, from the position of its subscriber group.
+
+        ``piece`` is the last chunk that the frontend was writing, and ``sent`` is the number of its bytes that were sent.
+        """
         self._feed.position, self._feed.sent_at = group.position, group.sent_at
         self.unsent = piece, sent
         self.over.set()

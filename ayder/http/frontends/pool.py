@@ -24,7 +24,7 @@ from ayder.runtime import platform
 __all__ = ["FrontendPool", "Process", "start_process"]
 
 _MIN_SUBSCRIBERS: Final = 16
-"""Minimum number of subscribers that makes offloading worthwhile. A chunk costs two packets, as much as six sends."""
+"""Minimum number of subscribers for offloading. Passing a chunk to a frontend costs the node as much as six direct sends."""
 _BUFFER_BYTES: Final = 4 << 20
 _RESTART_DELAY_S: Final = 1.0
 """Seconds to wait before restarting a frontend that has exited."""
@@ -77,10 +77,14 @@ class FrontendPool:
         self._count = count
         self._start = start
         self._running: list[_Frontend] = []
-        """The frontends that accept streams: a process needs a second to start, or several on a busy machine."""
+        """The frontends that have finished starting and accept streams. Starting takes a second, or several on a busy machine."""
 
     def offload_stream(self, descriptor: int, feed: Feed[Any]) -> OffloadedStream | None:
-        """Offload a stream, or return ``None``. Small subscriber groups are filled before a new one is started."""
+        """Hand a stream to a frontend. Return ``None`` if it has too few fellow subscribers, or no frontend can take it.
+
+        A frontend that has only a few streams with the same content is preferred, so that subscriber groups do not stay
+        small.
+        """
         if feed.pacer.subscribers < _MIN_SUBSCRIBERS or not self._running:
             return None
         filling = [frontend for frontend in self._running if 0 < frontend.streams.count_of(feed.kind) < _MIN_SUBSCRIBERS]

@@ -21,7 +21,7 @@ __all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
 MAX_INLINE_BYTES: Final = 256 << 10
 """Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
 _MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
-"""The same limit for queue requests. It fits 10,000 receipts, so that no ordinary acknowledgement is decoded twice."""
+"""Maximum size of a queue request body that is decoded on the event loop. It fits an acknowledgement of 10,000 receipts."""
 
 _Decode = Callable[[bytes], Any]
 _Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]

@@ -129,7 +129,7 @@ class Plan:
     key_bytes: int = 0
     """Number of bytes that the puts add to the KV store."""
     _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
-    """The encoded run of ``records``, by partition uid."""
+    """The ``records`` of each partition, encoded for the log, by partition uid."""
     _expanded: int = attrs.field(default=0, init=False)
     """The number of operations so far, where a cursor counts once for each partition."""
     _receipts: int = attrs.field(default=0, init=False)
@@ -168,7 +168,7 @@ class Plan:
         return self._encoded[uid]
 
     def runs(self) -> list[tuple[int, int, bytes]]:
-        """Return the partition uid, record count and encoded run for each partition that receives records."""
+        """Return the partition uid, record count and encoded records for each partition that receives records."""
         return [(uid, len(self.records[uid]), self._run(uid)) for uid in sorted(self.records)]
 
     def _check_limits(self) -> None:

@@ -46,7 +46,7 @@ _encode = msgspec.json.Encoder().encode
 
 # -- response -----------------------------------------------------------------------------------------------------
 class _Summary(NamedTuple):
-    """The parts of a plan that the response needs. The plan itself is not kept, because it holds the records."""
+    """The parts of a transaction plan that the response needs. The plan itself is not kept, because it holds the records."""
 
     has_idempotency_key: bool
     operations: Sequence[Operation]

@@ -58,7 +58,7 @@ class WriteAck(Deferred):
     started_ns: int
     deadline_ns: int
     early: bool
-    """Whether the response is due once the write is on the leader's disk. Only runs of records support that."""
+    """Whether to respond as soon as the write is on the leader's disk, before it is committed. Only record appends can do so."""
     detail: Any
     """Subclass-specific data for the response body."""
     done: bool = False
@@ -134,7 +134,10 @@ class WriteAck(Deferred):
         )
 
     def _term_of(self, log_index: int) -> int | None:
-        """Return the term of an applied entry, or ``None`` if it was compacted. A duplicate's entry may have an older term."""
+        """Return the Raft term of an applied log entry, or ``None`` if the entry was compacted.
+
+        For a retried write, the entry is that of the first attempt, so its term may be older than the current one.
+        """
         broker = self.context.broker
         consensus = broker.driver.consensus
         if log_index >= consensus.term_start_index:

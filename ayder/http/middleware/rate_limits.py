@@ -63,7 +63,7 @@ class Usage:
         self._burst = float(limits.burst or self._rate or 0)
         self._second = -math.inf
         self._lines = b""
-        """The response headers for requests within ``_second``, with a placeholder for the remaining requests."""
+        """Cached rate limit headers for the current second (``_second``), with a placeholder for the remaining request count."""
 
     def count(self, now_s: float) -> bytes:
         """Count a request at ``now_s`` (Unix time) and return the encoded headers for its response.
@@ -128,7 +128,7 @@ class RateLimiter:
         return usage
 
     def check(self, principal: Limits, now_s: float) -> Headers | None:
-        """Count a request as ``Usage.count`` does. Return the headers for its response, or ``None`` without limits."""
+        """Count a request against the principal's limits. Return the rate limit headers, or ``None`` if it has no limits."""
         usage = self.usage_of(principal, now_s)
         return None if usage is None else split_header_lines(usage.count(now_s))
 

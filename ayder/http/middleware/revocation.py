@@ -27,7 +27,7 @@ class Revoked(AyderError):
 
 @contextmanager
 def until_revoked(rights: TokenValidity) -> Iterator[None]:
-    """Cancel the block and raise ``Revoked`` when a principal's ``rights`` end. If they already have, the block does not run."""
+    """Cancel the ``with`` block and raise ``Revoked`` if the token is removed or loses a scope, even before the block starts."""
     if rights.is_revoked:
         raise Revoked
     with trio.CancelScope() as scope:

@@ -38,7 +38,7 @@ class TopicCursors:
     """Encodes and decodes the cursors of one topic. For a rocket topic, only cursors of the current epoch are valid."""
 
     def __init__(self, topic: Topic, cluster_id: str, partitions: Sequence[Partition]) -> None:
-        """For a rocket topic, ``partitions`` must be those of the current epoch."""
+        """Create a cursor codec for ``topic``. For a rocket topic, ``partitions`` must be those of the current epoch."""
         self.partitions = partitions
         self._topic = topic
         self._identity = topic.identity(cluster_id)
@@ -54,7 +54,10 @@ class TopicCursors:
         return _with_checksum(self._head + b"".join(map(_leb128, numbers)))
 
     def after_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
-        """Return the cursor after each offset in ``read`` of partition ``number``. Other partitions stay at ``offsets``."""
+        """Return one cursor per offset in ``read``, positioned after that record of partition ``number``.
+
+        The other partitions keep their positions from ``offsets``.
+        """
         base = min(offsets)
         columns = [_leb128(offset - base) for offset in offsets]
         before = self._head + _leb128(number) + _leb128(base) + b"".join(columns[:number])

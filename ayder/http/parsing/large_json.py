@@ -48,7 +48,7 @@ def _has_few_values(text: bytes) -> bool:
 
 
 class _Steps:
-    """Decodes one document field by field and element by element, charging the work to a meter."""
+    """Decodes one JSON document field by field and element by element, reporting its progress to a meter."""
 
     def __init__(self, meter: WorkMeter, max_operations: int) -> None:
         self._meter = meter

@@ -36,7 +36,7 @@ _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _TO_QUOTED_PRINTABLE = bytes.maketrans(b"%+", b"= ")
 _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _NUMBER = re.compile(rb"-?[0-9]{1,400}")
-"""An integer that may exceed 64 bits but is short enough to convert quickly."""
+"""Matches a decimal integer that may exceed 64 bits but is short enough to convert quickly."""
 _WEIGHT = re.compile(rb"\s*[qQ]=([01](?:\.[0-9]{0,3})?)\s*")
 _EVENT_STREAM = b"text/event-stream"
 _PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.DOTALL)
@@ -128,7 +128,7 @@ class Query:
         self._values = parse_query(raw) if raw else {}
 
     def refuse(self, name: str, message: str) -> None:
-        """Reject a parameter that the endpoint does not support, if ignoring it would do more than the client asked for."""
+        """Reject the request if it has the parameter ``name``. Use this for unsupported parameters that are unsafe to ignore."""
         if name.encode() in self._values:
             raise invalid(name, message)
 
@@ -138,7 +138,7 @@ class Query:
             raise invalid("partition", message)
 
     def require_value(self, name: str, message: str) -> None:
-        """Reject a parameter that is present but empty, if treating it as absent could have unintended effects."""
+        """Reject the request if the parameter is present but empty. Use this where treating it as absent would be unsafe."""
         if self._values.get(name.encode()) == b"":
             raise invalid(name, f"must not be empty: {message}")
 

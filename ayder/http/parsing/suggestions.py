@@ -77,9 +77,10 @@ def suggest_path(templates: tuple[str, ...], path: bytes) -> str | None:
 
 
 def _fit(wanted: Sequence[bytes], given: Sequence[bytes], budget: int) -> tuple[int, int] | None:
-    """Return the remaining ``budget`` and the number of matched fixed segments, or ``None`` if the path is too different.
+    """Compare a path with a route template, allowing differences that cost at most ``budget``.
 
-    A path parameter may be missing. So may any fixed segment except the last, which identifies the operation.
+    Return the remaining budget and the number of matched fixed segments, or ``None`` if the path is too different. A path
+    parameter may be missing. So may any fixed segment except the last, which identifies the operation.
     """
     if budget < 0:
         return None

@@ -307,7 +307,7 @@ def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
 
 
 def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """Handle ``POST /admin/compact``. The response is sent after the collection finishes, so ``async`` is false."""
+    """Handle ``POST /admin/compact``. The response is sent after garbage collection finishes, so ``async`` is false."""
 
     async def run() -> Response:
         freed = await context.cleaner.reclaim()

@@ -120,7 +120,10 @@ def max_expanded(context: Context) -> int:
 
 
 def _expand(context: Context, principal: Principal, bodies: list[CommitBody], requested: list[list[_Commit]]) -> Iterator[int]:
-    """Validate each body and append its commits to ``asked``, yielding the cost of each step. Raise ``AyderError`` if invalid."""
+    """Validate each body and append its per-partition commits to ``requested``. Raise ``AyderError`` if one is invalid.
+
+    After each step, yield its estimated CPU time in microseconds.
+    """
     count, limit = 0, max_expanded(context)
     for body in bodies:
         requested.append(_commits(context, principal, body))
@@ -219,7 +222,7 @@ def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
 
 
 def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
-    """Return whether each of ``commits`` was ignored. ``moved`` has one flag for each of ``_moving(commits)``."""
+    """Return, for each commit, whether it was ignored. ``moved`` says which of ``_moving(commits)`` changed an offset."""
     flags = iter(moved)
     return [(one.offset < 0 and not one.reset) or not next(flags) for one in commits]
 

@@ -293,7 +293,7 @@ def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
 def page_response(
     context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
 ) -> Response | Work:
-    """Return a response with the records of ``parts``. ``fields`` is passed to ``render``.
+    """Return a response with the records of ``parts``. For JSON, ``fields`` is the text that follows the records.
 
     The page is encoded immediately if the event loop's time budget allows. Otherwise the result is a ``Work`` that encodes it
     later or in a thread.

@@ -45,7 +45,7 @@ DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 MAX_LIST_BYTES: Final = 1 << 20
 _NAMESPACES_AT_ONCE: Final = 4
-"""Namespaces fetched per lookup. Small, because finding one may require skipping a thousand expired keys."""
+"""Number of namespaces fetched per lookup. It is small because finding one may require skipping a thousand expired keys."""
 _MAX_PARAMETER_BYTES: Final = 1024
 _CACHE_ENTRIES: Final = 1024
 _CACHED_QUERY_BYTES: Final = 64
@@ -297,7 +297,10 @@ def list_namespaces(context: Context, request: Request, _parameters: tuple[bytes
 
 
 async def _namespaces(context: Context, principal: Principal, page: NamePage) -> Response:
-    """Collect one namespace more than fits the page, so that ``next_after`` never reveals an inaccessible one."""
+    """Return a page of the namespaces that the principal may access.
+
+    One accessible namespace beyond the page is also looked up, so that ``next_after`` never reveals an inaccessible one.
+    """
     seen: list[str] = []
     after, limit, time_slice = page.after, page.limit, TimeSlice()
     while len(seen) <= limit:

@@ -31,7 +31,7 @@ DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 MAX_POLL_BYTES: Final = 1 << 20
 KEY_WAIT_MS: Final = 30_000
-"""Default ``wait_ms`` when watching a single key. Without it, clients that poll in a loop would flood the node."""
+"""Default ``wait_ms`` when watching a single key. With no wait, clients that poll in a loop would flood the node."""
 _EVENT_ID: Final = re.compile(rb"[0-9]{1,18}")
 
 

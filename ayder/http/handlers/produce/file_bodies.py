@@ -39,7 +39,10 @@ def to_utf8(body: bytes, meter: WorkMeter) -> bytes:
 
 
 def _is_utf16(body: bytes) -> bool:
-    """Return whether a body that starts with a UTF-16 byte-order mark is text: its first zero byte must be part of ASCII."""
+    """Return whether a body that starts with a UTF-16 byte-order mark really is UTF-16 text, rather than binary data.
+
+    It is if its first zero byte is half of a printable or whitespace ASCII character.
+    """
     zero = body.find(b"\0", 2)
     if zero < 0:
         return body[2:3] in (b"{", b"[")  # curl -d truncates UTF-16 JSON at the first zero byte
@@ -60,9 +63,11 @@ def lines_start_with_objects(text: bytes, line_feeds: int) -> bool:
 def json_records(
     text: bytes, max_records: int, content_type: bytes, meter: WorkMeter, *, are_objects: bool
 ) -> list[bytes] | None:
-    """Split JSON that does not have one value per line, stopping after ``max_records + 1``. Return ``None`` for lines.
+    """Split a JSON text that does not have one value per line into records, stopping after ``max_records + 1``.
 
-    ``are_objects`` is the result of ``lines_start_with_objects``, passed in so that the text is scanned only once.
+    Return ``None`` if the text should be split into lines instead. ``are_objects`` is the result of
+    ``lines_start_with_objects``, passed in so that the text is scanned only once.
+
     Raise ``AyderError`` (invalid_request) for invalid JSON, or for an array that might be meant as a single record.
     """
     begin = text.lstrip(_BLANK)[:1]

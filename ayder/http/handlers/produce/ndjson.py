@@ -33,7 +33,7 @@ from ayder.model.work_meter import UNMETERED, WorkMeter
 __all__ = ["JsonKeyValue", "JsonRecord", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
 
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
-"""Bodies up to this size are split without counting their lines first. That is faster, and they cannot have millions."""
+"""Maximum size of a body that is split without first counting its lines. So small a body cannot have millions of lines."""
 _BLOCK_BYTES = 16 << 10
 """Size of the blocks in which irregular bodies are split into lines, so that no single call holds the GIL for long."""
 _RECORD_OVERHEAD_BYTES = 256
@@ -42,7 +42,7 @@ _decode_string = msgspec.json.Decoder(str).decode
 
 
 class Lines(NamedTuple):
-    """The values of a run in the columnar form that ``runs.encode_run`` takes."""
+    """The values of a run (a batch of one partition's records), in the columnar form that ``runs.encode_run`` takes."""
 
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     ends: bytes
@@ -251,7 +251,7 @@ def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> Type
 
 
 def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
-    """Encode headers for a run, in one pass because there may be many. Raise ``AyderError`` as ``checked_headers`` does."""
+    """Encode a record's headers for storage. Raise ``AyderError`` if there are too many, or one has an invalid length."""
     values = [text.encode() for text in headers.values()]
     if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
         return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))

@@ -38,10 +38,10 @@ _UNSET = frozenset({b'""', b"undefined", b"null", b"None"})
 """Strings that clients send for an unset variable. As idempotency keys, they would make distinct requests look like retries."""
 _HEADER_PREFIX = b"ayder-header-"
 _TRACEPARENT = re.compile(rb"(?!ff|00.{54})[0-9a-f]{2}-(?!0{32})[0-9a-f]{32}-(?!0{16})[0-9a-f]{16}-[0-9a-f]{2}(?:-[\x21-\x7e]*)?")
-"""Version, trace ID, parent ID and flags, 55 bytes in total. Only versions later than 00 may append further fields."""
+"""Matches a W3C ``traceparent``: version, trace ID, parent ID and flags (55 bytes). Versions after 00 may add fields."""
 _TRACEPARENT_BYTES = 55
 _TRACEPARENT_PREFIX = encode_headers((("traceparent", bytes(_TRACEPARENT_BYTES)),))[:-_TRACEPARENT_BYTES]
-"""The encoded name and value length of the ``traceparent`` record header."""
+"""The bytes that precede the value in an encoded ``traceparent`` record header: its name and the value's length."""
 _AMPERSAND, _PERCENT = b"&%"
 _MAX_TRACESTATE_BYTES = 512
 """The length of ``tracestate`` that W3C Trace Context expects every system to propagate."""
@@ -89,7 +89,7 @@ def produce_options(context: Context, raw: bytes) -> ProduceOptions:
 
 
 def _cache_options(raw: bytes, options: ProduceOptions) -> None:
-    """Cache the options of a short query that has no key parameter in any spelling."""
+    """Cache the parsed options of a query, if it is short and has neither ``key`` nor ``idempotency_key``."""
     if len(raw) < _CACHED_QUERY_BYTES and not parse_query(raw).keys() & {b"key", b"idempotency_key"}:
         _cached_options.add(raw, options)
 
@@ -138,11 +138,11 @@ class ProduceHead(msgspec.Struct, frozen=True, gc=False):
 
 
 class _RecordHeaders(msgspec.Struct, frozen=True):
-    """The capture groups of the request headers that affect a record; 0 for a header that is absent."""
+    """The regex group numbers of the request headers that affect a record; 0 for a header that is absent."""
 
     idempotency_key: int
     traceparent: int
-    """Non-zero only if ``traceparent`` is the only request header that can become a record header."""
+    """The group number of ``traceparent`` if no other request header can become a record header, otherwise 0."""
     others: dict[bytes, int]
 
 
@@ -251,12 +251,15 @@ def idempotency_key_of(context: Context, asked: bytes, headers: dict[bytes, byte
 
 
 def producer_section(idempotency_key: bytes, body: bytes) -> bytes:
-    """Return a run's producer section, which identifies retries: a digest of the body followed by the idempotency key."""
+    """Return the bytes stored with a batch of records to recognise retries: a digest of the body, then the idempotency key."""
     return hashlib.blake2b(body, digest_size=DIGEST_BYTES).digest() + idempotency_key if idempotency_key else b""
 
 
 def most_extreme_partition(asked: list[int | None]) -> int | None:
-    """Return the lowest partition number if it is negative, otherwise the highest, or ``None`` if none was requested."""
+    """Return the requested partition that is least likely to exist, or ``None`` if none was requested.
+
+    That is the lowest number if it is negative, and otherwise the highest.
+    """
     named = [number for number in asked if number is not None]
     return min(named) if named and min(named) < 0 else max(named, default=None)
 

@@ -1,4 +1,4 @@
-"""JSON acknowledgements of produce requests: for one record, a single-run batch, and a multi-run batch."""
+"""JSON acknowledgements of produce requests: for one record, a batch for one partition, and a batch for several."""
 
 from __future__ import annotations
 
@@ -29,21 +29,21 @@ class RecordAck(WriteAck):
 
 
 class LinesAck(WriteAck):
-    """Acknowledges a batch whose records form one run. ``detail`` is the partition. Implements ``AppendWaiter``."""
+    """Acknowledges a batch whose records all go to one partition, given in ``detail``. Implements ``AppendWaiter``."""
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        """Respond now that the run is committed and applied."""
+        """Respond now that the batch is committed and applied."""
         fields = (base_offset, count, self.detail, log_index, self.context.claims.committed, b"true" if duplicate else b"false")
         self.committed(_LINES % fields, log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Respond now that the run is on the leader's disk."""
+        """Respond now that the batch is on the leader's disk."""
         fields = (base_offset, count, self.detail, log_index, self.context.claims.written, b"false")
         self.respond_written(_LINES % fields, log_index)
 
 
 class RunResult(msgspec.Struct):
-    """The outcome of one run of a typed batch, as listed in the response's ``results``."""
+    """The outcome for one partition of a typed batch, as listed in the response's ``results``."""
 
     partition: int
     first_offset: int
@@ -52,16 +52,16 @@ class RunResult(msgspec.Struct):
 
 
 class TypedBatchAck(WriteAck):
-    """Acknowledges a batch that has one run per partition. ``detail`` is the number of runs.
+    """Acknowledges a batch that is split into one run of records per partition. ``detail`` is the number of runs.
 
-    The runs share one block, so the first failure fails the whole batch. A typed batch is never acknowledged before it is
-    committed.
+    The runs are written to the log together, in one block, so the first failure fails the whole batch. A typed batch is never
+    acknowledged before it is committed.
     """
 
     results: list[RunResult] = msgspec.field(default_factory=list)
 
     def run_appended(self, result: RunResult, log_index: int) -> None:
-        """Record that a run was applied, and respond if it was the last one."""
+        """Record that one partition's records were applied, and respond if they were the last."""
         self.results.append(result)
         if len(self.results) < self.detail or self.response is not None:
             return
@@ -78,13 +78,13 @@ class TypedBatchAck(WriteAck):
         self.committed(body, log_index)
 
     def failed(self, error: AyderError) -> None:
-        """Respond with the error of the first run that fails."""
+        """Respond with the error of the first partition whose records fail."""
         if self.response is None:
             self.resolve(error_response(error))
 
 
 class TypedRunWaiter:
-    """Waits for one run of a typed batch. Implements ``AppendWaiter``."""
+    """Waits for one partition's records of a typed batch. Implements ``AppendWaiter``."""
 
     __slots__ = ("_batch", "_partition", "deadline_ns", "done", "early")
 
@@ -99,7 +99,7 @@ class TypedRunWaiter:
         self._batch.run_appended(RunResult(self._partition, base_offset, count, duplicate), log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Never called, because ``early`` is false."""
+        """Never called, because a typed batch is not acknowledged before it is committed (``early`` is false)."""
 
     def failed(self, error: AyderError) -> None:
         self._batch.failed(error)

@@ -126,7 +126,10 @@ def _live(context: Context, request: Request, topic: Topic, options: ProduceOpti
 
 
 def _choices(context: Context, live: RocketTopic, topic: Topic, idempotency_key: bytes, asked: int | None, key: bytes) -> int:
-    """Return the number of partitions to choose from, given the first record. A retry uses the number of its first attempt."""
+    """Return the number of partitions among which the request's records are placed. The arguments describe its first record.
+
+    A retry gets the partition count at the time of its first attempt, even if partitions have been added since.
+    """
     if not (topic.growths and idempotency_key):
         return len(live.partitions)
     return partitions_at_first_use(topic, live.partitions, asked, key, idempotency_key, context.broker.now_ms())

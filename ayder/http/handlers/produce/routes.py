@@ -46,7 +46,7 @@ _COMPRESSED_MAGIC = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
 """Magic numbers of gzip and zstd files. Without this check, such a body would be split at every byte that happens to be LF."""
 _LARGE_TYPED_BYTES = 256 << 10
 _LARGE_LINES_BYTES = 1 << 20
-"""Larger bodies are always parsed in a thread; smaller ones only if they turn out to be slow to parse."""
+"""Body size above which lines are always parsed in a thread. Smaller bodies move to one only if they are slow to parse."""
 
 
 # -- one record ---------------------------------------------------------------------------------------------------
@@ -177,7 +177,7 @@ async def _produce_csv(context: Context, request: Request, head: ProduceHead, de
 
 
 class _LinesSubmission(Submission):
-    """Submits a batch with one value per line as a single run."""
+    """Submits a batch with one value per line to a single partition."""
 
     __slots__ = ("_lines",)
 
@@ -215,7 +215,7 @@ class _LinesSubmission(Submission):
 
 
 class _TypedSubmission(Submission):
-    """Submits a batch of typed records as one run per partition."""
+    """Submits a batch of typed records, grouped by partition."""
 
     __slots__ = ("_encoded", "_records")
 
@@ -225,14 +225,15 @@ class _TypedSubmission(Submission):
         self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
 
     def respond_typed(self) -> Answer:
-        """Call ``respond`` with the requested partition that is least likely to exist."""
+        """Submit the batch and return its response. A missing topic is created if it would have every requested partition."""
         default = self._head.options.partition
         return self.respond(most_extreme_partition([default if number is None else number for _, number in self._records]))
 
     def encode(self, topic: Topic, choices: int) -> dict[int, bytes]:
-        """Encode one run per partition of a sealed topic. Safe to call from any thread. Raises ``AyderError``.
+        """Encode the records for a sealed topic, as one run (stored batch) per partition. Safe to call from any thread.
 
-        The result is cached for as long as ``topic`` and ``choices`` (see ``Submission.choices``) stay the same.
+        The result is cached for as long as ``topic`` and ``choices`` (see ``Submission.choices``) stay the same. Raises
+        ``AyderError``.
         """
         if self._encoded is None or self._encoded[0] is not topic or self._encoded[1] != choices:
             broker, idempotency_key = self._context.broker, self._head.idempotency_key

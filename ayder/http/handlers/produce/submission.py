@@ -39,7 +39,10 @@ def choose_partition(
 
 
 def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes) -> int:
-    """Return the number of partitions to choose from, given the first record. A retry uses the number of its first attempt."""
+    """Return the number of partitions among which the request's records are placed. The arguments describe its first record.
+
+    A retry gets the partition count at the time of its first attempt, even if partitions have been added since.
+    """
     if not (topic.growths and idempotency_key):
         return len(topic.partitions)
     return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.now_ms())
@@ -98,11 +101,16 @@ class Submission(ABC):
 
     @property
     def must_wait(self) -> bool:
-        """Whether the request may be a retry whose partition is unknown until partitions have finished being added."""
+        """Whether the request must wait until partitions have been added, because it may be a retry whose partition is not yet
+        known.
+        """
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
     def respond(self, highest_partition: int | None) -> Answer:
-        """Submit immediately if the topic exists and has no schema, otherwise in a task. See also ``create_topic``."""
+        """Submit the records and return the pending response. A missing topic is created first, by ``create_topic``.
+
+        They are submitted immediately if the topic exists, has no schema and ``must_wait`` is false, and otherwise in a task.
+        """
         topic = self._context.broker.state.catalogue.by_name.get(self._head.topic)
         if topic is None:
             return self.create_topic(highest_partition)

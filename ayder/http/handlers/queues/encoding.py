@@ -22,10 +22,10 @@ __all__ = ["next_message", "with_receipts"]
 
 _AHEAD_RECORDS: Final = 100
 _AHEAD_BYTES: Final = 1024
-"""Maximum average record size at which records are encoded in advance."""
+"""Maximum average record size, in bytes, at which the records after a requested one are encoded in advance."""
 _THOUSAND: Final = [b"%03d" % number for number in range(1000)]
 _HEX: Final = [b"%03x" % number for number in range(4096)]
-"""Precomputed last three digits of offsets, in decimal and hexadecimal. Consecutive offsets rarely differ in others."""
+"""Precomputed last three digits of offsets, in decimal and hexadecimal. Consecutive offsets mostly differ only in these."""
 _encode = msgspec.json.Encoder().encode
 
 
@@ -55,7 +55,10 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
 
 
 def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None:
-    """Return the JSON fragments from the first offset up to the last ``attempt`` field, or ``None`` unless all is plain text."""
+    """Encode plain-text records as JSON fragments, from the first record's offset up to the last one's ``attempt`` field.
+
+    Return ``None`` unless every record is plain text.
+    """
     cached, count = piece.cached, piece.last - piece.first
     run = cached.run
     if run.flags:
@@ -93,7 +96,7 @@ def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None
 def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> bytes:
     """Return the JSON of one record without its closing brace, for workers that receive one record at a time.
 
-    The following records are encoded at the same time, and cached on the run until the last of them has been requested.
+    The following records of the same stored batch are encoded too, and cached until the last of them has been requested.
     """
     ahead, reader = cached.ahead, (queue_id, b64)
     if ahead is None:

@@ -1,6 +1,6 @@
 """Responses of the queue endpoints: leased records with their receipts, and the outcome of acks, nacks and extensions.
 
-Each response is sent when its block is applied, without a task unless its records are large.
+Each response is sent when the log block that holds its operations is applied. It needs a task only if its records are large.
 """
 
 from __future__ import annotations
@@ -118,7 +118,7 @@ def _outcome(error: AyderError | None) -> Response:
 
 
 async def encoded_page(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
-    """Return what ``page_of`` does, without blocking the event loop if the records are large."""
+    """Encode leased records with their receipts and attempt numbers. Large records are encoded in a thread."""
     slices = [piece for leased in batch.leased for piece in leased.page.slices]
     if not is_slow(slices, b64=b64):
         return page_of(context, topic, batch, extra, b64=b64)
@@ -135,7 +135,7 @@ async def encoded_page(context: Context, topic: Topic, batch: LeasedBatch, extra
 
 
 def _attempts(leased: LeasedRange) -> list[int] | None:
-    """Return each record's attempt number, or ``None`` for first attempts or if retention has removed some of the records."""
+    """Return each record's attempt number, or ``None`` if all are first attempts or retention has removed some of the records."""
     attempts = leased.attempts
     return attempts if attempts is not None and len(attempts) == leased.page.count else None
 

@@ -205,7 +205,11 @@ def _acknowledge_and_receive(
 async def _wait(
     context: Context, request: Request, topic: Topic, group: str, options: _Options, acked: InlineAck | None
 ) -> Response:
-    """Wait for records. After a successful ack, an error becomes an empty page, because it would imply that nothing happened."""
+    """Wait for records and return them.
+
+    If the request's ack has succeeded, a later error is turned into an empty page, because an error response would imply that
+    nothing happened.
+    """
     if acked is not None and acked.settled is not None:
         await acked.settled.wait()
         if acked.error is not None:
@@ -273,7 +277,7 @@ def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> A
 async def _nack_last(
     context: Context, topic: Topic, queue: Queue, ranges: Sequence[tuple[int, int, int, int]], delay_ms: int, reason: str
 ) -> Response:
-    """Nack records of which some are on their last attempt and must be dead-lettered."""
+    """Nack records when some of them are on their last attempt and must be moved to the dead-letter topic."""
     found = await context.queues.nack(queue, topic, ranges, delay_ms, reason)
     refused = [refusal(partition, lease, *one) for partition, lease, one in found.refused]
     if not found.waiting and not found.dead:

@@ -146,7 +146,9 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
     dead = queue.settings.dead_letter
     if not dead:
-        raise invalid("dead_letter", "this queue has no dead-letter topic")
+        raise invalid(
+            "dead_letter", "this queue has no dead-letter topic to redrive from; set dead_letter in the queue's settings"
+        )
     request.principal.require("consume", dead)
     request.principal.require("produce", topic.name)
     with spec_errors():

@@ -31,9 +31,10 @@ class SingleAck(SettleResponse):
 
 
 def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, lease_ms: int, *, b64: bool) -> Deferred | None:
-    """Acknowledge at most one record (``ranges``) and lease the next one, if that is small, cached and a first delivery.
+    """Acknowledge at most one record (``ranges``), lease the next one, and return the pending response.
 
-    Returns ``None`` otherwise. In that case, and if it raises ``AyderError``, nothing was changed.
+    Return ``None`` unless the next record is small, cached and on its first delivery. In that case, and if ``AyderError`` is
+    raised, nothing was changed.
     """
     if ranges and (len(ranges) > 1 or ranges[0][2] > 1):
         return None
@@ -72,11 +73,11 @@ class _SingleReceive(Deferred):
     receipt: tuple[int, int, int, int] | None
     """The acknowledged record as (partition, offset, 1, lease)."""
     is_acknowledged: bool
-    """Whether the outcome of the acknowledgement is known, or there is none."""
+    """Whether the acknowledgement's outcome is known. Also true if the request acknowledges nothing."""
     extra: bytes = b""
     error: AyderError | None = None
     is_alone: bool = False
-    """Whether no lease follows the acknowledgement."""
+    """Whether the request only acknowledges a record, without leasing another."""
 
     def acknowledged(self, refused: str, _log_index: int) -> None:
         self.is_acknowledged = True

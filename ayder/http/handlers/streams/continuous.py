@@ -66,7 +66,7 @@ def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
 
 
 def _authorize_stored(request: Request, stream: Stream) -> None:
-    """Authorize access to a stored query. One that this release cannot parse might access anything, so it requires ``*``."""
+    """Check that the token may access a stored query. A query that this release cannot parse requires the scope ``*``."""
     if request.principal.everything:
         return
     try:
@@ -129,10 +129,11 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
 
 
 def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
-    """Write the rules version into the definition: an existing query's version, so that the two match, or else the newest.
+    """Set the definition's ``rules`` field, the version of the rules by which the query interprets records.
 
-    Members on release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first
-    version, and features that it does not support are rejected.
+    If the query already exists, its version is used, so that the two definitions match; otherwise the newest. Members on
+    release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first version, and
+    features that it does not support are rejected.
     """
     older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
     if older and (features := sorted(set(gated_features(body)))):
@@ -230,7 +231,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
 
 
 def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
-    """Return a dry run's maximum rows and bytes. The byte limit can be exceeded, because a step is never cut short."""
+    """Return a dry run's maximum rows and bytes. The byte limit is checked only between batches, so it can be exceeded."""
     rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
     return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
 
@@ -318,7 +319,7 @@ def _lag(context: Context, stream: Stream) -> int:
 
 # -- change -------------------------------------------------------------------------------------------------------
 def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """Handle ``POST /streams/{name}/pause``. No step of the query takes effect after the response."""
+    """Handle ``POST /streams/{name}/pause``. The query writes no more output after the response."""
     return _change(context, request, SetStreamState(_name(parameters), 0, PAUSED))
 
 
