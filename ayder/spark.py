@@ -158,7 +158,7 @@ class _Topic:
         self.client = _Client(options)
 
     def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
-        """Return the topic's ID (the epoch, for a rocket topic) and the current start and end offset of every partition."""
+        """Return the topic's ID (for a memory-only topic, its epoch) and the current start and end offset of each partition."""
         described = self.client.call("GET", f"/broker/topics/{_quoted(self.name)}")
         bounds = {str(p["partition"]): (p["log_start_offset"], p["high_watermark"]) for p in described["partitions"]}
         return described.get("epoch") or described.get(_TOPIC_ID), bounds
@@ -180,17 +180,17 @@ class _Topic:
         return found if topic_id is None else {**found, _TOPIC_ID: topic_id}
 
     def continued(self, start: _Offset, end: _Offset) -> _Offset:
-        """Return ``start``. If records were lost since, raise, or return the earliest offsets with ``failOnDataLoss=false``."""
+        """Return where to resume: ``start`` or, after data loss, the earliest offsets. ``failOnDataLoss`` raises instead."""
         ids = {offset[_TOPIC_ID] for offset in (start, end) if _TOPIC_ID in offset}
         if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _numbers(end)):
             return start
         if not self.tolerant:
-            why = f"topic {self.name} was deleted and recreated, or has lost records, since offsets {start}"
-            raise AyderError(f"{why}: use a new checkpoint, or failOnDataLoss=false to read it from its beginning")
+            why = f"topic {self.name} was deleted and recreated, or has lost records, since the query reached offsets {start}"
+            raise AyderError(f"{why}; use a new checkpoint, or set failOnDataLoss=false to read the topic from its beginning")
         return self.offsets("earliest")
 
     def is_gone(self, part: _Range) -> bool:
-        """Return whether the topic that a range belongs to has been deleted and recreated."""
+        """Return whether the topic has been deleted and recreated since the offset range ``part`` was planned."""
         # None: an older node that reports no ID
         return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)
 
@@ -351,7 +351,7 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
         return ReadAllAvailable() if limit is None else ReadMaxRows(int(limit))
 
     def prepareForTriggerAvailableNow(self) -> None:  # noqa: N802
-        """Record the end offsets of this run. Later records are left for the next run."""
+        """Record the offsets at which an ``availableNow`` trigger stops. Later records are left for the query's next run."""
         self._target = self.topic.offsets("latest")
 
     def latestOffset(self, start: _Offset, limit: ReadLimit) -> _Offset:  # noqa: N802
@@ -433,7 +433,7 @@ def _chunks(lines: list[bytes]) -> Iterator[list[bytes]]:
 
 
 def _line(columns: list[str], row: Row) -> bytes:
-    """Encode a row as one line of ``_RECORDS_TYPE``."""
+    """Encode a row as one JSON line of a produce request body."""
     record: dict[str, Any] = {}
     for name, cell in zip(columns, row, strict=True):
         if cell is None:

@@ -25,6 +25,9 @@ def settings_path(file: str) -> str:
 
 
 def is_terminal(error: bool = True) -> bool:
-    """Return whether standard error (standard output, if ``error`` is false) is a terminal other than ``dumb``."""
+    """Return whether standard error is a terminal whose ``TERM`` is not ``dumb``.
+
+    If ``error`` is false, check standard output instead.
+    """
     stream = sys.stderr if error else sys.stdout
     return stream.isatty() and variable("TERM") != "dumb"

@@ -8,12 +8,12 @@ __all__ = ["DONE", "INTERRUPTED", "REFUSED", "UNAVAILABLE", "UNKNOWN", "USAGE_ER
 
 DONE: Final = 0
 REFUSED: Final = 1
-"""The operation did not happen. This includes a missing key and a failed condition."""
+"""Exit code for an operation that did not happen, including a missing key and a failed condition."""
 USAGE_ERROR: Final = 2
 UNKNOWN: Final = 3
-"""The operation may or may not have happened."""
+"""Exit code for an operation that may or may not have happened."""
 UNAVAILABLE: Final = 4
-"""No node responded or there is no leader. The operation did not happen and can be retried."""
+"""Exit code when no node responded or there is no leader. The operation did not happen and can be retried."""
 INTERRUPTED: Final = 130
 
 

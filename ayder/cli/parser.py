@@ -24,7 +24,10 @@ _REWRITES: Final = {
 
 
 class CommandParser(argparse.ArgumentParser):
-    """A parser that raises ``UsageError`` instead of exiting. Set ``takes_program`` if a program follows ``--``."""
+    """An argument parser that raises ``UsageError`` instead of exiting.
+
+    Set ``takes_program`` if the command accepts a program to run after ``--``.
+    """
 
     takes_program = False
 

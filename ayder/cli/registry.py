@@ -54,7 +54,7 @@ _PACKAGES: Final = {
     "commands.admin": ("status", "top", "doctor", "backup", "api"),
     "commands.local": ("docs", "token", "context", "completion"),
 }
-"""The packages of the commands that are not in ``commands.data``."""
+"""The package of each command that is not in ``commands.data``."""
 _MODULES: Final = {
     "import": "commands.admin.import_topics",
     "bench": "bench.command",

@@ -55,7 +55,10 @@ def json_call(method: str, path: str, document: Any, query: dict[str, Any] | Non
 
 
 def as_curl(call: Call, url: str, *, may_use_dev: bool) -> str:
-    """Render a request as a POSIX shell command. With ``may_use_dev``, the token defaults to ``dev``."""
+    """Render a request as a curl command for a POSIX shell.
+
+    With ``may_use_dev``, the command uses the token ``dev`` if ``AYDER_TOKEN`` is not set.
+    """
     words = ["curl -sS -L --location-trusted"]
     words.append('-H "Authorization: Bearer ${AYDER_TOKEN:-dev}"' if may_use_dev else '-H "Authorization: Bearer $AYDER_TOKEN"')
     if call.method != ("GET" if call.body is None else "POST"):

@@ -38,7 +38,7 @@ class Action(NamedTuple):
 
 
 def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
-    """Wrap a parser as an argparse ``type`` so that the user sees the message of its ``ValueError``."""
+    """Wrap a parsing function as an argparse ``type``, so that the user sees the message of any ``ValueError`` it raises."""
 
     def convert(text: str) -> Any:
         try:

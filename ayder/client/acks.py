@@ -37,7 +37,7 @@ class AckBuffer:
 
     def __init__(self, session: Session, topic: str, path: str, timer: Event) -> None:
         self.is_open = False
-        """Whether the worker's block is running, and with it the timer that flushes this buffer."""
+        """Whether the worker's ``with`` block is running, and therefore also the timer that flushes this buffer."""
         self.is_timer_set = False
         self.failure: AyderError | None = None
         """The first failure that ``Worker.flush`` has not raised yet."""
@@ -56,7 +56,7 @@ class AckBuffer:
         """The receipts of a cancelled request, which the node may have accepted."""
 
     def add(self, job: FinishedJob, lease: float) -> bool:
-        """Buffer the acknowledgement of a job. Return ``False`` if the worker's block is not running."""
+        """Buffer a job's acknowledgement and return ``True``, or return ``False`` outside the worker's ``with`` block."""
         with self._lock:
             if not self.is_open:
                 return False
@@ -81,9 +81,10 @@ class AckBuffer:
                 yield from self.send("ack", "receipts", {}, left)
 
     def send(self, endpoint: str, field: str, parameters: Mapping[str, object], limit_s: float) -> Plan[Messages]:
-        """Send the buffered receipts in the body field ``field``, and return the messages of the response.
+        """Acknowledge the buffered jobs with a request to ``endpoint``, and return any new records in the response.
 
-        Nothing is sent if the buffer is empty or another request is in flight. A failure is recorded instead of raised.
+        The receipts are sent in the body field ``field``. Nothing is sent if the buffer is empty or another request is in
+        flight. A failure is recorded instead of raised.
         """
         with self._lock:
             if self._is_sending or not self._jobs:
@@ -136,7 +137,7 @@ class AckBuffer:
 
 
 def _ack_result(reply: Reply) -> tuple[Messages, Messages]:
-    """Return the received messages, if any, and the refused receipts."""
+    """Parse the response to an acknowledgement into the newly received records, if any, and the rejected receipts."""
     fields = json_of(reply)
     refused = list(fields["refused"])
     return fields.get("messages", []), refused

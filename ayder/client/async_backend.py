@@ -1,4 +1,4 @@
-"""The async backend, which runs plans under Trio or asyncio."""
+"""The async backend, which runs plans (the client's I/O-free operations) under Trio or asyncio."""
 
 from __future__ import annotations
 
@@ -20,17 +20,17 @@ __all__ = ["AsyncBackend"]
 T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S = 2.0
-"""Maximum time, in seconds, that a cancelled block spends releasing its lock or lease."""
+"""Maximum time, in seconds, that a cancelled ``async with`` block spends releasing its lock or lease."""
 
 
 class AsyncBackend:
-    """The ``Backend`` of ``AsyncClient``."""
+    """Performs the requests and waits of an ``AsyncClient`` under Trio or asyncio."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = AsyncTransport(verify)
 
     async def run(self, plan: Plan[T]) -> T:
-        """Run a plan and return its result."""
+        """Run a plan (a generator that yields requests and waits) and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:
@@ -60,7 +60,7 @@ class AsyncBackend:
         return TaskEvent()
 
     def lock(self) -> nullcontext[None]:
-        """Return a lock that does nothing, because tasks switch only where a plan waits."""
+        """Return a lock that does nothing. None is needed, because other tasks run only while a plan is waiting."""
         return nullcontext()
 
     async def _wait_for(self, effect: Effect) -> object:
@@ -115,10 +115,10 @@ class BackgroundTask:
             self._group.cancel_scope.cancel()
 
     async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
-        """Wait for the task, then run ``end``.
+        """Wait for the background task to finish, then run the cleanup plan ``end``.
 
-        ``error`` is the exception that left the block. Return whether it is this task's own cancellation, which must be
-        suppressed.
+        ``error`` is the exception that left the ``async with`` block, if any. Return whether it is a cancellation that this
+        task caused, which the caller must suppress.
         """
         cancelled = error if isinstance(error, anyio.get_cancelled_exc_class()) else None
         try:  # pass only cancellations to the task group, which would wrap any other error in an exception group

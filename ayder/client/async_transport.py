@@ -108,7 +108,10 @@ def _system_context() -> ssl.SSLContext:
 
 
 async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object) -> T:
-    """Run an operation to its end. Raises ``TimeoutError`` if a single wait exceeds ``limit_s`` seconds."""
+    """Run a socket operation to completion, waiting whenever the socket is not ready.
+
+    Raises ``TimeoutError`` if a single wait exceeds the time limit.
+    """
     descriptor = connected.fileno()  # given the socket, asyncio would format its repr() for every wait
     while True:
         try:

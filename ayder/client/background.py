@@ -28,9 +28,9 @@ class BackgroundContext(Resource[W]):
     def __init__(self, session: Session) -> None:
         super().__init__(session)
         self.stopping = False
-        """Whether the block has exited, so that the background work should finish."""
+        """Whether the ``with`` block has exited, so that the background work should finish."""
         self.abandoned = False
-        """Whether the block was interrupted or cancelled, so that unfinished work should be dropped."""
+        """Whether the ``with`` block was interrupted or cancelled, so that unfinished work should be dropped."""
         self.wakeup = session.backend.event()
         """The event that wakes the background work."""
         self._background: Any = None
@@ -52,7 +52,7 @@ class BackgroundContext(Resource[W]):
         raise NotImplementedError
 
     def at_most(self, seconds: float) -> float:
-        """Return the timeout for a request in ``end``: ``seconds``, or less if the block was interrupted."""
+        """Return the timeout for a cleanup request: ``seconds``, or less if the ``with`` block was interrupted."""
         return min(seconds, CLEANUP_TIMEOUT_S) if self.abandoned else seconds
 
     @property
@@ -61,7 +61,10 @@ class BackgroundContext(Resource[W]):
         return self.wakeup
 
     def _idle_s(self) -> float:
-        """Return the seconds for which ``work`` has nothing to do. If the block exits sooner, ``work`` may never be run."""
+        """Return how many seconds the start of ``work`` may be delayed.
+
+        If the ``with`` block exits within that time, ``work`` may never be run.
+        """
         return 0.0
 
     def _stop(self, error: BaseException | None) -> None:

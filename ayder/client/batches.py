@@ -1,4 +1,4 @@
-"""The request that produces a batch of typed records."""
+"""Builds the request that produces a typed batch: JSON lines that each give a record's value, key and headers."""
 
 from __future__ import annotations
 
@@ -23,8 +23,9 @@ def batch_call(
     ack: str | None = None,
     timeout: float | None = None,
 ) -> Call[T]:
-    """Return the request that appends the NDJSON ``lines`` to the topic at ``path``, with ``request_key`` as its idempotency
-    key.
+    """Return the request that appends the NDJSON ``lines`` to the topic at ``path``.
+
+    ``request_key`` is its idempotency key.
     """
     headers = {"idempotency-key": request_key, "content-type": "application/vnd.ayder.records+ndjson"}
     parameters = {"partition": partition, "ack": ack}

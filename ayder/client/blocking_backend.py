@@ -1,4 +1,4 @@
-"""The blocking backend, which runs plans in the calling thread."""
+"""The blocking backend, which runs plans (the client's I/O-free operations) in the calling thread."""
 
 from __future__ import annotations
 
@@ -19,18 +19,18 @@ __all__ = ["BlockingBackend"]
 T = TypeVar("T")
 
 STARTER_CHECK_S = 1.0
-"""Maximum time, in seconds, for which the thread of a ``_ThreadStarter`` outlives its last scheduled start."""
+"""Maximum time, in seconds, that a ``_ThreadStarter`` keeps its own thread alive after its last scheduled start."""
 
 
 class BlockingBackend:
-    """The ``Backend`` of ``Client``."""
+    """Performs the requests and waits of a ``Client`` in the calling thread."""
 
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = BlockingTransport(verify)
         self._starter: _ThreadStarter | None = None
 
     def run(self, plan: Plan[T]) -> T:
-        """Run a plan and return its result."""
+        """Run a plan (a generator that yields requests and waits) and return its result."""
         runner = PlanRunner(plan)
         while runner.advance():
             with runner:
@@ -43,7 +43,7 @@ class BlockingBackend:
             yield from page
 
     def checkpoint(self) -> None:
-        """Do nothing, because threads are preempted."""
+        """Do nothing. Threads are preempted, so there is no need to yield to other threads."""
 
     def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundThread:
         """Run a plan in a new thread after ``idle_s`` seconds, unless it is joined before then."""

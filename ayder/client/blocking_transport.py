@@ -59,7 +59,10 @@ class BlockingTransport:
 
 
 def _run(steps: Steps[T], connected: socket.socket, timeout: float) -> T:
-    """Run an operation to its end. Raises ``TimeoutError`` if a single wait exceeds ``timeout`` seconds."""
+    """Run a socket operation to completion, waiting whenever the socket is not ready.
+
+    Raises ``TimeoutError`` if a single wait exceeds the time limit.
+    """
     while True:
         try:
             is_read = next(steps) == READ

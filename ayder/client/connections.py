@@ -84,7 +84,7 @@ class Connection:
                 return reply
 
     def is_usable(self) -> bool:
-        """Return whether an idle connection is still open. Any data that arrives unrequested announces its end."""
+        """Return whether an idle connection is still open. Unrequested data is taken to mean that the server is closing it."""
         try:
             self.socket.recv(1, socket.MSG_PEEK)
         except BlockingIOError:
@@ -155,7 +155,7 @@ class ConnectionPool:
         return None
 
     def release(self, connection: Connection) -> None:
-        """Keep a connection whose exchange has completed for the next request, or close it."""
+        """Return a connection to the pool after a complete response, or close it if it cannot be kept."""
         if not connection.parser.is_reusable:
             connection.close()
             return
@@ -180,7 +180,7 @@ def _trim(idle: deque[Connection], limit: int) -> None:
 
 
 def split_origin(origin: str) -> tuple[str, int, bool]:
-    """Return the host, the port, and whether TLS is used."""
+    """Parse an origin (``scheme://host:port``) into the host, the port, and whether TLS is used."""
     parts = urlsplit(origin)
     is_tls = parts.scheme == "https"
     return parts.hostname or "", parts.port or (443 if is_tls else 80), is_tls
@@ -204,5 +204,5 @@ def describe(error: OSError) -> str:
 
 
 def broken(error: OSError) -> Broken:
-    """Convert an error that occurred after the request may have been sent."""
+    """Wrap a socket error as ``Broken``, which means that the request may already have been sent."""
     return Broken(describe(error), silent=isinstance(error, TimeoutError))

@@ -56,7 +56,7 @@ class Invalid(Refused):
 
 
 class Unavailable(AyderError):
-    """The operation did not happen: until the timeout, no node was reachable, there was no leader, or it had no capacity."""
+    """The operation did not happen. Until the timeout, no node was reachable, or the leader was missing or overloaded."""
 
 
 class OutcomeUnknown(AyderError):
@@ -67,7 +67,10 @@ class OutcomeUnknown(AyderError):
 
     @property
     def can_repeat(self) -> bool:
-        """Whether ``repeat()`` is safe. It is, except for ``api()`` requests that are neither idempotent nor ``repeatable``."""
+        """Whether ``repeat()`` is safe.
+
+        It is false only for ``api()`` requests that are neither idempotent nor ``repeatable``.
+        """
         return self.again is not None
 
     def repeat(self) -> Any:
@@ -95,5 +98,5 @@ _BY_STATUS: Mapping[int, type[Refused]] = {
 
 
 def error_class(status: int) -> type[AyderError]:
-    """Return the exception class for an error status, assuming that no earlier attempt may have taken effect."""
+    """Return the exception class for an HTTP error status, given that no earlier attempt can have taken effect."""
     return Unavailable if status == 429 or status >= 500 else _BY_STATUS.get(status, Invalid)

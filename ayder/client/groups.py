@@ -57,7 +57,7 @@ class Group(Resource[W]):
         return self.commit_plan(records)
 
     def commit_plan(self, records: Iterable[Record]) -> Plan[None]:
-        """Return the plan that both ``commit`` methods run. For internal use."""
+        """Return the operation that commits offsets, for ``Group.commit`` and a record's ``commit``. For internal use."""
         newest: dict[tuple[str, int], int] = {}
         for record in records:
             where = record.topic, record.partition

@@ -135,7 +135,7 @@ class Keys(Resource[W]):
 
 
 class _Items:
-    """The entries of a namespace, as ``Pages``."""
+    """Fetches the entries of a namespace one page at a time."""
 
     def __init__(self, policy: RetryPolicy, path: str, prefix: str) -> None:
         self._policy = policy
@@ -151,7 +151,7 @@ class _Items:
 
 
 class _Changes:
-    """The changes in a namespace, as ``Pages``."""
+    """Fetches the changes in a namespace one page at a time."""
 
     def __init__(self, policy: RetryPolicy, path: str, prefix: str, since: int | None) -> None:
         self._policy = policy

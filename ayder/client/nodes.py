@@ -23,10 +23,13 @@ FORWARD_S = 10.0
 
 
 class Nodes:
-    """The known nodes of one cluster. Threads may share it without a lock: a race only makes one choice worse."""
+    """The known nodes of one cluster. Threads may share it without a lock: at worst, a race picks a poor node once."""
 
     def __init__(self, urls: Sequence[str], jitter: Callable[[], float]) -> None:
-        """``jitter`` returns random numbers from 0 to 1, so that clients that were rejected together do not retry together."""
+        """Start with the nodes at ``urls``, trying the first one first.
+
+        ``jitter`` returns random numbers from 0 to 1, so that clients that were rejected together do not retry together.
+        """
         if not urls:
             raise ValueError("a client needs the address of at least one node")
         self.given = [address(url) for url in urls]
@@ -55,9 +58,9 @@ class Nodes:
         return now < self._forward_until
 
     def redirected(self, by: str, leader: str, now: float) -> None:
-        """Record that the node ``by`` reported ``leader``.
+        """Record that the node at ``by`` redirected the client to the leader at ``leader``.
 
-        This is the only way to learn an address that the user did not give.
+        This is the only way in which the client learns an address that the user did not give.
         """
         leader = address(leader)
         if leader == by:
@@ -87,9 +90,9 @@ class Nodes:
             self._leader = self.given[0]
 
     def failed(self, node: str, now: float, *, silent: bool = False) -> None:
-        """Record a failed request.
+        """Record a failed request to ``node``, and back off from that node. ``silent`` means that the request timed out.
 
-        The first failure may be due to a stale connection, so it is retried at once unless it timed out.
+        There is no backoff after a first failure other than a timeout, because the cause may be a stale connection.
         """
         failures = self._failures[node] = self._failures.get(node, 0) + 1
         pause = (

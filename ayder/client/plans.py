@@ -92,7 +92,7 @@ class Broken(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Pause:
-    """An effect that sleeps."""
+    """A plan's request that the backend sleep for a given time."""
 
     seconds: float
 
@@ -106,7 +106,7 @@ class Event(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """An effect that waits until an event is set, for at most ``seconds``."""
+    """A plan's request that the backend wait until an event is set, for at most ``seconds``."""
 
     wakeup: Event
     seconds: float
@@ -124,7 +124,7 @@ class Pages(Protocol[T_co]):
 
 
 class PlanRunner(Generic[T]):
-    """Steps through a plan on behalf of a backend.
+    """Steps through a plan (a generator that yields requests and waits, called effects) on behalf of a backend.
 
     The backend calls ``advance`` in a loop. Each time, it performs ``effect`` inside ``with runner:`` and stores the outcome
     in ``result``. When ``advance`` returns ``False``, ``returned`` is the result of the plan.

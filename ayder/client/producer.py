@@ -36,7 +36,7 @@ class Producer(BackgroundContext[W]):
     """
 
     def __init__(self, session: Session, path: str, linger: float) -> None:
-        """``linger`` is the time, in seconds, to wait for more records before a batch is sent."""
+        """Create a producer for the topic at ``path``. It waits ``linger`` seconds for more records before sending a batch."""
         super().__init__(session)
         self._path = path
         self._linger = linger

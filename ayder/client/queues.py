@@ -117,7 +117,7 @@ class Job(BackgroundContext[W]):
         self.attempt = attempt
         """The number of this delivery, starting at 1."""
         self.lacks_block = False
-        """Whether the job was returned to the caller, who has neither entered its block nor acknowledged it in a transaction."""
+        """Whether the caller received the job but has neither entered ``with job:`` nor acknowledged it in a transaction."""
         self.lost = False
         """Whether the lease was lost or the acknowledgement failed, so that another worker may process the record."""
         self.is_settled = False
@@ -219,7 +219,7 @@ class Job(BackgroundContext[W]):
             self.lost = True
 
     def _send_earlier_acks(self) -> Plan[None]:
-        """Send the worker's buffered acknowledgements. A queue ordered by partition accepts receipts only in order."""
+        """Send the worker's buffered acknowledgements, because a queue ordered by partition accepts receipts only in order."""
         if self._acks is not None:
             yield from self._acks.flush(self.at_most(self._lease))
 
@@ -291,7 +291,7 @@ class Worker(BackgroundContext[W]):
 
 
 class _Jobs(Generic[W]):
-    """A worker's jobs as ``Pages`` of one job each, so that each lease is checked just before its job is returned."""
+    """Fetches a worker's jobs as pages of one job each, so that each lease is checked just before its job is returned."""
 
     def __init__(
         self,

@@ -24,7 +24,9 @@ from ayder.client.retry_policy import Call, RetryPolicy, json_of
 __all__ = ["Options", "Reader", "Start", "from_parameter"]
 
 Start: TypeAlias = int | str | datetime | timedelta
-"""A start position: an offset, ``-10`` (the last ten records), ``"earliest"``, ``"latest"``, a time, or a time ago."""
+"""A start position: an offset, ``-10`` (the last ten records), ``"earliest"``, ``"latest"``, a ``datetime``, or a ``timedelta``
+before now.
+"""
 
 WAIT_S = 10.0
 """Duration, in seconds, of a long poll for records."""
@@ -33,7 +35,7 @@ POLL_INTERVAL_S = 0.02, 0.25
 PAGE = 2_000
 
 MIN_PAGE_BYTES, MAX_BUFFERED_BYTES = 64 << 10, 8 << 20
-"""The minimum byte limit of one page, and the byte limit that the pages of all partitions share."""
+"""The smallest ``max_bytes`` requested for one page, and the total bytes to buffer across all partitions."""
 _SKIPPED = "retention deleted records before they were read"
 _BINARY = {"accept": "application/octet-stream"}
 
@@ -46,7 +48,10 @@ class Options:
     """The arguments of a read."""
 
     start: str | None
-    """The result of ``from_parameter``. ``None`` means the group's committed offset, or else the oldest record."""
+    """The start position as ``from_parameter`` returns it.
+
+    ``None`` means the group's committed offset, or else the oldest record.
+    """
     follow: bool
     """Whether to wait for new records at the end."""
     limit: int | None
@@ -87,10 +92,10 @@ class _Partition(Generic[R]):
 
 
 class Reader(Generic[R]):
-    """The records of a topic, as ``Pages``."""
+    """Fetches the records of a topic one page at a time."""
 
     def __init__(self, policy: RetryPolicy, topic: str, factory: Callable[..., R], options: Options) -> None:
-        """``factory`` creates a record from the same arguments as ``Record``."""
+        """Create a reader of ``topic``. ``factory`` builds each record and takes the same arguments as ``Record``."""
         self._policy = policy
         self._topic = topic
         self._factory = factory
@@ -139,9 +144,9 @@ class Reader(Generic[R]):
                         yield from self._fill(one)
 
     def _first_ends(self) -> Plan[dict[int, int]]:
-        """Return the end offsets.
+        """Return the end offset of each partition when reading starts.
 
-        When following, wait for a missing topic and then read it from the start, as all of it is new.
+        When following a topic that does not exist yet, wait for it and then read it from the start, as all of it is new.
         """
         try:
             return (yield from self._ends())
@@ -232,7 +237,10 @@ class Reader(Generic[R]):
             one.end = ends[number]
 
     def _find_cursor(self) -> Plan[None]:
-        """Get a cursor for the current end. The caller then reads each partition up to its end again, so there is no gap."""
+        """Get a topic-wide cursor for the current end of the topic.
+
+        The caller then reads each partition up to its end again, so that no record before the cursor is missed.
+        """
         try:
             reply = yield from self._policy.execute_until_available(self._all_records({"from": "latest", "limit": 1}))
             self._cursor = reply.headers["ayder-next-cursor"]

@@ -18,7 +18,10 @@ Data: TypeAlias = object
 
 _to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
 _WRITE: Mapping[type, Callable[[Any], str]] = {str: encode_basestring, int: str}
-"""Shortcuts for common types. ``_to_json`` builds an encoder on each call, which costs four times the rest of a record."""
+"""Fast JSON encoders for common types.
+
+``_to_json`` builds an encoder on each call, which takes four times as long as encoding the rest of a record.
+"""
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -104,7 +107,7 @@ def key_bytes(key: str | bytes) -> bytes:
 
 
 def text_or_base64(name: str, data: bytes) -> dict[str, object]:
-    """Return a JSON field for ``data``: ``name`` if it is valid UTF-8, or else ``name_b64``."""
+    """Return ``data`` as a JSON field: ``name`` with text if it is valid UTF-8, or else ``name_b64`` with base64."""
     try:
         return {name: data.decode()}
     except UnicodeDecodeError:
@@ -146,7 +149,10 @@ def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
 
 
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:
-    """Split the column at byte ``at`` into items. ``ends`` are relative to ``start``, and items are ``gap`` bytes apart."""
+    """Split the column of a binary page that begins at byte ``at`` into its items.
+
+    ``ends`` are the items' end positions relative to ``start``, and items are ``gap`` bytes apart.
+    """
     shift = at - start
     starts = [at, *(end + gap + shift for end in ends[:-1])]
     return [frame[first : end + shift] for first, end in zip(starts, ends, strict=True)]

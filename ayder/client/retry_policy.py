@@ -71,7 +71,10 @@ class RetryPolicy:
     def __init__(
         self, nodes: Nodes, token: str, timeout: float, now: Callable[[], float], again: Callable[[Plan[Any]], Any] | None = None
     ) -> None:
-        """``now`` is a monotonic clock. ``again`` runs a plan on behalf of ``OutcomeUnknown.repeat``."""
+        """Create a policy that sends ``token`` to ``nodes`` and, by default, retries for ``timeout`` seconds.
+
+        ``now`` is a monotonic clock. ``again`` is the function with which ``OutcomeUnknown.repeat`` runs a request again.
+        """
         self._nodes = nodes
         self._token = token
         self._timeout = timeout
@@ -139,7 +142,10 @@ class RetryPolicy:
                     raise self._final_error(call, problem, unknown=True)
 
     def execute_until_available(self, call: Call[T]) -> Plan[T]:
-        """Retry for as long as the cluster is unavailable. This is for established loops that should survive an outage."""
+        """Send a request, retrying without a time limit while the cluster is unavailable.
+
+        This is for consumers and watches that are already running and should survive an outage.
+        """
         while True:
             try:
                 return (yield from self.execute(call))
@@ -148,7 +154,7 @@ class RetryPolicy:
                 yield Pause(RETRY_INTERVAL_S)
 
     def execute_when_topic_exists(self, call: Call[T]) -> Plan[T]:
-        """Retry until the topic exists, because a consumer may start before the first record is produced."""
+        """Send a request, retrying until its topic exists, because a consumer may start before the first record is produced."""
         has_logged = False
         while True:
             try:

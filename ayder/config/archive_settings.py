@@ -51,17 +51,21 @@ class ArchiveConfig:
         "upload interval; if every node is lost, you lose the writes made since the last successful upload began",
         at_least=100,
     )
-    copy_bytes: int = size(1024 * MIB, "take a snapshot after this much log, measured as stored, has been archived", at_least=MIB)
+    copy_bytes: int = size(
+        1024 * MIB, "take a snapshot each time this many bytes of log, measured as stored, have been archived", at_least=MIB
+    )
     copy_interval_hours: float = setting(
         24.0, "maximum time between snapshots, if anything has changed", unit="h", at_least=0.01, at_most=8760.0
     )
     keep_hours: float = setting(
         168.0,
-        "point-in-time recovery window; objects that it does not need are deleted",
+        "how far back a point-in-time restore can go; archive objects that are not needed for this are deleted",
         unit="h",
         at_least=24.0,
         at_most=876_000.0,
     )
     max_lag_bytes: int = size(
-        4096 * MIB, "maximum log kept on disk beyond retention while the archive is unreachable", at_least=0
+        4096 * MIB,
+        "maximum size of the unarchived log that is kept on disk, despite retention, while the archive is unreachable",
+        at_least=0,
     )

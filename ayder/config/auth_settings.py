@@ -48,7 +48,10 @@ def _unique_tokens(tokens: tuple[TokenConfig, ...]) -> str | None:
 
 @attrs.frozen(kw_only=True)
 class AuthConfig:
-    """Authentication and rate limits. If no tokens are configured, loading adds `dev` or a generated token to `tokens`."""
+    """Authentication and rate limits.
+
+    If no tokens are configured, `dev` or a generated token is added to `tokens` when the settings are loaded.
+    """
 
     tokens: tuple[TokenConfig, ...] = setting(
         (), "accepted tokens, one table each, with name, sha256, scopes and limits", check=_unique_tokens

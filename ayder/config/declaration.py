@@ -70,17 +70,17 @@ def setting(
 
 
 def milliseconds(default: int, help: str, *, at_least: int = 1, at_most: int = ONE_DAY_MS) -> Any:
-    """Declare a duration in milliseconds."""
+    """Declare a setting that is a duration in milliseconds."""
     return setting(default, help, unit="ms", at_least=at_least, at_most=at_most)
 
 
 def size(default: int, help: str, *, at_least: int = 1, at_most: int = 1 << 40) -> Any:
-    """Declare a size in bytes."""
+    """Declare a setting that is a size in bytes."""
     return setting(default, help, unit="bytes", at_least=at_least, at_most=at_most)
 
 
 def count(default: int, help: str, *, at_least: int = 1, at_most: int = 1_000_000) -> Any:
-    """Declare a count."""
+    """Declare a setting that is a count."""
     return setting(default, help, at_least=at_least, at_most=at_most)
 
 

@@ -33,10 +33,11 @@ def refuse_optimised() -> None:
 
 
 def module_command(module: str) -> tuple[str, ...]:
-    """The command that runs one of ayder's modules in a child process.
+    """Return the command that runs one of ayder's modules in a child process.
 
-    ``-P`` keeps the working directory off the child's import path, where a stray ``random.py`` would be executed. The exception
-    is ``python -m ayder`` inside a source tree: the child must then find the same package there as this process did.
+    ``-P`` keeps the working directory off the child's import path, where a stray ``random.py`` would be executed. It is
+    omitted when this process runs as ``python -m ayder`` inside a source tree, because the child must import the same package
+    from there.
     """
     root = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
     runs_from_source = sys.path[0] == root and os.path.samefile(root, os.curdir)
@@ -48,7 +49,7 @@ def config_from_process(
 ) -> Config:
     """Load the settings from flags, ``os.environ``, and the file ``config_path`` (default: ``$AYDER_CONFIG``).
 
-    See ``load_config`` for ``bind_known``. Raise ``ConfigError`` if the settings are invalid.
+    Pass ``bind_known=False`` if an ASGI server opens the listener. Raise ``ConfigError`` if the settings are invalid.
     """
     # --config "" is an error, not a default.
     path = (os.environ.get(CONFIG_FILE_VARIABLE) or None) if config_path is None else config_path

@@ -112,7 +112,7 @@ def parse_tokens(text: str, defaults: tuple[int, int, int]) -> list[tuple[str, t
             rps, burst, daily = (number or default for number, default in zip(numbers, defaults, strict=True))
             tokens.setdefault(token, (rps, burst, daily))
     if len(tokens) > MAX_TOKENS:
-        raise ValueError(f"{len(tokens)} tokens, at most {MAX_TOKENS} are allowed")
+        raise ValueError(f"{len(tokens)} tokens are listed, but at most {MAX_TOKENS} are allowed")
     return list(tokens.items())
 
 
@@ -132,7 +132,10 @@ def _rocket(present: Mapping[str, str], found: LegacySettings) -> None:
 
 
 def _listener(present: Mapping[str, str], found: LegacySettings) -> None:
-    """Translate the first that is set of ``RF_HTTP_PORT``, ``PORT`` and ``RF_HTTP_ADDR``. Only the last has a host."""
+    """Translate ``RF_HTTP_PORT``, ``PORT`` or ``RF_HTTP_ADDR``, whichever is set first, into the address to listen on.
+
+    Only ``RF_HTTP_ADDR`` can include a host.
+    """
     name = next((name for name in ("RF_HTTP_PORT", "PORT", "RF_HTTP_ADDR") if name in present), None)
     if name is None:
         return
@@ -191,7 +194,10 @@ def parse_nodes(text: str) -> list[dict[str, object]]:
 
 
 def _member_tls(present: Mapping[str, str], found: LegacySettings) -> None:
-    """Translate the peer TLS files. ``RF_HA_TLS=1`` requires all three, ``0`` ignores them, and unset uses any given."""
+    """Translate the variables that name the TLS files for peer connections.
+
+    ``RF_HA_TLS=1`` requires all three files and ``RF_HA_TLS=0`` ignores them. If it is unset, any that are given are used.
+    """
     switch = present.get("RF_HA_TLS", "").strip()
     if switch == "0":
         return
@@ -233,7 +239,7 @@ def _log_level(present: Mapping[str, str], found: LegacySettings) -> None:
         return
     level = LEVELS.get(present["LOG_LEVEL"].strip().lower())
     if level is None:
-        found.warnings.append(f"environment LOG_LEVEL: {present['LOG_LEVEL']!r} is not a level; it is ignored")
+        found.warnings.append(f"environment LOG_LEVEL: {present['LOG_LEVEL']!r} is not a log level, so it is ignored")
     else:
         found.settings["logging.level"] = (level, "LOG_LEVEL")
 

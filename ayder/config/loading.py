@@ -61,7 +61,10 @@ class Sources:
     origins: dict[str, str] = attrs.Factory(dict)
     mistakes: list[str] = attrs.Factory(list)
     near_settings: list[tuple[str, str, str]] = attrs.Factory(list)
-    """Variables that lack one underscore to be a setting, as (variable, path, text)."""
+    """Environment variables that would name a setting if they had a double underscore after the section.
+
+    An example is ``AYDER_HTTP_PORT`` for ``AYDER_HTTP__PORT``. Each item is (variable name, setting path, value).
+    """
 
     def put(self, path: str, value: object, origin: str) -> None:
         section, _, name = path.partition(".")
@@ -201,7 +204,10 @@ def _take_environment(sources: Sources, environ: Mapping[str, str]) -> None:
 
 
 def _meant_as_settings(near: list[tuple[str, str, str]], config: Config) -> Iterator[str]:
-    """Yield an error for each variable that lacks an underscore, unless the setting already has the variable's value."""
+    """Yield an error for each likely misspelt variable, such as ``AYDER_HTTP_PORT`` for ``AYDER_HTTP__PORT``.
+
+    A variable is not reported if the setting already has that variable's value.
+    """
     for name, path, text in near:
         section, _, setting = path.partition(".")
         try:
@@ -358,7 +364,10 @@ CONVERTER.register_structure_hook(
 
 UNKNOWN = "unknown names: "
 OR_WITH_VALUE = "\0"
-"""Separates a message from its variant with the value. The setting's path later decides which is safe to print."""
+"""Separates two versions of an error message: one without the invalid value and one with it.
+
+The version without the value is printed if the setting turns out to be a secret.
+"""
 SETTING_NAME = re.compile(r"[a-z_]{1,24}")
 
 

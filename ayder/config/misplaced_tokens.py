@@ -25,7 +25,7 @@ def token_hash(token: str) -> str:
 
 
 def is_secret(path: str) -> bool:
-    """Return whether a setting may contain a secret. That covers the ``auth`` section and the archive's keys."""
+    """Return whether a setting may contain a secret, as the ``auth`` section and the archive's keys do."""
     return re.match(r"auth\b|archive\.\w*key\b", path) is not None
 
 

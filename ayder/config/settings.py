@@ -126,9 +126,13 @@ class StorageConfig:
     log: str = setting("aof", "log store to use, named by its `ayder.log_stores` entry point", check=not_empty)
     data_dir: str = setting("./data", "directory for all of the node's data", check=not_empty)
     segment_bytes: int = size(
-        64 * MIB, "size at which a segment is sealed, capped at one eighth of the free disk space", at_least=64 * KIB
+        64 * MIB,
+        "size at which a log segment file is sealed and a new one is started, capped at one eighth of the free disk space",
+        at_least=64 * KIB,
     )
-    segment_blocks: int = count(32_768, "number of blocks at which a segment is sealed", at_most=1 << 24)
+    segment_blocks: int = count(
+        32_768, "number of blocks (batches of writes) at which a log segment file is sealed", at_most=1 << 24
+    )
     preallocate_bytes: int = size(
         8 * MIB, "space preallocated for the open segment; 0 disables preallocation, which suits btrfs and ZFS", at_least=0
     )
@@ -138,14 +142,19 @@ class StorageConfig:
     read_cache_bytes: int = size(
         16 * MIB, "cache for older blocks read from disk, including their JSON encoding if several clients read them", at_least=0
     )
-    watermark_interval_ms: int = milliseconds(100, "how often the synced watermark is written to disk", at_most=60_000)
+    watermark_interval_ms: int = milliseconds(
+        100, "how often the watermark, which records how much of the log has been synced, is written to disk", at_most=60_000
+    )
     follower_lag_bytes: int = size(
         256 * MIB,
         "amount of recent log kept for lagging followers; a follower gets a snapshot instead if it is further behind "
         "or the snapshot is smaller",
     )
     reserve_bytes: int = size(
-        MIB, "disk space reserved for reclaiming space when the disk is full, capped at half of the free space", at_least=0
+        MIB,
+        "disk space set aside so that the node can still delete and compact data when the disk is full, capped at "
+        "half of the free space",
+        at_least=0,
     )
     scrub_interval_hours: float = setting(
         24.0,
@@ -154,7 +163,9 @@ class StorageConfig:
         at_least=0.0,
         at_most=8760.0,
     )
-    scrub_bytes_per_second: int = count(8 * MIB, "maximum read rate of scrubbing", at_least=64 * KIB, at_most=1 << 40)
+    scrub_bytes_per_second: int = count(
+        8 * MIB, "maximum rate at which files are reread to detect corruption", at_least=64 * KIB, at_most=1 << 40
+    )
     gc_live_ratio: float = setting(
         0.5,
         "a sealed segment is compacted when its fraction of live data falls below this",
@@ -162,7 +173,9 @@ class StorageConfig:
         at_least=0.0,
         at_most=1.0,
     )
-    pause_expiry: bool = setting(False, "stop log time, so that nothing ages or expires while you inspect restored data")
+    pause_expiry: bool = setting(
+        False, "stop the clock used for retention and expiry, so that nothing ages or expires while you inspect restored data"
+    )
 
 
 @attrs.frozen(kw_only=True)
@@ -212,9 +225,9 @@ def _host(value: str) -> str | None:
     try:
         ipaddress.ip_address(value)
     except ValueError:
-        return None if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", value) else f"not a host: {value!r}"
+        return None if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", value) else f"not a host name or IP address: {value!r}"
     if "%" in value:  # An IPv6 zone can contain any character, and the host is used in URLs.
-        return f"not a host: {value!r}"
+        return f"not a host name or IP address: {value!r}"
     return "must be a specific address, not a wildcard" if value in ("0.0.0.0", "::") else None  # noqa: S104  (refused, not bound)
 
 
@@ -251,7 +264,7 @@ class MemberConfig:
 
 def _joins(value: str) -> str | None:
     fits = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]{0,252}):([0-9]{1,5})", value)
-    return None if not value or (fits and 0 < int(fits[2]) < 65536) else f"not host:port: {value!r}"
+    return None if not value or (fits and 0 < int(fits[2]) < 65536) else f"must have the form HOST:PORT, got {value!r}"
 
 
 def _size(nodes: tuple[MemberConfig, ...]) -> str | None:
@@ -306,8 +319,9 @@ class ClusterConfig:
     forward: bool = setting(False, "have followers forward requests to the leader instead of redirecting clients")
     max_frame_bytes: int = size(
         16 * MIB,
-        "maximum size of a log entry that this node creates as leader, plus 64 KiB; nodes may differ, and all accept any entry. "
-        "It must exceed `raft.max_block_bytes` and the largest body or value by 1 MiB",
+        "limits the log entries that this node creates as leader to this size minus 64 KiB. It must exceed "
+        "`raft.max_block_bytes` and the largest body or value by 1 MiB. Nodes may use different values, because every "
+        "node accepts the entries of the others",
         at_least=MIB,
         at_most=512 * MIB,
     )
@@ -352,7 +366,8 @@ class KvConfig:
     history_memory_bytes: int = size(16 * MIB, "memory for caching the most recent changes", at_least=0)
     export_bytes: int = size(
         64 * MIB,
-        "the store is exported, releasing the log that only it needs, once that log exceeds both this size and the store's own",
+        "size of the log kept only for KV recovery at which the store is written to an export file, so that this log "
+        "can be deleted; the log must also be larger than the store",
         at_least=MIB,
     )
 
@@ -414,7 +429,10 @@ class Config:
         elif own is None:
             # Running standalone would acknowledge writes that the operator believes to be replicated.
             names = ", ".join(node.id for node in self.cluster.nodes)
-            raise ValueError(f"raft.node_id: {self.raft.node_id!r} is not among cluster.nodes ({names}); see cluster.join")
+            raise ValueError(
+                f"raft.node_id: {self.raft.node_id!r} is not among cluster.nodes ({names}); correct the id, or set "
+                "cluster.join to add this node to the cluster"
+            )
         if self.http.tls_certificate and own is not None and not own.client_url.startswith("https:"):
             url = own.client_url.replace("http:", "https:", 1)
             raise ValueError(

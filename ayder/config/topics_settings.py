@@ -38,8 +38,8 @@ class TopicsConfig:
     )
     idempotency_memory_bytes: int = size(
         640 * MIB,
-        "maximum memory, at 72 bytes per key, for the idempotency keys that are kept for two minutes in addition to "
-        "the window; further keys get 429",
+        "maximum memory, at 72 bytes per key, for idempotency keys that exceed `idempotency_window_entries` but are "
+        "kept for two minutes; writes with further keys get 429",
         at_least=64 * KIB,
     )
     max_batch_records: int = count(10_000, "maximum records per produce request; larger batches get 413")
@@ -51,7 +51,7 @@ class TopicsConfig:
         "sealed", "default storage of a new topic; `rocket` keeps records in memory only", one_of=("sealed", "rocket")
     )
     rocket_memory_bytes: int = size(
-        256 * MIB, "maximum memory for the records of all rocket topics; further writes get 429", at_least=64 * KIB
+        256 * MIB, "maximum memory for the records of all rocket (memory-only) topics; further writes get 429", at_least=64 * KIB
     )
 
     def __attrs_post_init__(self) -> None:

@@ -144,7 +144,10 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
 
 
 def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) -> tuple[RecordTally, int]:
-    """Append ``--records`` records. Return the records read back and the number of acknowledged records that are missing."""
+    """Append ``--records`` records, then read them back.
+
+    Return the tally of the records read and the number of acknowledged records that are missing.
+    """
     filling = ProduceJob(topic, options.partitions, records, None, limit=-(-options.records // _FILL_BATCH))
     Load(filling, lambda: _leader(node), node.target.token, max(4, options.partitions)).run(600.0, None)
     found = _read_back(node, topic, records)

@@ -17,7 +17,7 @@ from ayder.cli.requests import path_of
 __all__ = ["ConsumeJob", "KvJob", "ProduceJob", "check"]
 
 _FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
-"""The fields of a binary page's frame that locate its values: length, count, gap and values_start."""
+"""The fields of a frame header in a binary page that locate the values: length, count, gap and values_start."""
 
 
 class ProduceJob:
@@ -32,7 +32,10 @@ class ProduceJob:
         limit: int | None = None,
         style: str = MINIMAL,
     ) -> None:
-        """Stop after ``limit`` requests, if given. In the ``app`` style, the record key chooses the partition."""
+        """Create a workload that stops after ``limit`` requests, or runs until it is stopped if ``limit`` is ``None``.
+
+        With the ``app`` request style, each record's key chooses its partition.
+        """
         self.acknowledged = set[int]()
         self.unknown = 0
         self._records = records
@@ -85,7 +88,7 @@ class ConsumeJob:
         return f"GET {path}?offset={at}&limit={self._page}&max_bytes=16777216".encode(), b"", b""
 
     def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
-        """Count the records in the page. It must be full unless it reaches the end of the partition."""
+        """Return the number of records in a page, and check that the page is full unless it ends the partition."""
         if status >= 300:
             return 0
         at, end = self._offsets[slot], self._ends[slot % len(self._ends)][1]
@@ -145,7 +148,10 @@ class KvJob:
 
 
 def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the start, end and separator length of the values in each frame of the binary page that starts at ``at``."""
+    """Yield the start, end and separator length of the value column in each frame of a binary page.
+
+    The page starts at byte ``at``.
+    """
     while at < len(page):
         length, records, gap, values_start = _FRAME_HEADER.unpack_from(page, at)
         (values_end,) = struct.unpack_from("<I", page, at + _FRAME_HEADER.size + 4 * (records - 1))

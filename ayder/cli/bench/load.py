@@ -26,7 +26,7 @@ from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 __all__ = ["Job", "JobRequest", "Load"]
 
 JobRequest = tuple[bytes, bytes, bytes]
-"""Method and target, extra header lines, and body."""
+"""A request as its method and target, its extra header lines, and its body."""
 
 _READ_BYTES: Final = 1 << 20
 """Size of the receive buffer. All connections share it, because allocating one per response would dominate the cost."""
@@ -44,7 +44,7 @@ class Job(Protocol):
         """Return the connection's next request, or ``None`` if it has finished."""
 
     def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
-        """Check a response, whose body starts at ``body_at``, and return the number of records that it counts for."""
+        """Check a response, whose body starts at byte ``body_at``, and return how many records it adds to the throughput."""
 
     def on_disconnect(self, slot: int) -> None:
         """Note that the connection failed, so the outcome of its request is unknown."""
@@ -62,7 +62,7 @@ class _Head(NamedTuple):
 
 
 class _Connection:
-    """One socket. ``due`` is the scheduled time of its current request, or 0 while it is idle."""
+    """One connection to the node. ``due`` is the scheduled time of its current request, or 0 while it is idle."""
 
     __slots__ = ("due", "missing", "parts", "slot", "socket", "unsent", "url")
 
@@ -96,10 +96,13 @@ class _Schedule:
 
 
 class Load:
-    """One run of a job."""
+    """One benchmark run, which sends a workload's requests and records their latencies and statuses."""
 
     def __init__(self, job: Job, find_leader: Callable[[], str], token: str, connections: int, accept: str = "*/*") -> None:
-        """``find_leader`` blocks until it has the leader's URL, and raises ``CommandExit`` if there is no leader."""
+        """Prepare to run the workload ``job`` over the given number of connections.
+
+        ``find_leader`` blocks until it has the leader's URL, and raises ``CommandExit`` if there is no leader.
+        """
         self.latencies = Latencies()
         self.statuses = Counter[int]()
         """Number of responses by status. Status 0 counts failed connections."""
@@ -132,7 +135,7 @@ class Load:
             for connection in self._connections:
                 self._connect(connection)
         except OSError as error:
-            raise CommandExit(UNAVAILABLE, f"{self._url.geturl()}: {error}") from None
+            raise CommandExit(UNAVAILABLE, f"cannot connect to {self._url.geturl()}: {error}") from None
         cpu_s = time.process_time()
         self._times = times = _Schedule(seconds, rate)
         last = times.end + _DRAIN_S

@@ -18,7 +18,7 @@ _PLACEHOLDER: Final = b"~" * _REQUEST_DIGITS
 
 
 class NumberedRecords:
-    """Generates the records of a run. Every request has ``batch`` records of ``size`` bytes."""
+    """Generates the records of a benchmark run. Every request has ``batch`` records of ``size`` bytes."""
 
     def __init__(self, size: int, batch: int) -> None:
         self.batch = batch
@@ -35,10 +35,10 @@ class NumberedRecords:
         return self._templates[gap].replace(_PLACEHOLDER, b"%011d" % request)
 
     def numbers(self, values: bytes, gap: int) -> list[tuple[int, int, int]]:
-        """Identify the records in a column of values.
+        """Work out which requests sent the records in ``values``, which are separated by ``gap`` bytes.
 
-        Return the request number, the first record and the record count for each consecutive group from one request. Raise
-        ``ValueError`` for a record that was never sent.
+        Return (request number, position of the first record in that request, record count) for each group of consecutive
+        records from one request. Raise ``ValueError`` for a record that was never sent.
         """
         found, at, step = [], 0, self.size + gap
         values += b"\n" * gap

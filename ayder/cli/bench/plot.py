@@ -13,12 +13,12 @@ _WIDTH, _HEIGHT, _LEFT, _TOP, _BOTTOM = 460, 300, 70, 50, 50
 _COLOURS: Final = ("#1b6ac9", "#d9480f")
 _SHARES: Final = {0.0: "0", 0.5: "50 %", 0.9: "90 %", 0.99: "99 %", 0.999: "99.9 %", 0.9999: "99.99 %"}
 _LAST_SHARE: Final = 0.99999
-"""The position of the maximum on the percentile axis, where 100 % would be infinitely far to the right."""
+"""The position at which the maximum latency is drawn, because 100 % is infinitely far right on the percentile axis."""
 Point = tuple[float, float]
 
 
 def svg(names: Sequence[str], results: Sequence[dict[str, Any]]) -> str:
-    """Return an SVG image of the runs."""
+    """Return an SVG image that plots the latency and throughput of the benchmark runs."""
     curves = [[(share, ms) for share, ms in result["curve"]] for result in results]
     rates = [[(second + 0.5, float(count)) for second, count in enumerate(_whole_seconds(result))] for result in results]
     legend = "".join(

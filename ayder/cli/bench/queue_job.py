@@ -15,7 +15,10 @@ class QueueJob:
     """Each connection is a worker: it receives records, then acknowledges them."""
 
     def __init__(self, topic: str, group: str, ends: Mapping[int, int], batch: int, together: bool) -> None:
-        """``ends`` gives each partition's record count. With ``together``, one request both acknowledges and receives."""
+        """Create a workload that drains ``topic``, whose record count per partition is given by ``ends``.
+
+        With ``together``, one request both acknowledges the previous records and receives new ones.
+        """
         self.acknowledged = 0
         self.again = 0
         """Number of records that were delivered or acknowledged again after their acknowledgement."""

@@ -21,11 +21,11 @@ _APP_HEADERS: Final = (
 
 
 def app_headers() -> bytes:
-    """Return the header lines of an ``app`` request, with new ids."""
+    """Return the header lines of a request in the ``app`` style, with a new request id and trace id."""
     bits = random.getrandbits
     return _APP_HEADERS % (bits(128), bits(128) | 1, bits(64) | 1)  # an id of all zeros is invalid
 
 
 def app_key(number: int) -> bytes:
-    """Return the percent-encoded record key of an ``app`` request."""
+    """Return the percent-encoded record key of a request in the ``app`` style."""
     return b"user%d%%40example.org" % (number % _USERS)

@@ -19,7 +19,10 @@ VERSION: Final = 1
 
 
 def result_of(kind: str, settings: dict[str, Any], load: Load, size: int, checked: dict[str, int]) -> dict[str, Any]:
-    """Return the result of a run. ``size`` is the value size in bytes, and ``checked`` holds the verification counts."""
+    """Return the result of a benchmark run.
+
+    ``size`` is the value size in bytes, and ``checked`` holds the verification counts.
+    """
     return {
         "ayder_bench": VERSION,
         "kind": kind,
@@ -77,7 +80,7 @@ def save(result: dict[str, Any], path: str) -> None:
 
 
 def read_result(path: str) -> dict[str, Any]:
-    """Read a file written by ``save``."""
+    """Return the benchmark result in a file written by ``save``."""
     result = read_json(path)
     if not isinstance(result, dict) or result.get("ayder_bench") != VERSION:
         raise UsageError(f"{path} is not a result saved by `ayder bench --save`")
@@ -85,7 +88,7 @@ def read_result(path: str) -> dict[str, Any]:
 
 
 def comparison(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
-    """Format each figure of both runs with their ratio, followed by the settings that differ."""
+    """Format two benchmark results side by side with the ratio of each figure, followed by the settings that differ."""
     pairs = [("records/s", before["records_per_s"], after["records_per_s"])]
     pairs += [(f"{name} ms", value, after["latency_ms"][name]) for name, value in before["latency_ms"].items()]
     rows = [(name, f"{first:,g}", f"{second:,g}", f"{second / first:.2f} ×" if first else None) for name, first, second in pairs]

@@ -33,7 +33,7 @@ _IS_JOIN: Final = re.compile(
 _QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MAX_RECORDS: Final = 100_000
-"""Maximum number of records read from each side, and of result rows."""
+"""Maximum number of records that a join reads from each topic, which is also the maximum number of result rows."""
 _MAX_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"
 
@@ -80,7 +80,10 @@ def parse_join(text: str) -> ParsedQuery:
 
 
 def _side(topics: tuple[str, str], field: str) -> int | None:
-    """Return the side (0 or 1) whose topic name prefixes ``field``, or ``None``. The longer name wins if both match."""
+    """Return which of the two joined topics (0 or 1) prefixes ``field``, or ``None`` if neither does.
+
+    The longer name wins if both match.
+    """
     named = [side for side, topic in enumerate(topics) if field.startswith(f"{topic}.")]
     return max(named, key=lambda side: len(topics[side])) if named else None
 

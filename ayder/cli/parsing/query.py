@@ -99,7 +99,7 @@ class _Parser:
 
     def _syntax_error(self, expected: str) -> ValueError:
         found = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
-        return ValueError(f"the query {found} where {expected} is expected")
+        return ValueError(f"syntax error: the query {found} where {expected} is expected")
 
     def _put_the_topic_first(self) -> None:
         """Rewrite ``select item from orders where …`` as ``orders select item where …``."""

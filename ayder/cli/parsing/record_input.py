@@ -60,7 +60,7 @@ class Batch(NamedTuple):
     first: int
 
     def halves(self) -> tuple[Batch, Batch]:
-        """Split a batch of two or more records."""
+        """Split this batch, which must have at least two records, into two halves."""
         middle = len(self.lines) // 2
         return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle)
 

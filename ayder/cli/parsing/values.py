@@ -36,7 +36,10 @@ def _whole_ms(milliseconds: float, text: str) -> int:
 
 
 def age_ms(text: str) -> int:
-    """Parse a retention time. A number below 3600 needs a unit, because reading 7 days as 7 seconds would lose data."""
+    """Parse a retention time into milliseconds.
+
+    A number below 3600 must have a unit: if ``7`` was meant as days, reading it as seconds would delete data.
+    """
     if re.fullmatch(r"\d+(\.\d+)?", text) and 0 < float(text) < _CLEARLY_SECONDS:
         raise ValueError(f"{text!r} has no unit: write {text}d, {text}h or {text}s")
     return duration_ms(text)

@@ -34,7 +34,10 @@ def print_json(documents: Iterable[Any]) -> None:
 
 
 def report_result(options: Options, response: Any, sentence: str) -> None:
-    """Report the result of a change: the response with ``-o json``, otherwise ``sentence`` on standard error."""
+    """Report the result of a command that changed something.
+
+    With ``-o json``, print the response; otherwise print ``sentence`` to standard error.
+    """
     if options.output == "json":
         print_json([response])
     elif not options.quiet:

@@ -30,7 +30,7 @@ class Target(NamedTuple):
 
 
 class Context(NamedTuple):
-    """A saved URL and its token. At most one of ``token`` and ``token_file`` is set."""
+    """A context: a saved URL and its token. At most one of ``token`` and ``token_file`` is set."""
 
     url: str
     token: str = ""
@@ -87,7 +87,7 @@ def find_target(server: str | None, context_name: str | None, token_file: str | 
 
 
 def server_urls(text: str) -> tuple[str, ...]:
-    """Parse ``URL[,URL]``. The scheme defaults to http."""
+    """Parse comma-separated node URLs, or raise ``UsageError``. The scheme defaults to http."""
     urls = []
     for part in filter(None, map(str.strip, text.split(","))):
         url = (part if "://" in part else f"http://{part}").rstrip("/")
@@ -100,12 +100,12 @@ def server_urls(text: str) -> tuple[str, ...]:
             wrong = True
         if wrong or parts.username is not None:
             raise UsageError(
-                f"{part if '@' not in part else 'an address with a user'} is not a valid node URL; expected one like "
-                f"{DEFAULT_URL}"
+                f"{part if '@' not in part else 'a URL that contains a user name or password'} is not a valid node "
+                f"URL; use the form http[s]://HOST[:PORT], such as {DEFAULT_URL}"
             )
         urls.append(url)
     if not urls:
-        raise UsageError("no node URL given")
+        raise UsageError(f"the list of node URLs is empty; give at least one, such as {DEFAULT_URL}")
     return tuple(urls)
 
 

@@ -21,7 +21,7 @@ _SILENT_S: Final = 0.5
 
 @contextmanager
 def report_retries(limit: str) -> Iterator[None]:
-    """Report retries inside the ``with`` block. ``limit`` is the ``--timeout`` value as the user wrote it."""
+    """Tell the user about retries that happen inside the ``with`` block. ``limit`` is the text given to ``--timeout``."""
     logger, reporter = logging.getLogger("ayder.client"), _RetryReporter(limit)
     before = logger.level
     logger.addHandler(reporter)

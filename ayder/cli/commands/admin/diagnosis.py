@@ -32,7 +32,10 @@ _SOON_S: Final = 7 * 86_400
 _PAGES: Final = {"disk is full": "full-disk", "clock": "time", "timestamps": "time", "token": "renew", "certificate": "renew"}
 """Maps a phrase in a node's warning to the manual page that explains it."""
 _SEGMENTS: Final = 4
-"""Free space to keep, in segments: compaction copies live data, and a new checkpoint coexists with the old one."""
+"""Recommended free disk space, in segments.
+
+Compaction needs space to copy live data, and a new checkpoint is written before the old one is deleted.
+"""
 
 
 class Finding(NamedTuple):

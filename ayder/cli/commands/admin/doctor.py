@@ -105,7 +105,10 @@ def _inspect_node(options: Options) -> dict[str, Any]:
 
 
 def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:
-    """Return the last hour's log append times as ``sync_s``: the median of each interval, plus the highest p99."""
+    """Return the node's disk sync times for the last hour, as the ``sync_s`` input of the checks.
+
+    These are the median log append time of each interval, plus the highest p99.
+    """
     if history is None:
         return {}
     medians, slowest = (

@@ -103,7 +103,10 @@ class _Import:
             self._node.json(json_call("POST", path_of("broker", "topics"), {"name": self._name, "partitions": count}))
             return
         if there < count:
-            raise UsageError(f"{self._name} already exists with {there} partitions, but the import needs {count}")
+            raise UsageError(
+                f"topic {self._name} already exists with {there} partitions, but the import needs {count}; import it under "
+                "another name with OLD=NEW"
+            )
 
     def _move(self, partition: int) -> int:
         checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
@@ -182,18 +185,24 @@ class _Checkpoint:
         self.is_changed = False
 
     def open(self, first: int, end: int) -> None:
-        """Record that the offsets from ``first`` up to ``end`` are about to be sent, and that all earlier ones are stored."""
+        """Record that the source offsets from ``first`` up to ``end`` are about to be sent, and all earlier ones are stored."""
         self.first, self.end, self.is_open = first, end, True
         self.save()
 
     def close(self, new_offset: int | None) -> None:
-        """Record that the open batch is stored at ``new_offset``. ``None`` means that the source no longer has it."""
+        """Record that the batch announced by ``open`` was stored at ``new_offset``.
+
+        ``None`` means that the source no longer has the batch's records.
+        """
         self.is_open, self.is_changed = False, True
         if new_offset is not None and (not self._shifts or self._shifts[-1][1] != self.first - new_offset):
             self._shifts.append((self.first, self.first - new_offset))
 
     def new_offset_of(self, old_offset: int) -> int | None:
-        """Return the new offset of a source record, or of the last imported record before it."""
+        """Return the destination offset of a source record.
+
+        If that record was not imported, use the last imported record before it, or return ``None`` if there is none.
+        """
         end = self.end - self._shifts[-1][1] if self._shifts else 0
         for first, shift in reversed(self._shifts):
             if first <= old_offset:

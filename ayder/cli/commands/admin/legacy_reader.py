@@ -82,7 +82,7 @@ class LegacyReader:
             at = resume_at
 
     def committed(self, topic: str, partition: int, group: str) -> int | None:
-        """Return the last offset that a group has processed, or ``None``."""
+        """Return the last offset that a group has committed on the old server, or ``None`` if it has committed none."""
         response = self._ask(f"/broker/consume/{topic}/{group}/{partition}?limit=1&encoding=b64&offset={_FAR}")
         offset = response.get("committed_offset") if response else None
         return offset if isinstance(offset, int) and 0 <= offset < 1 << 62 else None

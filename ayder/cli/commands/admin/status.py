@@ -22,7 +22,7 @@ _TIMEOUT_S: Final = 2.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add nothing: ``ayder status`` takes only the common options."""
+    """Add no arguments, because ``ayder status`` takes only the common options."""
 
 
 class Member(NamedTuple):

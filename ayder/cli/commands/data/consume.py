@@ -130,7 +130,10 @@ class _Commits:
         self._group = options.group
         self._next: Offsets = {}
         self._warn_if_shared = options.start is None
-        """Whether to warn about another consumer. Without ``--from``, a commit is only ignored if another process is ahead."""
+        """Whether to warn that another consumer shares the group when the node ignores a commit.
+
+        Without ``--from``, the node ignores a commit only if another process has committed further.
+        """
         self._due = time.monotonic() + _COMMIT_S
 
     def printed(self, records: Sequence[Record]) -> None:

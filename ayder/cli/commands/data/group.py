@@ -60,7 +60,7 @@ def _seek(options: Options) -> int:
         )
         response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
     elif options.partition is None:
-        raise UsageError("an offset applies to one partition; add --partition")
+        raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
     else:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
         response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
@@ -92,7 +92,10 @@ def _seek_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", metavar="TOPIC")
     place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
-        "place", metavar="POSITION", type=place, help="an offset, earliest, latest, -10, @2h or @2026-12-01T08:00Z"
+        "place",
+        metavar="POSITION",
+        type=place,
+        help="new position: an offset, earliest, latest, -10 (the last 10 records), @2h (two hours ago) or @2026-12-01T08:00Z",
     )
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 

@@ -90,7 +90,7 @@ def _expiry(item: dict[str, Any]) -> str | None:
 
 
 def _key(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("key", metavar="NAMESPACE/KEY", help="such as app/theme; the key may contain slashes")
+    parser.add_argument("key", metavar="NAMESPACE/KEY", help="namespace and key, such as app/theme; the key may contain slashes")
 
 
 def _put_flags(parser: argparse.ArgumentParser) -> None:
@@ -108,7 +108,13 @@ def _remove_flags(parser: argparse.ArgumentParser) -> None:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]", nargs="?", default="", help="omit to list the namespaces")
+    parser.add_argument(
+        "prefix",
+        metavar="NAMESPACE[/PREFIX]",
+        nargs="?",
+        default="",
+        help="namespace, and optionally a key prefix; omit to list the namespaces",
+    )
     parser.add_argument("-l", "--long", action="store_true", help="show a table with version, size and expiry")
 
 

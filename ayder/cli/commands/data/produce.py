@@ -141,10 +141,11 @@ class _Sender:
             raise self._explained(refused) from None
 
     def send_batch(self, batch: Batch, form: RecordForm) -> None:
-        """Send a batch, in halves (and so on) if it is too large for the node.
+        """Send a batch. If it is too large for the node, split it in half, repeatedly if necessary.
 
-        With ``--once``, the first part keeps the idempotency key of the whole. So if a later run finds the limit raised, the node
-        refuses the whole batch as a reuse of that key, instead of storing it again, and the batch is split as before.
+        With ``--once``, the first part uses the idempotency key of the whole batch. This protects a rerun after the node's
+        size limit has been raised: the node rejects the whole batch as a reuse of that key instead of storing it again, and
+        the batch is split as before.
         """
         self._calls += 1
         parts = [batch]
@@ -170,7 +171,7 @@ class _Sender:
         )
 
     def _send(self, call: Call, count: int, skipped: int) -> None:
-        """Send ``count`` records. ``skipped`` is the number of records that precede them in the same batch."""
+        """Send a request with ``count`` records. ``skipped`` is the number of records that precede them in the same batch."""
         if self._options.once:
             key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
             call = call._replace(headers={**call.headers, "Idempotency-Key": key})
@@ -271,7 +272,10 @@ def _files(options: Options, form: RecordForm) -> Iterator[Call]:
 
 
 def _whole_input(options: Options, form: RecordForm) -> Call:
-    """Build the request with which curl would send all of standard input."""
+    """Build the request that ``--curl`` prints when the records come from standard input."""
     if form.separator or form.key or form.headers:
-        raise UsageError("curl cannot add keys or headers to input lines; with --curl, pass the value as an argument")
+        raise UsageError(
+            "--curl cannot be combined with --key, --key-separator or --header when records come from standard input, "
+            "because curl sends the lines unchanged; pass the record's value as an argument instead"
+        )
     return _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson")

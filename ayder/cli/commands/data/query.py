@@ -117,7 +117,7 @@ def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]
             one["window"]["start_ms"] if name == "window" and name in one else {**one, **one["group"]}.get(name) for one in groups
         ]
         if name != "window" and groups and not any(name in one or name in one["group"] for one in groups):
-            raise UsageError(f"order by {name}: there is no such column")
+            raise UsageError(f"cannot order by {name}: there is no such column in the result")
         there = [(_rank(value), at) for at, value in enumerate(columns) if value is not None]
         there.sort(key=lambda one: one[0], reverse=is_descending)
         groups = [groups[at] for _, at in there] + [one for one, value in zip(groups, columns, strict=True) if value is None]

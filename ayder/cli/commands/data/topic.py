@@ -183,7 +183,11 @@ def _retention_flags(parser: argparse.ArgumentParser) -> None:
 def _create_flags(parser: argparse.ArgumentParser) -> None:
     _topic(parser)
     parser.add_argument(
-        "-p", "--partitions", metavar="N", type=int, help="1 to 1024 (default: topics.default_partitions, normally 8)"
+        "-p",
+        "--partitions",
+        metavar="N",
+        type=int,
+        help="number of partitions, from 1 to 1024 (default: topics.default_partitions, normally 8)",
     )
     _retention_flags(parser)
     parser.add_argument("--ack", choices=tuple(_ACK), help="nodes that must store a write before it is acknowledged")
@@ -206,7 +210,12 @@ def _trim_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="trim only this partition")
     place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
-        "--before", metavar="POSITION", type=place, required=True, help="an offset, latest, -10, @2h or @2026-12-01T08:00Z"
+        "--before",
+        metavar="POSITION",
+        type=place,
+        required=True,
+        help="delete the records before this position: an offset, latest, -10 (keep the last 10 records), @2h (two hours "
+        "ago) or @2026-12-01T08:00Z",
     )
 
 

@@ -145,7 +145,10 @@ class _Workers:
         return messages[0] if messages else None
 
     def _await_topic(self, error: NotFound) -> None:
-        """Pause until the next attempt, reporting once that the topic is missing. A worker may start before its producer."""
+        """Pause before the next receive because the topic does not exist yet, and tell the user the first time.
+
+        A worker may start before its producer.
+        """
         with self._lock:
             is_reported, self._awaits_topic = self._awaits_topic, True
         if not is_reported:

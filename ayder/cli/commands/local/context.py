@@ -70,7 +70,9 @@ def _name(parser: argparse.ArgumentParser) -> None:
 
 
 def _use_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("name", metavar="NAME", nargs="?", help="omit to clear the current context and use the local node")
+    parser.add_argument(
+        "name", metavar="NAME", nargs="?", help="context to use; omit to clear the current context and use the local node"
+    )
 
 
 def _set_flags(parser: argparse.ArgumentParser) -> None:

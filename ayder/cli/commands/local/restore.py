@@ -29,7 +29,10 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="restore an archive to this point in time, such as 2026-01-31T12:00:00Z (default: the latest)",
     )
     parser.add_argument(
-        "--history", metavar="NAME", help="the history to restore if the archive has several; the error message lists them"
+        "--history",
+        metavar="NAME",
+        help="the history (one continuous archived log) to restore if the archive has several; without this flag, the error "
+        "lists their names",
     )
     parser.add_argument(
         "--allow-unencrypted", action="store_true", help="accept archive objects from before archive.encryption_key was set"

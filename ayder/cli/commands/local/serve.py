@@ -187,7 +187,10 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
 
 
 def _frontend_count(workers: str | None) -> int:
-    """Return the number of frontend processes for ``--workers N``. N is only a maximum: old scripts pass any number."""
+    """Return how many frontend processes to start for ``--workers N``.
+
+    N is treated as a maximum, because scripts written for the C implementation may pass any number.
+    """
     cpus = platform.cpu_count()
     wanted = int(workers) if workers is not None and workers.isdecimal() else 0
     return min(wanted, cpus - 1, 64) if wanted > 1 and cpus >= _MIN_CPUS_FOR_FRONTENDS else 0
@@ -382,7 +385,7 @@ def _token_of(config: Config, generated: str | None) -> tuple[str, str]:
 
 
 def _limit_of_dev(config: Config) -> str:
-    """Return the banner's note that ``dev`` is limited to this machine, or an empty line if that does not apply."""
+    """Return the banner's note that the ``dev`` token works only on this machine, or an empty line if that does not apply."""
     if not config.dev_is_local:
         return ""
     return f"{DEV_TOKEN} works on this machine only: behind a reverse proxy, clients need tokens of their own (auth.tokens)"

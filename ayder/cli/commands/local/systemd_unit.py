@@ -87,7 +87,10 @@ def _program() -> Sequence[str]:
 
 
 def _with(unit: str, directive: str, value: str | None, instead: str = "") -> str:
-    """Return the unit with a directive set to ``value`` or, if that is ``None``, with its line replaced by ``instead``."""
+    """Return the systemd unit text with ``directive`` set to ``value``.
+
+    If ``value`` is ``None``, replace the directive's whole line with ``instead``.
+    """
     line = instead if value is None else f"{directive}={value}\n"
     changed, count = re.subn(rf"^{directive}=.*\n", lambda _: line, unit, flags=re.MULTILINE)
     assert count == 1, directive
