@@ -344,7 +344,10 @@ def test_the_only_member_of_a_cluster_lists_no_peers() -> None:
 def test_a_node_that_is_not_in_its_cluster_does_not_start(in_tmp: pathlib.Path, capsys: pytest.CaptureFixture[str]) -> None:
     """It must not fall back to running standalone."""
     assert main(["serve", "--set", f"cluster.nodes={NODES}", "--set", "raft.node_id=d"]) == 2
-    assert capsys.readouterr().err == "ayder: raft.node_id: 'd' is not among cluster.nodes (a, b, c); see cluster.join\n"
+    assert capsys.readouterr().err == (
+        "ayder: raft.node_id: 'd' is not among cluster.nodes (a, b, c); "
+        "correct the id, or set cluster.join to add this node to the cluster\n"
+    )
     assert not (in_tmp / "data").exists()
 
 
