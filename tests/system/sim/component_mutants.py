@@ -157,9 +157,9 @@ def _hard_state_in_memory(self: AofLogStore, entries: Any, hard_state: HardState
     return placements
 
 
-def _new_segment_without_hard_state(self: AofLogStore, segment_id: int, chain_in: int, log_time_ms: int) -> None:
+def _new_segment_without_hard_state(self: AofLogStore, *arguments: Any) -> None:
     state, self._hard_state = self._hard_state, HardState()
-    _begin_segment(self, segment_id, chain_in, log_time_ms)
+    _begin_segment(self, *arguments)
     self._hard_state = state
 
 
