@@ -124,7 +124,7 @@ async def test_a_transfer_that_takes_several_election_timeouts_causes_no_electio
         return len(data)
 
     monkeypatch.setattr(outbound, "write", slowly)
-    monkeypatch.setattr(outbound, "plain_descriptor", lambda _stream: None)
+    monkeypatch.setattr(outbound, "non_blocking_io", lambda _stream: None)
     async with three_nodes(raft__election_timeout_ms=1000) as cluster:
         term = cluster.leader.node.driver.consensus.current_term
         await cluster.leader.post("/broker/topics/t/produce?timeout_ms=25000", bytes(4 * MIB))
