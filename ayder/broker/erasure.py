@@ -104,7 +104,7 @@ class Eraser:
                 await trio.sleep(_RETRY_S)
 
     def _gone_from_state(self, index: LogIndex) -> LogIndex:
-        """Return the log index up to which files must be rewritten for an erasure, or 0 while a query may still hold its data."""
+        """Return the log index up to which an erasure must rewrite files, or 0 if a query may still hold erased data."""
         erased, state = self._broker.erased, self._broker.state
         if self._state_gone[:2] != (index, erased.replacements):
             try:

@@ -148,7 +148,7 @@ def require_ready(context: Context) -> None:
 
 
 def reads_are_current(context: Context) -> bool:
-    """Return whether a read is linearizable without asking other nodes, as on a standalone node that is ready."""
+    """Return whether local reads are linearizable. This is true only on a standalone node that is ready."""
     driver = context.broker.proposals.driver
     return driver.ready and driver.alone
 

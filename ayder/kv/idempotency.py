@@ -238,7 +238,7 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
 
 
 def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:
-    """Evict up to ``max_keys`` idempotency keys that exceed the limits, and return the oldest remaining sequence number."""
+    """Evict idempotency keys that are outside ``window``, at most ``max_keys``. Return the oldest remaining key's number."""
     first, place = ends
     for _ in range(max_keys):
         if first == place:

@@ -128,7 +128,7 @@ class ChangeRun:
         )
 
     def records(self) -> Iterator[tuple[int, bytes]]:
-        """Yield ``(first revision, record)`` pairs for the history. Small changes are packed into one record."""
+        """Encode the changes for the KV change history. Yield each stored record with the revision of its first change."""
         index, log_time_ms, changes = self.log_index, self.log_time_ms, self.changes
         begin = size = 0
         for end, (_, key, item) in enumerate(changes, 1):

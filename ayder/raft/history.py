@@ -39,7 +39,7 @@ class HistoryMarks:
         self._keep(marks[:1] + marks[1:][1 - MAX_MARKS :])
 
     def appended(self, entry: LogEntry) -> None:
-        """Mark a new entry if it is the first of its term. No-ops are skipped, because they have no log time of their own."""
+        """Remember the index, term and timestamp of each term's first entry, skipping no-ops, which have no timestamp."""
         if entry.term != self._marked_term and entry.kind is not EntryKind.NOOP:
             self.add(entry)
 

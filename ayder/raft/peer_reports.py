@@ -44,7 +44,7 @@ class ReportingNode(NodeState):
         )  # fmt: skip
 
     def reports_to_voters(self) -> list[Outbound]:
-        """Return reports that tell the other voters that this node lost or regained its vote.
+        """Return messages that tell the other voters whether this node is currently eligible to vote.
 
         The first election and ``/ready`` depend on this information.
         """

@@ -212,7 +212,9 @@ class ProtobufCodec:
         taken = Counter(renamed.get(field.json_name, field.json_name) for field in kind.fields)
         for name, count in taken.items():
             if count > 1:
-                raise SchemaRefused(f"{count} fields of {kind.full_name} would be called {name!r}", "field_aliases")
+                raise SchemaRefused(
+                    f"{count} fields of {kind.full_name} would be called {name!r}; names must be unique", "field_aliases"
+                )
         fields = [field for field in kind.fields if field.json_name in renamed]
         names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
         unnamed = self._plain.of_type(kind)

@@ -328,7 +328,7 @@ class GrowingLogStore(MemberLogStore, Protocol):
         ...
 
     def serve_member(self, is_member: bool) -> None:
-        """Set whether other nodes can repair this log, which ``open`` infers from the incarnation. Thread-safe."""
+        """Set whether this log belongs to a cluster member, which peers can repair. Overrides ``open``. Thread-safe."""
         ...
 
 

@@ -75,7 +75,7 @@ class PeerRecord:
 
 @attrs.frozen(slots=True)
 class StartRecord:
-    """A node's record of its own starts and those of its peers."""
+    """Counts how often this node has been started, and remembers the same counter for each of its peers."""
 
     incarnation: int
     starts: int

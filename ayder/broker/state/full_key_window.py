@@ -111,7 +111,7 @@ class IdempotencyWindow:
         self._count -= 1
 
     def _begin_generation(self) -> None:
-        """Start emptying the next generation, copying it first because snapshots may share it."""
+        """Pick the next-oldest dict of keys to evict from. A dict that a snapshot may share is copied first."""
         if self._settled:
             self._oldest, self._settled = self._settled[0].copy(), self._settled[1:]
         else:

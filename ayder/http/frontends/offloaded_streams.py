@@ -197,7 +197,7 @@ class _SubscriberGroup:
             self._frontend.end()
 
     def written(self) -> None:
-        """Handle the frontend's report that it has written the chunk to every stream that could accept it."""
+        """Handle the frontend's report that it has written the pending response chunk to every writable stream."""
         self._piece = b""
         returning, self._returning = self._returning, []
         for stream in returning:

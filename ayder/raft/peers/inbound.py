@@ -68,7 +68,7 @@ class _FrameGrowth:
         if not same_frame or self._bytes >= _MIN_GROWTH_BYTES:
             self._since, self._bytes = now, 0
         elif now - self._since > self._window_s:
-            raise ProtocolError("an incomplete frame has stopped growing; its length is probably corrupt")
+            raise ProtocolError("timed out waiting for the rest of a frame; its length is probably corrupt")
 
 
 @attrs.define(slots=True, eq=False)
