@@ -9,7 +9,7 @@ RUN python -m venv --without-pip /opt/ayder
 COPY constraints/runtime.txt constraints/archive.txt constraints/
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt
-COPY pyproject.toml README.md ./
+COPY pyproject.toml README.md CHANGELOG.md ./
 COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
     --no-index --no-deps --no-build-isolation .

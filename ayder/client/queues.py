@@ -180,11 +180,13 @@ class Job(BackgroundContext[W]):
         now = self._session.policy.now
         while True:
             yield Wait(self.wakeup, max(0.0, self._renew_at - now()))
-            if self.stopping:
+            if self.stopping or self.is_settled:
                 return False
             try:
                 yield from self.renew()
             except AyderError as error:
+                if self.is_settled:  # a transaction acknowledged the job while the renewal was in progress
+                    return False
                 logger.warning(
                     "cannot renew the lease on a record of topic %s, so it may be redelivered: %s", self.record.topic, error
                 )

@@ -29,6 +29,8 @@ LOGGED_PAUSE_S = 0.5
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
 """The errno prefix of an ``OSError`` message, which adds nothing to the text after it."""
 _PLAIN_PARAMETER = re.compile(r"[\w.-]+=[\w.-]*", re.ASCII)
+_UNKNOWN_OUTCOME_STATUSES = (500, 502, 504)
+"""Statuses after which a write may have taken effect. A proxy sends 502 if it loses its connection to the node."""
 _TIME_DEPENDENT_STATUSES = (401, 403, 404)
 """Statuses that can change between attempts, and so do not prove that an earlier attempt failed."""
 
@@ -136,7 +138,7 @@ class RetryPolicy:
                 if unknown and reply.status in _TIME_DEPENDENT_STATUSES:
                     raise self._final_error(call, problem, unknown=True)
                 raise problem
-            if reply.status in (500, 504):
+            if reply.status in _UNKNOWN_OUTCOME_STATUSES:
                 unknown = call.changes
                 if unknown and not call.repeatable:
                     raise self._final_error(call, problem, unknown=True)
@@ -185,7 +187,7 @@ class RetryPolicy:
             self._nodes.redirected(node, leader, now)
         elif reply.status in (429, 503):
             self._nodes.busy(node, now, _retry_after_seconds(reply.headers.get("retry-after", "")))
-        elif reply.status in (500, 504):
+        elif reply.status in _UNKNOWN_OUTCOME_STATUSES:
             self._nodes.failed(node, now)
         else:
             return True

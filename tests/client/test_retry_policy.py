@@ -184,3 +184,15 @@ def test_addresses_are_checked() -> None:
     for wrong in ("", "ftp://a", "http://a/path", "http://user@a"):
         with pytest.raises(ValueError):
             address(wrong)
+
+
+def test_a_502_from_a_proxy_is_retried_and_leaves_the_outcome_unknown():
+    bad_gateway = Reply(502, {}, b"<html>502 Bad Gateway</html>")
+    nodes = FakeCluster(a=[bad_gateway, DONE])
+    assert nodes.run(nodes.policy("a").execute(WRITE)) == {"done": 1}
+    assert [asked.headers["idempotency-key"] for asked in nodes.asked] == ["k", "k"]
+    nodes = FakeCluster(a=bad_gateway)
+    with pytest.raises(OutcomeUnknown):
+        nodes.run(nodes.policy("a").execute(WRITE))
+    with pytest.raises(Unavailable):
+        nodes.run(nodes.policy("a").execute(READ))

@@ -78,3 +78,15 @@ def test_a_lost_lease_aborts_the_transaction(ayder: Client) -> None:
             changes.send("results", "late")
             changes.ack(job)
     assert list(ayder.topic("results").read()) == []
+
+
+def test_the_lease_of_a_job_is_not_renewed_after_a_transaction_acknowledged_it(ayder):
+    ayder.topic("settled").send("v", partition=0)
+    with next(ayder.queue("settled", "g").jobs()) as job:
+        with ayder.transaction() as changes:
+            changes.ack(job)
+        renewal = job.work()
+        next(renewal)  # the wait until the next renewal is due
+        with pytest.raises(StopIteration):
+            next(renewal)
+    assert not job.lost

@@ -13,10 +13,12 @@ References: RFC 9110 sections 7.6.1 and 7.6.3.
 
 from __future__ import annotations
 
+import os
 import re
 import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from functools import lru_cache
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -168,10 +170,21 @@ async def _connected(url: str, config: Config) -> AsyncIterator[trio.abc.Stream]
 
 def _tls_context(config: Config) -> ssl.SSLContext:
     """Return a TLS context that trusts the system's CAs, the cluster's CA and this node's own certificate chain."""
-    context = ssl.create_default_context()
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
+    versions = []
     for file in filter(None, (config.cluster.tls_ca, config.http.tls_certificate)):
         with suppress(OSError):  # the file may be in the middle of being replaced
+            status = os.stat(file)
+            versions.append((file, status.st_ino, status.st_size, status.st_mtime_ns))
+    return _load_tls_context(tuple(versions))
+
+
+@lru_cache(maxsize=1)
+def _load_tls_context(versions: tuple[tuple[str, int, int, int], ...]) -> ssl.SSLContext:
+    """Build the context once per version of its files, because loading the system's CAs blocks for about 40 ms."""
+    context = ssl.create_default_context()
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
+    for file, *_ in versions:
+        with suppress(OSError):
             context.load_verify_locations(file)
     return context
 
@@ -202,7 +215,7 @@ async def _read_response(stream: trio.abc.Stream, connection: h11.Connection) ->
 
 
 def _failure(request: Request, leader_url: str, error: Exception, *, sent: bool) -> AyderError:
-    why = str(error) or type(error).__name__
+    why = str(error) or ("the attempt timed out" if isinstance(error, trio.TooSlowError) else "the connection was lost")
     if isinstance(error.__cause__, ssl.SSLCertVerificationError):
         why = f"this node does not trust its certificate: {error.__cause__.verify_message}"
     if sent and isinstance(error, trio.TooSlowError):

@@ -58,3 +58,17 @@ async def test_an_untrusted_ca_is_reported_as_the_reason() -> None:
     error = raised.value.exceptions[0] if isinstance(raised.value, ExceptionGroup) else raised.value
     assert isinstance(error, AyderError) and error.code is ErrorCode.NO_QUORUM
     assert "could not forward the request to the leader (this node does not trust its certificate: " in error.message
+
+
+async def test_the_context_is_built_once_and_again_after_a_rotation(tmp_path, monkeypatch):
+    file = tmp_path / "trusted.pem"
+    settings = dict.fromkeys(("http.tls_certificate", "http.tls_key"), str(file))
+    purposes, create = [], ssl.create_default_context
+    monkeypatch.setattr(ssl, "create_default_context", lambda *purpose: purposes.append(purpose) or create(*purpose))
+    trustme.CA().cert_pem.write_to_path(file)
+    with pytest.raises((AyderError, ExceptionGroup)):
+        await ask(settings)
+    AUTHORITY.cert_pem.write_to_path(tmp_path / "new.pem")
+    (tmp_path / "new.pem").replace(file)
+    assert [await ask(settings) for _ in range(3)] == [200] * 3
+    assert purposes.count(()) == 2, "one client context for each version of the file"

@@ -43,7 +43,7 @@ def test_a_vote_without_a_log_check_is_detected(tmp_path: Path, monkeypatch: pyt
 
 def test_a_vote_from_a_stale_data_directory_is_detected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(Cluster, "mistake", IGNORES_STALE_DIRECTORIES)
-    with pytest.raises(AssertionError, match="an older copy voted"):
+    with pytest.raises(AssertionError, match="a stale directory voted"):
         a_stale_directory_does_not_vote(tmp_path)
 
 

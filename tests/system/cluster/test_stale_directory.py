@@ -118,9 +118,10 @@ def a_stale_directory_does_not_vote(directory: Path) -> None:
         cluster.kill()
         cluster.exchange(kept)
         cluster.start(cluster.back, cluster.behind)
-        wait_for(lambda: "stale copy" in cluster.nodes[cluster.back].stderr or None, "not a word", SETTLE_S)
+        stale = cluster.nodes[cluster.back]
+        wait_for(lambda: "stale copy" in stale.stderr or cluster.leader(), "the stale directory was not reported", SETTLE_S)
         time.sleep(3)
-        assert cluster.leader() is None, "an older copy voted"
+        assert cluster.leader() is None, "a stale directory voted"
         cluster.start(cluster.leader_)
         wait_whole(cluster, *cluster.names)
         wait_same(cluster)

@@ -65,7 +65,7 @@ def test_a_rolling_upgrade_installs_the_new_release_and_loses_no_write(release, 
         for name in NODES:
             create_environment(machines.machines / name / "opt/ayder")
             shutil.copy(old, machines.machines / name / "home")  # the first installation left it there
-            done = machines.run(f"ssh {name} pip install ./{old.name}")
+            done = machines.run(f"ssh {name} pip install --no-deps ./{old.name}")  # 0.2.0 lists httpx2, for its client only
             assert done.returncode == 0, done.stdout + done.stderr
         machines.start(*NODES)
         urls = [machines.real(f"http://10.0.0.{number}:1109") for number in (1, 2, 3)]

@@ -94,7 +94,7 @@ class Oracle:
         """Check R-14: a node uses the newest membership in its log, and a snapshot has the membership of its index."""
         history = core._memberships._history
         index, membership = history[-1]
-        if len(history) > 1:
+        if len(history) > 1 and index > node.disk.base[0]:  # otherwise its entry has been compacted
             entry = core.log._recent.get(index) or node.disk.peek(index)
             assert entry.payload == membership.encode(), ("R-14: active membership is not in the log", node, index)
         base, founding = history[0]

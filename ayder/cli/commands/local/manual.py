@@ -101,6 +101,7 @@ def find_file(name: str) -> Path:
     """
     known = files()
     wanted = name.removeprefix("docs/").removesuffix(".md").removesuffix("/README").removesuffix("/")
+    wanted = {"README": "index", "CHANGELOG": "changelog"}.get(wanted, wanted)
     if wanted in known:
         return known[wanted]
     # Former names come first, so that a new page cannot make an abbreviation from an earlier release ambiguous.
