@@ -12,7 +12,7 @@ import sys
 import time
 
 PUBLISHED = {
-    "produce": "produce",
+    "produce": "produce --seconds 2 --rounds 3",
     "commits": "commits --seconds 1",
     "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
     "restart": "restart",

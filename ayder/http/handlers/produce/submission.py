@@ -35,7 +35,7 @@ def choose_partition(
     if not idempotency_key:
         return broker.choose_partition(topic, key)
     among = among or (_choices(broker, topic, None, key, idempotency_key) if topic.growths else len(topic.partitions))
-    return partition_for_key(key or idempotency_key, among)
+    return partition_for_key(key or idempotency_key, among, repeats=bool(key))
 
 
 def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes) -> int:
