@@ -12,15 +12,15 @@ import sys
 import time
 
 PUBLISHED = {
-    "produce": "produce --seconds 2 --rounds 3",
-    "commits": "commits --seconds 1",
+    "produce": "produce --rounds 7",
+    "commits": "commits --seconds 1 --rounds 5",
     "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
     "restart": "restart",
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",
     "client": "client",
     "fan_out": "fan_out --seconds 5",
-    "streams": "streams --rounds 3",
+    "streams": "streams --rounds 1",
     "start_up": "start_up",
 }
 DIAGNOSTIC = {

@@ -26,8 +26,8 @@ Load = Callable[[str, float], wrk.Seen]
 
 
 def page(url: str, seconds: float) -> wrk.Seen:
-    """Pages of 100 for 8 readers."""
-    targets = [f"/broker/consume/bench/readers-{n}/0?offset={100 * n}&limit=100&encoding=b64" for n in range(8)]
+    """Read pages of 100 recent records on 8 connections."""
+    targets = [f"/broker/consume/pages/readers-{n}/0?offset={100 * n}&limit=100&encoding=b64" for n in range(8)]
     return wrk.consume(url, targets, records=100, connections=8, seconds=seconds)
 
 
@@ -41,8 +41,8 @@ def batches(lines: int) -> tuple[str, Load]:
     return f"batches of {lines}, 8 connections", lambda url, seconds: wrk.ndjson(url, lines=lines, connections=8, seconds=seconds)
 
 
-# Pages come before the larger batches, which would evict their records from the cache.
-ONE: Sequence[tuple[str, Load]] = (app(1), batches(100), ("pages of 100, base64 JSON, 8 connections", page), batches(1000))
+# Pages come before the batches, which would evict their records from the cache.
+ONE: Sequence[tuple[str, Load]] = (("pages of 100, base64 JSON, 8 connections", page), app(1), batches(100), batches(1000))
 THREE = tuple((f"three nodes, {what}", load) for what, load in (app(1), app(64), batches(1000)))
 
 
@@ -60,6 +60,8 @@ def measure(loads: Sequence[tuple[str, Load]], url: str, nodes: Sequence[Node], 
 def on_one(root: Path, seconds: float) -> Figures:
     with fresh_directory(root) as directory, Node(directory) as node:
         node.create_topic("bench", 1)
+        node.create_topic("pages", 1)
+        node.call("POST", "/broker/topics/pages/produce-ndjson", f"{wrk.LINE}\n".encode() * 1000)
         return measure(ONE, node.url, [node], seconds)
 
 

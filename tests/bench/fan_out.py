@@ -200,9 +200,9 @@ def main() -> None:
         own_cpu = sum(os.times()[:2]) - own_cpu
         report(subscribers, common, options.rate // CONNECTIONS * CONNECTIONS * int(options.seconds))
         sent = sum(one.pieces for one in subscribers) - before
-        print(f"  {sent:,} times a subscriber was sent something, each took node and fronts "
+        print(f"  {sent:,} times a subscriber was sent something, each took node and frontends "
               f"{1e6 * node_cpu / sent:.1f} and {1e6 * fronts_cpu / sent:.1f} µs")  # fmt: skip
-        shares = f"node {100 * node_cpu / took:.0f} %, fronts {100 * fronts_cpu / took:.0f} %, "
+        shares = f"node {100 * node_cpu / took:.0f} %, frontends {100 * fronts_cpu / took:.0f} %, "
         shares += f"subscribers' process {100 * own_cpu / took:.0f} %"
         print(f"  processor: {shares}; memory {node.rss_mb():.0f} MB")
 

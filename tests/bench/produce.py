@@ -97,10 +97,11 @@ def measure(node: Node, workload: Workload, connections: int, seconds: int) -> t
 def compare(name: str, nodes: dict[str, Node], peer: Redis, options: argparse.Namespace) -> None:
     """Run the rounds of one workload and print the medians."""
     baseline, results = [], {label: [] for label in nodes}
+    seconds = options.seconds * (3 if WORKLOADS[name].tls else 1)  # wrk's run includes its TLS handshakes
     for number in range(options.rounds):
         baseline.append(peer.xadd(connections=options.connections, seconds=options.seconds).records_per_s)
         for label in list(nodes)[:: 1 if number % 2 else -1]:
-            seen, cpu_us = measure(nodes[label], WORKLOADS[name], options.connections, options.seconds)
+            seen, cpu_us = measure(nodes[label], WORKLOADS[name], options.connections, seconds)
             results[label].append((seen.records_per_s, seen.records_per_s / baseline[-1], seen.p50_ms, seen.p99_ms, cpu_us))
     print(f"{name}, {options.connections} connections (Redis {median(baseline):,.0f}/s)")
     for label, rounds in results.items():
