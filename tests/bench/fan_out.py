@@ -204,7 +204,7 @@ def main() -> None:
               f"{1e6 * node_cpu / sent:.1f} and {1e6 * fronts_cpu / sent:.1f} µs")  # fmt: skip
         shares = f"node {100 * node_cpu / took:.0f} %, frontends {100 * fronts_cpu / took:.0f} %, "
         shares += f"subscribers' process {100 * own_cpu / took:.0f} %"
-        print(f"  processor: {shares}; memory {node.rss_mb():.0f} MB")
+        print(f"  CPU: {shares}; memory {node.rss_mb():.0f} MB")
 
 
 if __name__ == "__main__":
