@@ -37,7 +37,7 @@ must 'whole' "$($AYDER verify "$work/ayder.tar" | tail -1)"
 must 'ayder-backup.complete' "$(tar tf "$work/ayder.tar" | tail -1)"
 head -c 5000 "$work/ayder.tar" > "$work/half.tar"
 if $AYDER restore "$work/half.tar" --data "$work/half" 2> "$work/said"; then exit 1; fi
-must 'not a valid backup' "$(cat "$work/said")"
+must 'not a whole backup' "$(cat "$work/said")"
 [ ! -e "$work/half" ]
 
 echo "5. restore it and start a second node"

@@ -215,7 +215,7 @@ class Archive:
         self._files.close(self._fd)
 
     def _damage(self, what: str) -> CorruptLog:
-        return CorruptLog(f"{self.path} is not a valid backup: {what}")
+        return CorruptLog(f"{self.path} is not a whole backup: {what}")
 
     def _read_manifest(self) -> tuple[BackupManifest, int]:
         """Return the backup's manifest and the position of the tar header that follows it."""
