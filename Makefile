@@ -17,7 +17,7 @@ WORKERS ?= 6
 MINUTES ?= 60
 COMPILED ?=
 # The directories that make quick covers. Use QUICK=tests/storage, for example, when you work elsewhere.
-QUICK ?= tests/test_architecture.py tests/system/docs $(addprefix tests/,http broker raft cli client config formats model runtime)
+QUICK ?= tests/test_architecture.py tests/system/docs/test_references.py $(addprefix tests/,http broker raft client config formats model runtime)
 
 BIN := $(VENV)/bin
 PIP := $(BIN)/python -m pip --disable-pip-version-check
