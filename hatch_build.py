@@ -1,10 +1,8 @@
-"""Build hook of hatchling: compiles the busiest modules with mypyc and adds the C extensions to the wheel, beside the sources.
+"""A hatchling build hook that compiles the modules listed in ``pyproject.toml`` with mypyc and adds them to the wheel.
 
-Owns: how modules are compiled. Must not know: which ones (``pyproject.toml`` lists them).
-
-It is off unless ``HATCH_BUILD_HOOK_ENABLE_CUSTOM`` is set, as ``make dist COMPILED=1`` does. Python prefers an extension to a
-source file of the same name, so nothing else has to know of them. All modules form one library, in which they call each other
-directly; the extensions are only doors to it.
+It runs only if ``HATCH_BUILD_HOOK_ENABLE_CUSTOM`` is set, as ``make dist COMPILED=1`` does. Python prefers an extension module to
+a source file of the same name, so no other code needs to know about them. All the modules are compiled into one shared library,
+so that they call each other directly.
 """
 
 from __future__ import annotations
@@ -21,13 +19,13 @@ from setuptools.command.build_ext import build_ext
 __all__ = ["CompiledModules"]
 
 FOLDER = Path("build", "compiled")
-"""Kept, so that the next build compiles only what has changed."""
+"""The build directory. It is kept, so that later builds are incremental."""
 TYPE_CHECKER = ("--config-file=", "--follow-imports=silent", "--ignore-missing-imports", f"--cache-dir={FOLDER / 'types'}")
-"""``make check`` judges the types; here they only serve the compiler."""
+"""Lenient mypy options, because ``make check`` already checks the types."""
 
 
 def compile_modules(sources: Sequence[str]) -> dict[str, str]:
-    """Compile source files, named from the root of the project; returns where each extension is and its place in a wheel."""
+    """Compile source files, given relative to the project root. Map each extension's path to its path in the wheel."""
     extensions = mypycify([*TYPE_CHECKER, *sources], target_dir=str(FOLDER), group_name="ayder", multi_file=True, debug_level="0")
     command = build_ext(setuptools.Distribution({"name": "ayder", "ext_modules": extensions}))
     places = FOLDER / "extensions"
