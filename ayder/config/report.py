@@ -1,6 +1,6 @@
 """Formats settings for ``ayder check-config`` and for the configuration reference. Secrets are never printed.
 
-``python -m ayder.config.report docs/configuration.md`` regenerates that page's tables, and a test checks that they are
+``make docs`` runs this module to regenerate the configuration reference, and a test checks that it is
 current.
 """
 
