@@ -135,7 +135,7 @@ def _server_candidates(command: str, before: list[str], last: str) -> list[str]:
         from ayder.config.settings import settings  # noqa: PLC0415  (other commands load nothing of a node)
 
         return [f"{section}.{one.name}=" for section, one in settings()]
-    from ayder.cli.commands.local import serve  # noqa: PLC0415  (the same)
+    from ayder.cli.commands.local import serve  # noqa: PLC0415  (slow to import, and needed only for server commands)
 
     return serve.flags_of(command) if last.startswith("-") else []
 

@@ -38,8 +38,8 @@ def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, le
     """
     if ranges and (len(ranges) > 1 or ranges[0][2] > 1):
         return None
-    line = context.queues.dispatcher(queue, topic)
-    found = line.next_unread(context.broker.driver.clock_ms())
+    dispatcher = context.queues.dispatcher(queue, topic)
+    found = dispatcher.next_unread(context.broker.driver.clock_ms())
     if found is None:
         return None
     number, offset, cached = found
@@ -48,24 +48,24 @@ def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, le
         return None
     message = next_message(cached, at, queue.queue_id, b64=b64)
     receipt = ranges[0] if ranges else None
-    answer = _SingleReceive(context, line, topic, message, number, offset, receipt, receipt is None)
+    pending = _SingleReceive(context, dispatcher, topic, message, number, offset, receipt, receipt is None)
     if receipt is not None:
         partition, first, _, lease = receipt
-        line.batcher.acknowledge_one(partition, first, lease, answer)
+        dispatcher.batcher.acknowledge_one(partition, first, lease, pending)
     try:
-        line.lease_unread(lease_ms, answer)
+        dispatcher.lease_unread(lease_ms, pending)
     except AyderError:
         if receipt is None:
             raise
-        answer.is_alone = True  # the acknowledgement is already proposed and must be reported
-    return answer
+        pending.is_ack_only = True  # the acknowledgement is already proposed and must be reported
+    return pending
 
 
 class _SingleReceive(Deferred):
     """Waits for the acknowledgement of the previous record, if there is one, and then for the lease of the next record."""
 
     context: Context
-    line: Dispatcher
+    dispatcher: Dispatcher
     topic: Topic
     message: bytes
     partition: int
@@ -76,7 +76,7 @@ class _SingleReceive(Deferred):
     """Whether the acknowledgement's outcome is known. Also true if the request acknowledges nothing."""
     extra: bytes = b""
     error: AyderError | None = None
-    is_alone: bool = False
+    is_ack_only: bool = False
     """Whether the request only acknowledges a record, without leasing another."""
 
     def acknowledged(self, refused: str, _log_index: int) -> None:
@@ -85,11 +85,11 @@ class _SingleReceive(Deferred):
         if refused and self.receipt is not None:
             partition, offset, _, lease = self.receipt
             self.extra = b',"acked":0,"refused":%b' % msgspec.json.encode([refusal(partition, lease, offset, refused)])
-        if self.is_alone:
+        if self.is_ack_only:
             self._respond(0)
 
     def leased(self, lease: int) -> None:
-        self.line.lease_resolved(granted=lease > 0)
+        self.dispatcher.lease_resolved(granted=lease > 0)
         self._respond(lease)
 
     def failed(self, error: AyderError) -> None:
@@ -97,8 +97,8 @@ class _SingleReceive(Deferred):
         if not self.is_acknowledged or self.receipt is None:
             self.error = error
         if self.is_acknowledged:
-            self.line.lease_resolved(granted=False)
-        if self.is_acknowledged or self.is_alone:
+            self.dispatcher.lease_resolved(granted=False)
+        if self.is_acknowledged or self.is_ack_only:
             self._respond(0)
         self.is_acknowledged = True
 
