@@ -198,7 +198,7 @@ def main() -> None:
         took = time.perf_counter() - began
         node_cpu, fronts_cpu = node.cpu_s() - node_cpu, spent_s(fronts) - fronts_cpu
         own_cpu = sum(os.times()[:2]) - own_cpu
-        report(subscribers, common, options.rate // CONNECTIONS * CONNECTIONS * int(options.seconds))
+        report(subscribers, common, int(options.rate * options.seconds / CONNECTIONS) * CONNECTIONS)
         sent = sum(one.pieces for one in subscribers) - before
         print(f"  {sent:,} times a subscriber was sent something, each took node and frontends "
               f"{1e6 * node_cpu / sent:.1f} and {1e6 * fronts_cpu / sent:.1f} µs")  # fmt: skip
