@@ -17,6 +17,7 @@ import trio
 
 import ayder
 from ayder.broker.state.checkpoint import without_membership
+from ayder.model.entries import EntryKind
 from ayder.model.errors import CorruptLog
 from ayder.node.backup import SnapshotTaken
 from ayder.node.restore import WrongIdentity
@@ -43,7 +44,9 @@ async def test_a_restored_node_has_all_the_data_of_its_source_and_accepts_writes
         async with living(directory) as client:
             assert await everything(client) == source
             assert client.node.driver.consensus.current_term == 2, "the term goes on"
-            assert client.node.broker.store.last_index == last + 1, "the no-op of the new term, behind all that was"
+            # A clock correction follows the no-op if a second or more has passed since the backup.
+            (entry,) = client.node.broker.store.read_entries(last + 1, last + 1, 1)
+            assert (entry.kind, entry.term) == (EntryKind.NOOP, 2), "the new term starts right after the restored log"
             again = await client.post("/broker/topics/orders/produce?partition=1&idempotency_key=once-3", b"once 3")
             assert again["duplicate"]
             other = await client.call("POST", "/broker/topics/orders/produce?partition=1&idempotency_key=once-3", b"x")

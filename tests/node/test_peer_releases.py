@@ -57,7 +57,7 @@ async def test_a_converted_cluster_loses_its_first_node(tmp_path):
 
 
 async def test_one_founder_of_a_restored_cluster_never_starts(tmp_path, monkeypatch):
-    # A restored cluster soon corrects its clock, which would raise the feature level before the requests below do.
+    # A slow restore leads to a clock correction, which would raise the feature level before the requests below do.
     monkeypatch.setattr("ayder.broker.timekeeping.Timekeeper._correct", lambda *_: None)
     async with living(tmp_path / "source") as client:
         await client.produce("old", b"record")
