@@ -31,12 +31,13 @@ from ayder.http.messages import Request, Response
 from ayder.http.parsing.params import Query, wants_stream
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["MAX_FORWARDED_REQUESTS", "MAX_RESPONSE_BYTES", "Forwarder", "time_limit_s"]
+__all__ = ["MAX_FORWARDED_REQUESTS", "MAX_RESPONSE_BYTES", "Forwarder", "client_host", "time_limit_s"]
 
 MAX_FORWARDED_REQUESTS: Final = 256
 MAX_RESPONSE_BYTES: Final = 64 << 20
 """Maximum size of a streamed response. One with a Content-Length is already bounded by the limits of its endpoint."""
 _FORWARDED_BY: Final = b"ayder-forwarded-by"
+_FORWARDED_HOST: Final = b"ayder-forwarded-host"
 _READ_BYTES: Final = 64 << 10
 _GRACE_S: Final = 1.0
 """Seconds added to the deadline, so that the leader's own timeout expires first."""
@@ -56,7 +57,7 @@ _HOP_BY_HOP: Final = frozenset(
         b"upgrade",
     )
 )
-_NOT_SENT: Final = _HOP_BY_HOP | {b"host", b"content-length", b"expect", b"origin", _FORWARDED_BY}
+_NOT_SENT: Final = _HOP_BY_HOP | {b"host", b"content-length", b"expect", b"origin", _FORWARDED_BY, _FORWARDED_HOST}
 _NOT_RETURNED: Final = _HOP_BY_HOP | {
     b"content-length", b"content-type", b"date", b"server", b"server-timing", b"ayder-node", b"ayder-term",
     b"x-ratelimit-limit", b"x-ratelimit-remaining", b"x-ratelimit-reset",
@@ -75,6 +76,8 @@ class Forwarder:
         """Return whether to forward a request that only the leader can handle."""
         if _FORWARDED_BY in request.headers or wants_stream(request.headers.get(b"accept", b"")):
             return False  # event streams are unbounded, so the client is redirected instead
+        if request.route.route.always_forward:
+            return True
         query = request.query.split(b"&")
         if b"forward=1" in query or b"forward=0" in query:
             return b"forward=1" in query
@@ -124,6 +127,7 @@ class Forwarder:
             (b"host", urlsplit(leader_url).netloc.encode()),
             (b"connection", b"close"),
             (_FORWARDED_BY, node_id.encode()),
+            (_FORWARDED_HOST, request.headers.get(b"host", b"")),
             (b"content-length", b"%d" % len(request.body)),
         ]
         target = request.path + (b"?" + request.query if request.query else b"")
@@ -133,9 +137,16 @@ class Forwarder:
 
 def time_limit_s(http: HttpConfig, request: Request) -> float:
     """Return a request's time limit in seconds, from ``timeout_ms`` and ``wait_ms``. Raises ``AyderError`` (invalid_request)."""
+    if request.route is not None and (fixed_ms := request.route.route.time_limit_ms):
+        return float(fixed_ms / 1000)
     query = Query(request.query)
     timeout_ms = query.integer("timeout_ms", 0, most=3_600_000) or http.default_produce_timeout_ms
     return (timeout_ms + min(query.integer("wait_ms", 0) or 0, http.max_long_poll_ms)) / 1000
+
+
+def client_host(request: Request) -> bytes:
+    """Return the ``Host`` header that the client sent, which a follower replaces when it forwards the request."""
+    return request.header(_FORWARDED_HOST) or request.header(b"host") or b""
 
 
 def _named_in(connection: bytes) -> frozenset[bytes]:
