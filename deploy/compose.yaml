@@ -5,7 +5,9 @@ x-settings: &settings
   # Tokens come from this file; every other setting is an environment variable (AYDER_SECTION__NAME).
   AYDER_CONFIG: /run/ayder/tokens.toml
   AYDER_CLUSTER__NAME: compose
-  # Peers connect by service name. Clients are redirected to http_url, so they must be able to reach it.
+  # Nodes reach each other by service name. http_url is the address for clients outside the containers.
+  AYDER_CLUSTER__FORWARD: "true"
+  AYDER_CLUSTER__FORWARD_URL: "http://{host}:1109"
   AYDER_CLUSTER__NODES: >-
     [{"id": "node-1", "host": "node-1", "raft_port": 1108, "http_url": "http://${PUBLIC_HOST:-127.0.0.1}:11101"},
     {"id": "node-2", "host": "node-2", "raft_port": 1108, "http_url": "http://${PUBLIC_HOST:-127.0.0.1}:11102"},

@@ -47,6 +47,7 @@ __all__ = [
     "is_loopback",
     "settings",
 ]
+_FORWARD_URL = re.compile(r"https?://[\w.-]*\{host\}[\w.-]*(:([1-5]?[0-9]{1,4}|6[0-4][0-9]{3}))?/?")
 
 
 @attrs.frozen(kw_only=True)
@@ -317,6 +318,11 @@ class ClusterConfig:
     )
     redirect_status: int = setting(307, "HTTP status with which a follower redirects clients to the leader", one_of=(307, 308))
     forward: bool = setting(False, "have followers forward requests to the leader instead of redirecting clients")
+    forward_url: str = setting(
+        "",
+        "URL at which followers reach the leader if they cannot use its `http_url`, such as `http://{host}:1109`; `{host}` "
+        "stands for the leader's `host`",
+    )
     max_frame_bytes: int = size(
         16 * MIB,
         "limits the log entries that this node creates as leader to this size minus 64 KiB. It must exceed "
@@ -330,6 +336,8 @@ class ClusterConfig:
         files = (self.tls_ca, self.tls_certificate, self.tls_key)
         if any(files) and not all(files):
             raise ValueError("tls_ca, tls_certificate and tls_key must be set together")
+        if self.forward_url and not _FORWARD_URL.fullmatch(self.forward_url):
+            raise ValueError("forward_url must be a URL that contains {host} and has no path, such as http://{host}:1109")
         if not self.join and (objection := _size(self.nodes)):
             raise ValueError(f"nodes: {objection}")
         if self.join and not self.nodes:

@@ -235,7 +235,7 @@ class GuardedServer(TCPServer):
             peer = str(self._socket().getpeername()[0])
         except (OSError, IndexError):
             peer = ""  # already disconnected, or a UNIX socket
-        if not launch.clients.admit(peer):
+        if not launch.clients.admit(peer, launch.server.member_addresses):
             await self._reject(launch.server)
             return
         try:
@@ -463,7 +463,7 @@ async def _open_real_node() -> AsyncIterator[tuple[RunningNode, HttpConfig]]:
         if multiprocessing.parent_process() is not None:  # hypercorn's parent process discards its workers' exit status
             logger.warning("hypercorn exits with status 0 if this node fails: pass --workers 0, or restart it on every exit")
         served = ServedNode(node)
-        nursery.start_soon(served.reloader.run)  # hypercorn manages the HTTPS certificate, so it is not reloaded here
+        nursery.start_soon(served.run)  # hypercorn manages the HTTPS certificate, so it is not reloaded here
         nursery.start_soon(freeze_survivors)
         yield served, config.http
         nursery.cancel_scope.cancel()

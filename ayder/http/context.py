@@ -107,6 +107,10 @@ class NodeServices(Protocol):
         """
         ...
 
+    def leader_host(self) -> str:
+        """Return the host of the leader's peer address as it is written in a URL, or ``""`` if it is unknown."""
+        ...
+
     def peer_status(self) -> Mapping[str, PeerStatus]:
         """Return the status of each peer connection by node id; empty on a standalone node."""
         ...

@@ -43,7 +43,7 @@ logger = logging.getLogger("ayder.node")
 
 
 class ServedNode:
-    """A node with its HTTP application, for any number of servers."""
+    """A node with its HTTP application, for any number of servers. The caller must start ``run`` as a task."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
@@ -51,12 +51,11 @@ class ServedNode:
         node.broker.erased.holders.append(self._fan_out.forget)
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics)
-        """Reloads tokens and certificates. The caller must start ``reloader.run`` as a task."""
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
         self.poller = node.driver.poller
-        node.standing_listeners += [self._write_node_headers, self.application.leader_wait.moved]
+        node.standing_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.moved]
         node.driver.answerable_listeners.append(self.application.leader_wait.moved)
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)
@@ -87,10 +86,21 @@ class ServedNode:
         )  # fmt: skip
         return HttpApplication(context, table)
 
+    async def run(self) -> None:
+        """Run the application's background tasks until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.reloader.run)
+            nursery.start_soon(self.application.forwarder.run)
+
+    def _leader_changed(self) -> None:
+        leader_id = self._node.driver.consensus.leader_id
+        self.application.forwarder.leader_changed(self._node.broker.client_urls.get(leader_id or ""))
+
     def add_server(self, server: ServerState) -> None:
         """Register a server that handles requests for this node. Its responses carry the node's id and term."""
         self._servers.append(server)
         server.bodies = self.application.bodies
+        server.member_addresses = self._node.member_addresses
         self._write_node_headers()
 
     def _write_node_headers(self) -> None:
@@ -108,6 +118,7 @@ class ServedNode:
         """Transfer leadership, then reject or redirect new requests and respond to ``/ready`` with 503."""
         await self._node.hand_over()
         self._node.begin_stop()
+        self.application.forwarder.end_event_streams()
         drain_s = self._node.config.http.drain_timeout_ms / 1000
         self.application.leader_wait.end_by(trio.current_time() + drain_s * _LEADER_WAIT_FRACTION)
 
@@ -125,7 +136,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             server = HttpServer(served.application, config.http, served.poller)
             if config.http.tls_certificate:
                 served.reloader.add(ClientCertificate(config.http, server, node.metrics))
-            nursery.start_soon(served.reloader.run)
+            nursery.start_soon(served.run)
             if sighups is not None:
                 nursery.start_soon(partial(handle_sighup, sighups, had_terminal=had_terminal, reload=served.reloader.poke))
             await nursery.start(server.serve)

@@ -112,6 +112,8 @@ class MemberDirectory:
 
     def _cannot_reach(self, peer: NodeId) -> None:
         self._broker.driver.consensus.rollback.cannot_reach(peer)
+        if self.network is not None and not self.network.is_connected_to_us(peer):
+            self._broker.driver.peer_gone(peer)
 
     def _on_foreign_cluster(self, peer: NodeId, cluster_id: bytes) -> None:
         self.foreign_cluster(peer, cluster_id)

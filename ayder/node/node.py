@@ -149,6 +149,17 @@ class Node:
             supply("ayder_archive_lag_entries", lambda: archive.lag_entries)
             supply("ayder_archive_lag_seconds", lambda: archive.lag_seconds)
 
+    def leader_host(self) -> str:
+        """Return the host of the leader's peer address as it is written in a URL, or ``""`` if it is unknown."""
+        network = self.directory.network
+        host = "" if network is None else network.host_of(self.driver.consensus.leader_id or "")
+        return f"[{host}]" if ":" in host else host
+
+    def member_addresses(self) -> list[str]:
+        """Return the IP address from which each of the other members is connected."""
+        network = self.directory.network
+        return [] if network is None else network.source_addresses()
+
     def peer_status(self) -> Mapping[str, PeerStatus]:
         """Return the status of each peer connection by node id. Empty for a standalone node."""
         network = self.directory.network

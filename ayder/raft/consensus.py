@@ -76,6 +76,19 @@ class Consensus(BootstrapNode):
         if self._has_waited_enough():
             self.campaign()
 
+    def peer_gone(self, peer: NodeId) -> bool:
+        """Note that a peer's process seems to have ended. Return whether it is the leader, and the election was brought forward.
+
+        This node then acts as if the election timeout had passed: it grants pre-votes, and campaigns after a short random delay.
+        A wrong guess is harmless, because the leader's next message undoes it and a pre-vote needs a majority that agrees.
+        """
+        if peer != self.leader_id or self.leadership is not None or self._silent_ticks >= self._election_ticks:
+            return False
+        self._silent_ticks = self._election_ticks
+        delay_ticks = 1 + self._spread(max(1, self._election_ticks // 5))
+        self._ticks_waited = max(self._ticks_waited, self._timeout_ticks - delay_ticks)
+        return True
+
     # -- elections ------------------------------------------------------------------------------------------------
     def campaign(self) -> None:
         """Start a pre-vote if this node is eligible (thesis 9.6). A sole voter starts the election directly."""

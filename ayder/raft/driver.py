@@ -307,6 +307,13 @@ class Driver:
         if self.network is not None:
             self.network.wake(peer)
 
+    def peer_gone(self, peer: NodeId) -> None:
+        """Handle a peer that has no connection to this node and accepts none. If it is the leader, the election starts early."""
+        self._ticks.catch_up(trio.current_time())
+        if self.consensus.peer_gone(peer):
+            self._ticks.stop_skipping()
+            self._tick_sleep.deadline = trio.current_time()
+
     def next_append(self, peer: NodeId) -> Message | Callable[[], Awaitable[Message | None]] | None:
         """Return the next message for this follower, or an async function that reads it from disk.
 

@@ -64,6 +64,10 @@ class Ticks:
         if sender == self._consensus.leader_id:
             self._leader_heard = self._told
 
+    def stop_skipping(self) -> None:
+        """Deliver every tick on time until the leader is next heard from, because an election is imminent."""
+        self._leader_heard = self._told - self._election_ticks
+
     def plan(self, now: float, applied_index: LogIndex, *, may_skip: bool) -> float:
         """Return the time at which to wake up. ``may_skip`` means that nothing but consensus needs ticks at the moment."""
         before, self._told = self._told, self._number(now)

@@ -19,10 +19,12 @@ from typing import Final
 
 from ayder.runtime import platform
 
-__all__ = ["RESERVED_FILES", "is_reserved", "raise_limit", "share_heaps", "tune_process"]
+__all__ = ["RESERVED_FILES", "RESERVED_FROM_UPSTREAM", "is_reserved", "raise_limit", "share_heaps", "tune_process"]
 
 RESERVED_FILES: Final = 384
-"""Descriptors reserved for segments, the KV store, peers, and forwarded requests (up to 256)."""
+"""Descriptors that clients may not take. They are for segments, the KV store, peers, and connections to other servers."""
+RESERVED_FROM_UPSTREAM: Final = 128
+"""Descriptors that even the node's connections to other HTTP servers may not take."""
 _WANTED_FILES: Final = 1 << 20
 
 _SWITCH_INTERVAL_S: Final = 0.0005
@@ -53,7 +55,7 @@ def raise_limit() -> None:
             return
 
 
-def is_reserved(descriptor: int) -> bool:
+def is_reserved(descriptor: int, reserve: int = RESERVED_FILES) -> bool:
     """Return whether a connection with this descriptor must be closed to leave enough descriptors for the node."""
     limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
-    return limit != resource.RLIM_INFINITY and descriptor >= limit - min(RESERVED_FILES, limit // 2)
+    return limit != resource.RLIM_INFINITY and descriptor >= limit - min(reserve, limit // 2)

@@ -43,12 +43,14 @@ class TlsSocket:
 
     __slots__ = ("_incoming", "_is_byte_withheld", "_outgoing", "_received_close", "_tls", "_unsent", "socket")
 
-    def __init__(self, sock: socket.socket, context: ssl.SSLContext, *, server_side: bool) -> None:
+    def __init__(
+        self, sock: socket.socket, context: ssl.SSLContext, *, server_side: bool, server_hostname: str | None = None
+    ) -> None:
         sock.setblocking(False)
         self.socket = sock
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
-        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side)
+        self._tls = context.wrap_bio(self._incoming, self._outgoing, server_side=server_side, server_hostname=server_hostname)
         self._unsent = b""
         """Ciphertext that the socket has not accepted yet. It precedes the contents of ``_outgoing``."""
         self._is_byte_withheld = False

@@ -14,8 +14,8 @@ pid_1='' pid_2='' pid_3=''
 
 pid() { eval "echo \$pid_$1"; }
 url() { echo "http://127.0.0.1:$((BASE_PORT + 2 * $1 - 1))"; }
-# A follower redirects to the leader. --location-trusted lets curl send the token there, too.
-call() { curl -sS -m 5 -L --location-trusted -H "Authorization: Bearer $TOKEN" "$@"; }
+# The nodes run with cluster.forward, so any of them accepts any request.
+call() { curl -sS -m 5 -H "Authorization: Bearer $TOKEN" "$@"; }
 fail() {
     echo "$0: $*" >&2
     for n in 1 2 3; do
@@ -35,7 +35,7 @@ trap 'exit 143' TERM HUP
 start() { # NODE
     # shellcheck disable=SC2086  # AYDER may be several words
     $AYDER serve --bind "127.0.0.1:$((BASE_PORT + 2 * $1 - 1))" --data "$dir/node-$1" \
-        --set "raft.node_id=node-$1" --set "cluster.nodes=$nodes" >>"$dir/node-$1.log" 2>&1 &
+        --set "raft.node_id=node-$1" --set "cluster.nodes=$nodes" --set cluster.forward=true >>"$dir/node-$1.log" 2>&1 &
     eval "pid_$1=$!"
 }
 wait_ready() { # NODE...; a node is ready when it knows the leader and has applied what is committed

@@ -1,7 +1,8 @@
-"""Latency and recovery of three nodes: ``python -m tests.bench.cluster [--only rate,idle,failover,catchup]``.
+"""Latency and recovery of three nodes: ``python -m tests.bench.cluster [--only rate,idle,forward,failover,catchup]``.
 
 * rate: latency percentiles of 64-byte records at fixed request rates.
 * idle: the CPU usage of idle nodes.
+* forward: the cluster's CPU time for a write that a follower forwards, relative to one that is sent to the leader.
 * failover: the time from SIGKILL of the leader to the next acknowledged write.
 * catchup: the time from a killed follower's restart, under load, until it is ready and within 1000 entries of the leader.
 
@@ -163,6 +164,27 @@ def measure_idle(nodes: Nodes, seconds: float) -> None:
     print(f"idle, CPU time of each node: {said}", flush=True)
 
 
+def measure_forwarding(nodes: Nodes, seconds: float) -> None:
+    """Compare the CPU time of all three nodes per forwarded and per direct write, as the median of three rounds."""
+    leader = nodes.nodes[nodes.leader()]
+    follower = next(node for node in nodes.nodes.values() if node is not leader)
+
+    def cpu_us(node: Node, connections: int) -> float:
+        used, written = sum(one.cpu_s() for one in nodes.nodes.values()), leader.end_offset("bench")
+        target = TARGET + "&forward=1"
+        wrk.start(node.url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=wrk.VALUE).result()
+        return 1e6 * (sum(one.cpu_s() for one in nodes.nodes.values()) - used) / (leader.end_offset("bench") - written)
+
+    for connections in (1, 16, 64):
+        rounds = [(cpu_us(leader, connections), cpu_us(follower, connections)) for _ in range(3)]
+        direct, forwarded = sorted(rounds, key=lambda pair: pair[1] / pair[0])[1]
+        print(
+            f"{connections:>3} connections: {direct:.0f} µs of CPU per direct write, {forwarded:.0f} per forwarded write "
+            f"({forwarded / direct:.2f} x)",
+            flush=True,
+        )
+
+
 def measure_fail_over(nodes: Nodes, kills: int) -> None:
     """Time SIGKILL of the leader to the next acknowledged write. The killed node is restarted each time."""
     times = []
@@ -231,7 +253,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=5)
     parser.add_argument("--kills", type=int, default=10)
     parser.add_argument("--records", type=int, default=8_000_000)
-    parser.add_argument("--only", default="rate,idle,failover,catchup")
+    parser.add_argument("--only", default="rate,idle,forward,failover,catchup")
     parser.add_argument("--rates", default="1000,5000,10000")
     parser.add_argument("--data-root", type=Path, default=Path("data"))
     options = parser.parse_args()
@@ -242,6 +264,8 @@ def main() -> None:
             measure_fixed_rate(nodes, [int(rate) for rate in options.rates.split(",")], options.seconds)
         if "idle" in only:
             measure_idle(nodes, options.seconds)
+        if "forward" in only:
+            measure_forwarding(nodes, options.seconds / 2)
         if "failover" in only:
             measure_fail_over(nodes, options.kills)
         if "catchup" in only:

@@ -115,3 +115,31 @@ def test_a_failed_pre_vote_does_not_block_the_other_candidate() -> None:
         answers += [one.message.granted for one in c.take_messages() if one.to == "b"]  # type: ignore[union-attr]
         c.tick()
     assert answers == [False] * (ELECTION // 4) + [True]
+
+
+def test_a_leader_whose_process_has_ended_is_replaced_early() -> None:
+    def failover(seed: int) -> float:
+        group = Survivors("abc", seed, 0.1)
+        for core in group.cores.values():
+            group.at(group.rng.uniform(1, 1.5), lambda _now, core=core: core.peer_gone("a"))
+        return group.until_one_leads()
+
+    took = sorted(map(failover, range(300)))
+    assert took[150] < 0.25 and took[290] < 0.5, took[280:]
+
+
+def test_one_follower_that_wrongly_believes_the_leader_gone_starts_no_election() -> None:
+    group = Survivors("abc", 0, 0.1)
+    b, c = group.cores["b"], group.cores["c"]
+    assert not b.peer_gone("c") and b.peer_gone("a") and not b.peer_gone("a")
+    for _ in range(ELECTION // 5):
+        b.tick()
+    (pre_vote,) = [one.message for one in b.take_messages() if one.to == "c"]
+    c.step(pre_vote)
+    for reply in c.take_messages():
+        b.step(reply.message)
+    b.step(Heartbeat(1, "a", 0, 2))
+    b.take_messages()
+    for _ in range(ELECTION - 1):
+        b.tick()
+    assert (b.current_term, c.current_term, b.leader_id, b.take_messages()) == (1, 1, "a", [])

@@ -57,6 +57,7 @@ class Cluster:
                 server = HttpServer(served.application, config.http, served.poller)
                 await nursery.start(server.serve)
                 served.add_server(server.state)
+                nursery.start_soon(served.run)
                 self.clients[name], self.scopes[name] = Client(node, served.application), scope
                 task_status.started()
                 await trio.sleep_forever()

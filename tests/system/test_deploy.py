@@ -175,6 +175,7 @@ def test_each_node_of_compose_is_configured(name: str) -> None:
     service = compose()["services"][name]
     environment = {key: interpolated(value) for key, value in service["environment"].items()}
     assert environment.pop("AYDER_CONFIG") == "/run/ayder/tokens.toml"
+    assert environment["AYDER_CLUSTER__FORWARD_URL"] == "http://{host}:" + service["ports"][0].rpartition(":")[2]
     tokens = f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash("a token")}"\n'
     config = load_config({}, image_environment() | environment, tokens)
     assert not config.warnings
@@ -361,6 +362,7 @@ def on_loopback(name: str, secrets: Path, ports: dict[str, int]) -> dict[str, st
     environment = {key: value.replace("/run/ayder", str(secrets / name)) for key, value in environment.items()}
     return environment | {
         "AYDER_CLUSTER__NODES": json.dumps(members),
+        "AYDER_CLUSTER__FORWARD_URL": "",  # these nodes share a host, and so cannot share a port
         "AYDER_HTTP__HOST": "127.0.0.1",
         "AYDER_HTTP__PORT": str(ports[name] + 1),
         "AYDER_STORAGE__DATA_DIR": str(secrets / name / "data"),

@@ -1,81 +1,96 @@
 """A follower's reverse proxy, which forwards a request to the leader and returns the leader's response.
 
-Each request uses its own connection, to the leader's configured address and never to an address taken from the request. It
-carries the client's token, which the leader checks again. A header marks forwarded requests so that they are not forwarded
-again, which prevents loops. ``HEAD`` is sent as ``GET``, because the response's ``Content-Length`` is computed from its body.
+A request goes to the leader's configured address, never to an address taken from the request. It carries the client's token,
+which the leader checks again, and a header that keeps it from being forwarded a second time. Each request in progress has a
+pooled connection to itself, so a slow one delays no other, and closing that connection tells the leader that the client has left.
 
-Invariants: at most ``MAX_FORWARDED_REQUESTS`` are in progress, each has a deadline, and a streamed response is limited to
-``MAX_RESPONSE_BYTES``. After a failure to connect, the error says that nothing happened; after any later failure, the outcome
-of a write is unknown.
+Invariants: requests that wait for records have their own limit, so they cannot shut out writes; every request has a deadline; a
+request that reached the leader is never sent again, and if it was a write, the error says that its outcome is unknown.
 
 References: RFC 9110 sections 7.6.1 and 7.6.3.
 """
 
 from __future__ import annotations
 
-import os
+import math
 import re
 import ssl
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager, suppress
-from functools import lru_cache
+from collections.abc import Callable
+from functools import partial
 from typing import Final
-from urllib.parse import urlsplit
 
-import h11
 import trio
 
 from ayder.config.settings import Config, HttpConfig
+from ayder.http.awaiting import response_of
+from ayder.http.errors import error_response
+from ayder.http.fan_out.feeds import event
 from ayder.http.local_requests import via_entry
-from ayder.http.messages import Request, Response
+from ayder.http.messages import JSON, Answer, ChunkSender, Deferred, Request, Response, Work
 from ayder.http.parsing.params import Query, wants_stream
+from ayder.http.upstream.connection import Exchange, UpstreamError
+from ayder.http.upstream.pool import ConnectionPool
+from ayder.http.upstream.trust import client_context
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.runtime.poller import Poller
 
-__all__ = ["MAX_FORWARDED_REQUESTS", "MAX_RESPONSE_BYTES", "Forwarder", "client_host", "time_limit_s"]
+__all__ = ["MAX_FORWARDED_REQUESTS", "MAX_RESPONSE_BYTES", "Forwarder", "client_host", "is_forwarded", "time_limit_s"]
 
 MAX_FORWARDED_REQUESTS: Final = 256
-MAX_RESPONSE_BYTES: Final = 64 << 20
-"""Maximum size of a streamed response. One with a Content-Length is already bounded by the limits of its endpoint."""
+"""The limit on requests in progress if ``http.max_connections`` is lower. Long polls and streams are counted separately."""
+MAX_RESPONSE_BYTES: Final = 4 << 20
+"""Maximum size of a response that is buffered whole. A larger one is passed on as it arrives."""
+_STREAM_BUFFER_BYTES: Final = 64 << 10
 _FORWARDED_BY: Final = b"ayder-forwarded-by"
 _FORWARDED_HOST: Final = b"ayder-forwarded-host"
-_READ_BYTES: Final = 64 << 10
 _GRACE_S: Final = 1.0
 """Seconds added to the deadline, so that the leader's own timeout expires first."""
 _CONNECT_S: Final = 2.0
+_STALL_S: Final = 60.0
+"""Maximum silence, in seconds, within a streamed response. An idle event stream sends a heartbeat every ten seconds."""
+_SWEEP_S: Final = 0.1
+_EVENT_STREAM: Final = b"text/event-stream"
+_TIMED_OUT: Final = "the request timed out; a larger timeout_ms allows more time"
+_SHUTTING_DOWN: Final = "this node is shutting down"
 _NOT_LEADER_BODY: Final = re.compile(rb'\{"ok":false,"error":"(?:redirect_to_leader|not_leader)"')
 """Matches the response of a node that is no longer the leader, and so did not apply the request."""
 _HOP_BY_HOP: Final = frozenset(
-    (
-        b"connection",
-        b"keep-alive",
-        b"proxy-authenticate",
-        b"proxy-authorization",
-        b"proxy-connection",
-        b"te",
-        b"trailer",
-        b"transfer-encoding",
-        b"upgrade",
-    )
+    b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer transfer-encoding upgrade".split()
 )
-_NOT_SENT: Final = _HOP_BY_HOP | {b"host", b"content-length", b"expect", b"origin", _FORWARDED_BY, _FORWARDED_HOST}
+_NOT_SENT: Final = _HOP_BY_HOP | {b"host", b"content-length", b"expect", b"origin", b"via", _FORWARDED_BY, _FORWARDED_HOST}
 _NOT_RETURNED: Final = _HOP_BY_HOP | {
-    b"content-length", b"content-type", b"date", b"server", b"server-timing", b"ayder-node", b"ayder-term",
+    b"date", b"server", b"server-timing", b"ayder-node", b"ayder-term",
     b"x-ratelimit-limit", b"x-ratelimit-remaining", b"x-ratelimit-reset",
 }  # fmt: skip
 
 
 class Forwarder:
-    """Forwards requests to the leader."""
+    """Forwards requests to the leader. ``run`` must be running, because it enforces the deadlines.
 
-    def __init__(self, config: Config) -> None:
+    ``leader_host`` returns the host of the leader's peer address, for ``cluster.forward_url``.
+    """
+
+    def __init__(self, config: Config, poller: Poller, leader_host: Callable[[], str] = str) -> None:
+        self._leader_host = leader_host
         self._config = config
-        self.calls = 0
+        self._poller = poller
+        self._limit = max(MAX_FORWARDED_REQUESTS, config.http.max_connections)
+        node_id = config.raft.node_id
+        self._own_lines = b"%b\r\n%b: %b\r\n" % (via_entry(node_id), _FORWARDED_BY, node_id.encode())
+        self._pools: dict[str, ConnectionPool] = {}
+        self._has_pools = trio.Event()
+        self._calls: dict[bool, set[_Call]] = {False: set(), True: set()}
+        """The requests in progress, by whether they wait for records."""
+
+    @property
+    def calls(self) -> int:
         """The number of requests currently being forwarded."""
+        return sum(map(len, self._calls.values()))
 
     def wants(self, request: Request) -> bool:
         """Return whether to forward a request that only the leader can handle."""
-        if _FORWARDED_BY in request.headers or wants_stream(request.headers.get(b"accept", b"")):
-            return False  # event streams are unbounded, so the client is redirected instead
+        if is_forwarded(request):
+            return False
         if request.route.route.always_forward:
             return True
         query = request.query.split(b"&")
@@ -83,157 +98,251 @@ class Forwarder:
             return b"forward=1" in query
         return self._config.cluster.forward and b"redirect=1" not in query
 
-    async def call(self, request: Request, leader_url: str) -> Response:
-        """Forward a request and return the leader's response.
+    def forward(self, request: Request, leader_url: str) -> Answer:
+        """Forward a request. No task is needed if it is small and a connection is idle.
 
-        Raises ``AyderError``: overloaded or no_quorum if nothing happened, commit_timeout if the outcome is unknown.
+        A failure is an ``AyderError``, raised or in the response: overloaded or no_quorum if nothing happened, commit_timeout if
+        the outcome is unknown.
         """
-        if self.calls >= MAX_FORWARDED_REQUESTS:
+        template = self._config.cluster.forward_url
+        url = template.replace("{host}", self._leader_host()) if template else leader_url
+        pool = self._pools[url] if url in self._pools else self._add_pool(url)
+        call = _Call(leader_url, request, self._calls[_waits(request)], is_exclusive=True)
+        call.deadline = trio.current_time() + time_limit_s(self._config.http, request) + _GRACE_S
+        if len(call.peers) >= self._limit:
             raise AyderError(
                 ErrorCode.OVERLOADED, "too many requests are being forwarded to the leader; retry later", retry_after=1
             )
-        self.calls += 1
-        sent = False
+        head = self._head(request, pool)
+        exchange = pool.start_nowait(head, request.body, MAX_RESPONSE_BYTES)
+        return Work(partial(call.send, pool, head)) if exchange is None else call.follow(exchange)
+
+    def _head(self, request: Request, pool: ConnectionPool) -> bytes:
+        headers = request.headers
+        excluded = _NOT_SENT | _named_in(headers[b"connection"]) if b"connection" in headers else _NOT_SENT
+        lines = [b"%b: %b\r\n" % field for field in headers.items() if field[0] not in excluded]
+        if request.route.route.always_forward:
+            lines.append(b"%b: %b\r\n" % (_FORWARDED_HOST, client_host(request)))
+        lines += (b"via: %b, " % headers[b"via"] if b"via" in headers else b"via: ", self._own_lines)
+        target = b"%b?%b" % (request.path, request.query) if request.query else request.path
+        # HEAD is sent as GET, because this node's server computes Content-Length from the body.
+        return pool.head("GET" if request.method == "HEAD" else request.method, target, b"".join(lines), len(request.body))
+
+    def _add_pool(self, url: str) -> ConnectionPool:
+        max_idle_s = self._config.http.idle_timeout_ms / 2000  # the leader is assumed to have the same setting
+        pool = ConnectionPool(url, self._tls_context, self._poller, connect_timeout_s=_CONNECT_S, max_idle_s=max_idle_s)
+        self._pools[url] = pool
+        self._has_pools.set()
+        return pool
+
+    def _tls_context(self) -> ssl.SSLContext:
+        return client_context(self._config.cluster.tls_ca, self._config.http.tls_certificate)
+
+    def leader_changed(self, leader_url: str | None) -> None:
+        """Stop waiting for reads and event streams from any node but the new leader, because that node may be frozen or cut off.
+
+        Writes keep waiting, since only the old leader can tell their outcome, and so do downloads that have begun.
+        """
+        for call in (*self._calls[False], *self._calls[True]):
+            if leader_url is not None and call.leader_url != leader_url and call.is_resumable:
+                call.stop("another node has become the leader")
+
+    def end_event_streams(self) -> None:
+        """End the forwarded event streams at shutdown, so that their clients reconnect to another node."""
+        for call in [call for call in self._calls[True] if call.is_event_stream]:
+            call.stop(_SHUTTING_DOWN)
+
+    async def run(self) -> None:
+        """Enforce deadlines and close idle connections until cancelled, then close all connections."""
         try:
-            with trio.fail_after(time_limit_s(self._config.http, request) + _GRACE_S):
-                async with _connected(leader_url, self._config) as stream:
-                    sent = True
-                    response = await self._exchange(stream, request, leader_url)
-            if response.status >= 300 and _NOT_LEADER_BODY.match(response.body):
-                raise AyderError(
-                    ErrorCode.NO_QUORUM,
-                    "the request was forwarded to a node that is no longer the leader; retry it",
-                    leader_url=leader_url,
-                )
-            return response
-        except (OSError, trio.TooSlowError, trio.BrokenResourceError, h11.ProtocolError, _TooLarge) as error:
-            raise _failure(request, leader_url, error, sent=sent) from error
+            await self._has_pools.wait()
+            while True:
+                await trio.sleep(_SWEEP_S)
+                now = trio.current_time()
+                for call in [call for calls in self._calls.values() for call in calls if call.deadline <= now]:
+                    call.stop(_TIMED_OUT)
+                for pool in self._pools.values():
+                    pool.close_expired()
         finally:
-            self.calls -= 1
+            for pool in self._pools.values():
+                pool.close()
 
-    async def _exchange(self, stream: trio.abc.Stream, request: Request, leader_url: str) -> Response:
-        connection = h11.Connection(h11.CLIENT)
-        for event in self._events(request, leader_url):
-            await stream.send_all(connection.send(event) or b"")
-        return await _read_response(stream, connection)
 
-    def _events(self, request: Request, leader_url: str) -> list[h11.Event]:
-        node_id = self._config.raft.node_id
-        excluded = _NOT_SENT | _named_in(request.headers.get(b"connection", b"")) | {b"via"}
-        headers = [(name, value) for name, value in request.headers.items() if name not in excluded]
-        via = [request.headers[b"via"]] if b"via" in request.headers else []
-        headers += [
-            (b"via", b", ".join([*via, via_entry(node_id)])),
-            (b"host", urlsplit(leader_url).netloc.encode()),
-            (b"connection", b"close"),
-            (_FORWARDED_BY, node_id.encode()),
-            (_FORWARDED_HOST, request.headers.get(b"host", b"")),
-            (b"content-length", b"%d" % len(request.body)),
-        ]
-        target = request.path + (b"?" + request.query if request.query else b"")
-        head = h11.Request(method=b"GET" if request.method == "HEAD" else request.method.encode(), target=target, headers=headers)
-        return [head, *([h11.Data(data=request.body)] if request.body else []), h11.EndOfMessage()]
+class _Call(Deferred):
+    """One forwarded request. It is in ``peers`` from when it is sent until its response has been read."""
+
+    leader_url: str
+    forwarded: Request
+    peers: set[_Call]
+    deadline: float = math.inf
+    exchange: Exchange | None = None
+    is_event_stream: bool = False
+
+    @property
+    def is_resumable(self) -> bool:
+        """Whether this node or the client can repeat the request without loss."""
+        return self.is_event_stream or (self.response is None and self.forwarded.method in ("GET", "HEAD"))
+
+    async def send(self, pool: ConnectionPool, head: bytes) -> Response:
+        """Send the request, connecting first if necessary, and wait for the response."""
+        self.peers.add(self)
+        try:
+            with trio.fail_at(self.deadline):
+                exchange = await pool.start(head, self.forwarded.body, MAX_RESPONSE_BYTES)
+        except trio.TooSlowError:
+            raise self._failure(UpstreamError(_TIMED_OUT, was_sent=False)) from None
+        except UpstreamError as error:
+            raise self._failure(error) from error
+        finally:
+            self.peers.discard(self)
+        self.follow(exchange)
+        self._progress()
+        return await response_of(self)
+
+    def follow(self, exchange: Exchange) -> _Call:
+        """Resolve this call from the exchange's response."""
+        self.exchange, exchange.changed = exchange, self._progress
+        self.peers.add(self)
+        return self
+
+    def stop(self, reason: str) -> None:
+        """Fail the request, unless its response is complete."""
+        if self.exchange is not None:
+            self.exchange.abort(reason)
+            self.peers.discard(self)
+
+    def abandon(self) -> None:
+        super().abandon()
+        if self.exchange is not None:
+            self.exchange.ignore_changes()
+        self.stop("the client disconnected")
+
+    def _progress(self) -> None:
+        exchange = self.exchange
+        assert exchange is not None
+        is_streamed = exchange.length is None or (exchange.length > MAX_RESPONSE_BYTES and self.forwarded.method != "HEAD")
+        if exchange.error is not None:
+            self._release()
+            self.resolve(error_response(self._failure(exchange.error)))
+        elif exchange.status and is_streamed and exchange.status not in (204, 304):
+            self.resolve(self._streamed(exchange))
+        elif exchange.is_complete:
+            self._release()
+            self._respond(exchange)
+        elif exchange.length is not None and exchange.length > exchange.max_buffered:
+            exchange.max_buffered = exchange.length  # only for HEAD; the endpoint's own limits bound the length
+
+    def _release(self) -> None:
+        assert self.exchange is not None
+        self.exchange.ignore_changes()
+        self.peers.discard(self)
+
+    def _respond(self, exchange: Exchange) -> None:
+        response = self._response(exchange, exchange.take())
+        if response.status >= 300 and _NOT_LEADER_BODY.match(response.body):
+            message = "the request was forwarded to a node that is no longer the leader; retry it"
+            self.resolve(error_response(AyderError(ErrorCode.NO_QUORUM, message, leader_url=self.leader_url)))
+            return
+        self._name_leader()
+        if response.status == 200 and response.content_type == JSON and not response.headers:
+            self.succeed(response.body)
+        else:
+            self.resolve(response)
+
+    def _response(self, exchange: Exchange, body: bytes) -> Response:
+        content_type, headers = b"", []
+        for field in exchange.headers:
+            if field[0] == b"content-type":
+                content_type = field[1]
+            elif field[0] not in _NOT_RETURNED:
+                headers.append(field)
+        return Response(exchange.status, body, content_type, tuple(headers))
+
+    def _name_leader(self) -> None:
+        """Tell the client where the leader is, unless it speaks another protocol and may be a stranger."""
+        if not self.forwarded.route.route.always_forward:
+            self.forwarded.response_lines += b"ayder-leader: %b\r\n" % self.leader_url.encode()
+
+    def _streamed(self, exchange: Exchange) -> Response:
+        """Return a response that passes on the body. If it is never started, the deadline closes the connection."""
+        exchange.ignore_changes()
+        exchange.max_buffered = _STREAM_BUFFER_BYTES
+        self._name_leader()
+        response = self._response(exchange, b"")
+        self.is_event_stream = response.content_type == _EVENT_STREAM
+        response.stream = self._relay_events if self.is_event_stream else self._relay
+        if self.forwarded.method == "HEAD":
+            self.stop("only the head is needed")
+        return response
+
+    async def _relay(self, send: ChunkSender) -> None:
+        """Pass on the body. Raises ``UpstreamError`` if it is incomplete, which makes the server break the client's transfer."""
+        exchange = self.exchange
+        assert exchange is not None
+        try:
+            while exchange.buffered or not exchange.is_complete:
+                if exchange.buffered:
+                    self.deadline = math.inf  # the server's write stall timeout bounds this wait
+                    await send(exchange.take())
+                else:
+                    self.deadline = trio.current_time() + _STALL_S
+                    await exchange.wait()
+        finally:
+            self.stop("the client disconnected")
+
+    async def _relay_events(self, send: ChunkSender) -> None:
+        """Pass on whole events only, so that a final event can follow when the leader is lost."""
+        pending = bytearray()
+
+        async def send_whole_events(chunk: bytes) -> None:
+            searched = max(0, len(pending) - 1)
+            pending.extend(chunk)
+            if (last := pending.rfind(b"\n\n", searched)) >= 0:
+                events = bytes(pending[: last + 2])
+                del pending[: last + 2]
+                await send(events)
+
+        try:
+            await self._relay(send_whole_events)
+        except UpstreamError as error:
+            await send(event("end", {"reason": "shutting_down" if str(error) == _SHUTTING_DOWN else "leader_changed"}))
+
+    def _failure(self, error: UpstreamError) -> AyderError:
+        if error.was_sent and self.forwarded.method not in ("GET", "HEAD"):
+            return AyderError(
+                ErrorCode.COMMIT_TIMEOUT,
+                f"the request was forwarded to the leader, which did not respond ({error}); it may have been applied",
+            )
+        return AyderError(
+            ErrorCode.NO_QUORUM, f"could not forward the request to the leader ({error})", leader_url=self.leader_url
+        )
 
 
 def time_limit_s(http: HttpConfig, request: Request) -> float:
     """Return a request's time limit in seconds, from ``timeout_ms`` and ``wait_ms``. Raises ``AyderError`` (invalid_request)."""
-    if request.route is not None and (fixed_ms := request.route.route.time_limit_ms):
-        return float(fixed_ms / 1000)
+    timeout_ms: int = (request.route is not None and request.route.route.time_limit_ms) or http.default_produce_timeout_ms
+    if b"_ms=" not in request.query:
+        return timeout_ms / 1000
     query = Query(request.query)
-    timeout_ms = query.integer("timeout_ms", 0, most=3_600_000) or http.default_produce_timeout_ms
+    timeout_ms = query.integer("timeout_ms", 0, most=3_600_000) or timeout_ms
     return (timeout_ms + min(query.integer("wait_ms", 0) or 0, http.max_long_poll_ms)) / 1000
 
 
+def is_forwarded(request: Request) -> bool:
+    """Return whether a follower has forwarded this request."""
+    return request.header(_FORWARDED_BY) is not None
+
+
 def client_host(request: Request) -> bytes:
-    """Return the ``Host`` header that the client sent, which a follower replaces when it forwards the request."""
+    """Return the ``Host`` that the client sent to a route with ``always_forward``. A follower replaces that header."""
     return request.header(_FORWARDED_HOST) or request.header(b"host") or b""
+
+
+def _waits(request: Request) -> bool:
+    """Return whether a request is a long poll or an event stream."""
+    return b"wait_ms=" in request.query or (request.method == "GET" and wants_stream(request.header(b"accept") or b""))
 
 
 def _named_in(connection: bytes) -> frozenset[bytes]:
     """Return the hop-by-hop header names that a ``Connection`` header lists."""
     return frozenset(name.strip().lower() for name in connection.split(b","))
-
-
-class _TooLarge(Exception):
-    pass
-
-
-@asynccontextmanager
-async def _connected(url: str, config: Config) -> AsyncIterator[trio.abc.Stream]:
-    parts = urlsplit(url)
-    host, port = parts.hostname or "", parts.port
-    with trio.fail_after(_CONNECT_S):
-        if parts.scheme == "https":
-            stream: trio.abc.Stream = await trio.open_ssl_over_tcp_stream(host, port or 443, ssl_context=_tls_context(config))
-            try:
-                await stream.do_handshake()  # type: ignore[attr-defined]
-            except BaseException:
-                await trio.aclose_forcefully(stream)
-                raise
-        else:
-            stream = await trio.open_tcp_stream(host, port or 80)
-    try:
-        yield stream
-        await stream.aclose()  # TLS ends with ``close_notify``
-    finally:
-        await trio.aclose_forcefully(stream)
-
-
-def _tls_context(config: Config) -> ssl.SSLContext:
-    """Return a TLS context that trusts the system's CAs, the cluster's CA and this node's own certificate chain."""
-    versions = []
-    for file in filter(None, (config.cluster.tls_ca, config.http.tls_certificate)):
-        with suppress(OSError):  # the file may be in the middle of being replaced
-            status = os.stat(file)
-            versions.append((file, status.st_ino, status.st_size, status.st_mtime_ns))
-    return _load_tls_context(tuple(versions))
-
-
-@lru_cache(maxsize=1)
-def _load_tls_context(versions: tuple[tuple[str, int, int, int], ...]) -> ssl.SSLContext:
-    """Build the context once per version of its files, because loading the system's CAs blocks for about 40 ms."""
-    context = ssl.create_default_context()
-    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
-    for file, *_ in versions:
-        with suppress(OSError):
-            context.load_verify_locations(file)
-    return context
-
-
-async def _read_response(stream: trio.abc.Stream, connection: h11.Connection) -> Response:
-    response = Response(0)
-    body, size, is_streamed = [], 0, True
-    while True:
-        event = connection.next_event()
-        if event is h11.NEED_DATA:
-            connection.receive_data(bytes(await stream.receive_some(_READ_BYTES)))
-        elif isinstance(event, h11.Response):
-            response.status = event.status_code
-            is_streamed = b"content-length" not in dict(event.headers)
-            response.content_type = dict(event.headers).get(b"content-type", b"")
-            excluded = _NOT_RETURNED | _named_in(b",".join(value for name, value in event.headers if name == b"connection"))
-            response.headers = tuple((name, value) for name, value in event.headers if name not in excluded)
-        elif isinstance(event, h11.Data):
-            body.append(bytes(event.data))
-            size += len(body[-1])
-            if is_streamed and size > MAX_RESPONSE_BYTES:
-                raise _TooLarge(f"the response is larger than {MAX_RESPONSE_BYTES} bytes")
-        elif isinstance(event, h11.EndOfMessage):
-            response.body = b"".join(body)
-            return response
-        elif isinstance(event, h11.ConnectionClosed):
-            raise h11.RemoteProtocolError("the connection closed before the response was complete")
-
-
-def _failure(request: Request, leader_url: str, error: Exception, *, sent: bool) -> AyderError:
-    why = str(error) or ("the attempt timed out" if isinstance(error, trio.TooSlowError) else "the connection was lost")
-    if isinstance(error.__cause__, ssl.SSLCertVerificationError):
-        why = f"this node does not trust its certificate: {error.__cause__.verify_message}"
-    if sent and isinstance(error, trio.TooSlowError):
-        why = "the request timed out; a larger timeout_ms allows more time"
-    if sent and request.method not in ("GET", "HEAD"):
-        return AyderError(
-            ErrorCode.COMMIT_TIMEOUT,
-            f"the request was forwarded to the leader, which did not respond ({why}); it may have been applied",
-        )
-    return AyderError(ErrorCode.NO_QUORUM, f"could not forward the request to the leader ({why})", leader_url=leader_url)

@@ -83,6 +83,8 @@ class _Connection:
     """Decoded messages that have not been delivered yet."""
     pause: Callable[[], Awaitable[None]] | None = None
     """An async function to await before the next message is delivered."""
+    origin: str = ""
+    """The remote address, as ``host:port``."""
     run_id: int = 0
     """The id of the peer's process, from its ``PeerReport``, or 0 if it has sent none."""
     heard_at: float = 0.0
@@ -150,6 +152,10 @@ class InboundPeers:
         """Return whether ``peer`` has a connection to this node."""
         return peer in self._current
 
+    def origins(self) -> list[str]:
+        """Return the remote address of each peer's connection, as ``host:port``."""
+        return [connection.origin for connection in self._current.values()]
+
     def newest_version(self, peer: NodeId) -> int:
         """Return the newest protocol version that ``peer`` supports, or 0 if it has no connection to this node."""
         return self._current[peer].newest_version if peer in self._current else 0
@@ -170,10 +176,11 @@ class InboundPeers:
             self._current[peer].end("the peer is no longer a cluster member")
 
     async def serve(self, stream: trio.abc.Stream, origin: str) -> None:
-        """Serve one connection until it ends. ``origin`` is the remote address, for log messages."""
+        """Serve one connection until it ends. ``origin`` is the remote address."""
         try:
             connection = await self._accept_hello(stream)
             if connection is not None:
+                connection.origin = origin
                 await self._read_exclusively(connection)
         except (LinkLost, ProtocolError) as error:
             self._log_refusal(origin, str(error))

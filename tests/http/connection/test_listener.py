@@ -125,6 +125,15 @@ def test_loopback_addresses_are_recognised() -> None:
     assert [is_loopback(text) for text in ("10.0.0.1", "::ffff:10.0.0.1", "fe80::1%eth0", "")] == [False] * 4
 
 
+def test_members_have_their_own_allowance_of_connections() -> None:
+    clients = ClientCounter(HttpConfig(max_connections=3, max_connections_per_address=2))
+
+    def admitted(address: str) -> int:
+        return sum(clients.admit(address, lambda: ["10.0.0.1"]) for _ in range(20))
+
+    assert [admitted(address) for address in ("10.0.0.1", "10.0.0.8", "10.0.0.9")] == [2 + 2 * 3, 2, 1]
+
+
 def test_addresses_in_one_ipv6_prefix_share_a_limit() -> None:
     clients = ClientCounter(HttpConfig(max_connections_per_address=2))
     assert [clients.admit(f"2001:db8:1:2:{n:x}::{n}") for n in (1, 2, 3)] == [True, True, False]

@@ -2,16 +2,27 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
+import re
+from functools import partial
+
 import pytest
 import trio
 import trio.testing
 
 from ayder.config.loading import load_config
-from ayder.http.messages import Request
+from ayder.http.awaiting import response_of
+from ayder.http.errors import error_response
+from ayder.http.messages import Request, Response
 from ayder.http.middleware import forwarding
 from ayder.http.middleware.forwarding import Forwarder
+from ayder.http.router import Match, Route
+from ayder.http.upstream.connection import UpstreamError
 from ayder.model.errors import AyderError, ErrorCode
-from tests.support.three_nodes import name_of, three_nodes
+from ayder.runtime.poller import Poller
+from tests.support.ports import free_ports
+from tests.support.three_nodes import name_of, three_nodes, until
 
 PRODUCE = "/broker/topics/t/produce?partition=0"
 
@@ -41,32 +52,47 @@ async def test_forwarding_can_be_enabled_by_configuration_and_declined_by_a_requ
         assert (await follower.call("POST", PRODUCE + "&redirect=1", b"x")).status == 307
         assert (await follower.call("POST", PRODUCE + "&forward=0", b"x")).status == 307
         marked = await follower.call("POST", PRODUCE, b"x", headers={b"ayder-forwarded-by": b"n9"})
-        assert marked.status == 307, "who was asked by a node answers by itself"
-        tail = await follower.call("GET", "/broker/topics/t/0/records", headers={b"accept": b"text/event-stream"})
-        assert (tail.status, tail.json()["error"]) == (503, "not_leader")
+        assert marked.status == 307, "a forwarded request is not forwarded again"
+        tail = await follower.ask("GET", "/broker/topics/t/0/records", headers={b"accept": b"text/event-stream"})
+        assert (tail.status, tail.content_type) == (200, b"text/event-stream")
         token = await follower.call("POST", PRODUCE, b"x", headers={b"authorization": b"Bearer wrong"})
         assert token.status == 401
         assert name_of(follower) != name_of(cluster.leader)
+        assert (follower.node.leader_host(), cluster.leader.node.member_addresses()) == ("127.0.0.1", ["127.0.0.1"] * 2)
 
 
-def request(method: str = "POST", query: bytes = b"") -> Request:
-    return Request(method, b"/x", query, {b"te": b"x", b"origin": b"http://o", b"accept": b"*/*"}, b"body")
+def request(method: str = "POST", query: bytes = b"", body: bytes = b"body") -> Request:
+    headers = {b"te": b"x", b"origin": b"http://o", b"accept": b"*/*"}
+    return Request(method, b"/x", query, headers, body, route=Match(Route(method, "/x", lambda *_: Response(200), None), ()))
 
 
-def forwarder() -> Forwarder:
-    return Forwarder(load_config({"storage.log": "memory", "http.default_produce_timeout_ms": "200"}, {}, None))
-
-
-async def failing(method: str, serve: object, query: bytes = b"") -> AyderError:
-    """Return the error of a request forwarded to a leader that treats its connection in the given way."""
+@contextlib.asynccontextmanager
+async def leader_that(serve, **settings):
+    """Yield a function that forwards a request to a server that handles each connection with ``serve``, and the forwarder."""
+    poller = Poller()
+    forwarder = Forwarder(load_config({"storage.log": "memory", **settings}, {}, None), poller, lambda: "127.0.0.1")
     async with trio.open_nursery() as nursery:
         (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-        nursery.start_soon(trio.serve_listeners, serve, [listener])  # type: ignore[arg-type]
-        port = listener.socket.getsockname()[1]
-        with pytest.raises(AyderError) as raised:
-            await forwarder().call(request(method, query), f"http://127.0.0.1:{port}")
+        url = f"http://127.0.0.1:{listener.socket.getsockname()[1]}"
+        for task in (poller.run, forwarder.run, partial(trio.serve_listeners, serve, [listener])):
+            nursery.start_soon(task)
+
+        async def forward(asked, to=url):
+            try:
+                return await response_of(forwarder.forward(asked, to))
+            except AyderError as error:
+                return error_response(error)
+
+        yield forward, forwarder
         nursery.cancel_scope.cancel()
-    return raised.value
+
+
+async def failing(method: str, serve: object) -> AyderError:
+    """Return the error of a request forwarded to a leader that treats its connection in the given way."""
+    async with leader_that(serve) as (forward, forwarder):
+        response = await forward(request(method))
+        assert forwarder.calls == 0
+    return response.error
 
 
 async def hang_up(stream: trio.SocketStream) -> None:
@@ -86,30 +112,81 @@ async def stop_in_the_middle(stream: trio.SocketStream) -> None:
     await stream.aclose()
 
 
-async def say_too_much(stream: trio.SocketStream) -> None:
-    await stream.receive_some(65536)
-    await stream.send_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n64\r\n" + b"x" * 100 + b"\r\n0\r\n\r\n")
-    await stream.aclose()
-
-
-@pytest.mark.parametrize("serve", [hang_up, say_rubbish, stop_in_the_middle, say_too_much])
-async def test_a_malformed_leader_response_leaves_the_write_outcome_unknown(
-    serve: object, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 50)
+@pytest.mark.parametrize("serve", [hang_up, say_rubbish, stop_in_the_middle])
+async def test_a_malformed_leader_response_leaves_the_write_outcome_unknown(serve: object) -> None:
     assert (await failing("POST", serve)).code is ErrorCode.COMMIT_TIMEOUT
     assert (await failing("GET", serve)).code is ErrorCode.NO_QUORUM
 
 
-async def test_the_size_limit_does_not_apply_to_pages_and_receives(monkeypatch: pytest.MonkeyPatch) -> None:
-    """JSON escapes can make a page six times as large as its ``max_bytes``."""
+async def body_of(response: Response) -> bytes:
+    chunks = []
+
+    async def keep(chunk: bytes) -> None:
+        chunks.append(chunk)
+
+    await response.stream(keep)
+    return b"".join(chunks)
+
+
+async def test_a_large_response_is_streamed(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(forwarding, "MAX_RESPONSE_BYTES", 1000)
     async with three_nodes(cluster__forward=True) as cluster:
         follower = cluster.followers[0]
-        await follower.call("POST", PRODUCE, bytes(500), ok=200)
-        page = await follower.get("/broker/topics/t/0/records")
-        received = await follower.post("/broker/queue/t/g/receive")
-        assert page["messages"][0]["value"] == received["messages"][0]["value"] == "\0" * 500
+        await follower.call("POST", PRODUCE, bytes(300_000), ok=200)
+        for method, target in (("GET", "/broker/topics/t/0/records"), ("POST", "/broker/queue/t/g/receive")):
+            page = json.loads(await body_of(await follower.ask(method, target)))
+            assert page["messages"][0]["value"] == "\0" * 300_000
+        head = await follower.call("HEAD", "/broker/topics/t/0/records", ok=200)
+        assert len(head.body) > 1_800_000 and follower.application.forwarder.calls == 0
+
+
+def chunked(content_type: bytes, *chunks: bytes):
+    """Return a server that sends these chunks and then closes the connection without a final chunk."""
+
+    async def serve(stream: trio.SocketStream) -> None:
+        await stream.receive_some(65536)
+        await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Type: %b\r\nTransfer-Encoding: chunked\r\n\r\n" % content_type)
+        await stream.send_all(b"".join(b"%x\r\n%b\r\n" % (len(chunk), chunk) for chunk in chunks))
+        await go_on.wait()
+        await stream.aclose()
+
+    serve.go_on = go_on = trio.Event()
+    return serve
+
+
+async def test_a_broken_download_does_not_look_complete() -> None:
+    async with leader_that(serve := chunked(b"application/x-ndjson", b"1\n")) as (forward, forwarder):
+        response = await forward(request("GET"))
+        serve.go_on.set()
+        with pytest.raises(UpstreamError):
+            await body_of(response)
+        assert forwarder.calls == 0
+
+
+@pytest.mark.parametrize("cause", ["closed", "new leader", "shutdown"])
+async def test_an_event_stream_ends_after_its_last_whole_event(cause: str) -> None:
+    async with leader_that(serve := chunked(b"text/event-stream", b"data: 1\n", b"\ndata: ha")) as (forward, forwarder):
+        asked = request("GET")
+        asked.headers[b"accept"] = b"text/event-stream"
+        response = await forward(asked)
+        (call,) = forwarder._calls[True]
+        await until(lambda: call.exchange.buffered == 17)
+        {
+            "closed": serve.go_on.set,
+            "new leader": partial(forwarder.leader_changed, "http://other"),
+            "shutdown": forwarder.end_event_streams,
+        }[cause]()
+        reason = b"shutting_down" if cause == "shutdown" else b"leader_changed"
+        assert await body_of(response) == b'data: 1\n\nevent: end\ndata: {"reason":"%b"}\n\n' % reason
+
+
+async def test_a_download_is_read_only_as_fast_as_the_client_reads_it() -> None:
+    async with leader_that(chunked(b"text/plain", *[bytes(1 << 20)] * 32)) as (forward, forwarder):
+        await forward(request("GET"))
+        (call,) = forwarder._calls[False]
+        await until(lambda: call.exchange.buffered > call.exchange.max_buffered)
+        await trio.testing.wait_all_tasks_blocked()
+        assert call.exchange.buffered <= 128 << 10
 
 
 async def say_that_another_leads(stream: trio.SocketStream) -> None:
@@ -125,56 +202,135 @@ async def test_a_write_forwarded_to_a_former_leader_is_reported_as_not_applied()
     assert error.code is ErrorCode.NO_QUORUM and error.details["leader_url"]
 
 
+class Recorder:
+    """A server that records the requests on each connection, and responds to those that do not ask it to wait."""
+
+    def __init__(self) -> None:
+        self.connections: list[list[bytes]] = []
+        self.closed = 0
+
+    async def __call__(self, stream: trio.SocketStream) -> None:
+        self.connections.append(requests := [])
+        with contextlib.suppress(trio.BrokenResourceError):
+            async for data in stream:
+                requests.append(bytes(data))
+                if b"wait_ms" not in data and data.endswith(b"body"):
+                    await stream.send_all(b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\n{}")
+        self.closed += 1
+
+    def headers(self) -> dict[bytes, bytes]:
+        return dict(line.split(b": ") for line in self.connections[0][0].partition(b"\r\n\r\n")[0].split(b"\r\n")[1:])
+
+
 async def test_a_write_to_an_unreachable_leader_is_reported_as_not_applied() -> None:
-    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
-    port = listener.socket.getsockname()[1]
-    await listener.aclose()
-    calls = forwarder()
-    with pytest.raises(AyderError) as raised:
-        await calls.call(request(), f"http://127.0.0.1:{port}")
-    assert raised.value.code is ErrorCode.NO_QUORUM and calls.calls == 0
+    async with leader_that(hang_up) as (forward, forwarder):
+        response = await forward(request(), f"http://127.0.0.1:{free_ports(1)[0]}")
+        assert response.error.code is ErrorCode.NO_QUORUM and forwarder.calls == 0
 
 
-async def test_a_silent_leader_is_awaited_until_the_timeout_of_the_request(
-    autojump_clock: trio.testing.MockClock,
-) -> None:
-    calls, begun = forwarder(), trio.current_time()
-    silent = trio.testing.memory_stream_pair()[0]
-
-    @forwarding.asynccontextmanager  # type: ignore[attr-defined]
-    async def connected(_url: str, _config: object):  # type: ignore[no-untyped-def]
-        yield silent
-
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(forwarding, "_connected", connected)
-        with pytest.raises(AyderError) as raised:
-            await calls.call(request(query=b"timeout_ms=3000&wait_ms=500"), "http://leader")
-    assert raised.value.code is ErrorCode.COMMIT_TIMEOUT and "timeout_ms" in str(raised.value)
-    assert trio.current_time() - begun == pytest.approx(4.5)
+async def test_a_connection_is_reused_until_it_has_been_idle_too_long(mock_clock: trio.testing.MockClock) -> None:
+    async with leader_that(leader := Recorder()) as (forward, _):
+        for body in (b"body", b"body", bytes(5 << 20) + b"body", b"body"):
+            assert (await forward(request(body=body))).status == 200
+        assert len(leader.connections) == 1
+        mock_clock.jump(16)
+        await trio.testing.wait_all_tasks_blocked(0.01)
+        assert leader.closed == 1
+        assert (await forward(request())).status == 200
 
 
-async def test_concurrent_forwarded_requests_are_limited() -> None:
-    calls = forwarder()
-    calls.calls = forwarding.MAX_FORWARDED_REQUESTS
-    with pytest.raises(AyderError) as raised:
-        await calls.call(request(), "http://127.0.0.1:1")
-    assert raised.value.code is ErrorCode.OVERLOADED
+async def test_a_silent_leader_is_awaited_until_the_timeout_of_the_request(mock_clock: trio.testing.MockClock) -> None:
+    async with leader_that(leader := Recorder()) as (forward, forwarder), trio.open_nursery() as nursery:
+
+        async def expect_timeout() -> None:
+            error = (await forward(request(query=b"timeout_ms=3000&wait_ms=500"))).error
+            assert error.code is ErrorCode.COMMIT_TIMEOUT and "timeout_ms" in str(error)
+
+        nursery.start_soon(expect_timeout)
+        while not (leader.connections and leader.connections[0]):
+            await trio.lowlevel.checkpoint()
+        mock_clock.jump(4.4)
+        await trio.testing.wait_all_tasks_blocked()
+        assert forwarder.calls == 1
+        mock_clock.jump(0.2)
 
 
-def test_hop_by_hop_headers_are_not_forwarded() -> None:
-    head, data, _ = forwarder()._events(request(query=b"a=1&b=%20"), "http://127.0.0.1:8001")
-    names = [name for name, _ in head.headers]  # type: ignore[attr-defined]
-    assert sorted(names) == [b"accept", b"ayder-forwarded-by", b"connection", b"content-length", b"host", b"via"]
-    assert head.target == b"/x?a=1&b=%20" and data.data == b"body"  # type: ignore[attr-defined]
+async def test_long_polls_have_their_own_limit_and_end_with_their_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forwarding, "MAX_FORWARDED_REQUESTS", 3)
+    poll = partial(request, query=b"wait_ms=60000")
+    async with leader_that(leader := Recorder(), **{"http.max_connections": "2"}) as (forward, forwarder):
+        async with trio.open_nursery() as clients:
+            for _ in range(3):
+                clients.start_soon(forward, poll())
+            await until(lambda: sum(map(len, leader.connections)) == 3)
+            assert (await forward(poll())).error.code is ErrorCode.OVERLOADED
+            assert (await forward(request())).status == 200
+            clients.cancel_scope.cancel()
+        await until(lambda: leader.closed == 3)
+        assert forwarder.calls == 0
 
 
-def test_headers_named_in_connection_are_dropped_and_via_is_extended() -> None:
+async def test_hop_by_hop_headers_are_not_forwarded() -> None:
+    async with leader_that(leader := Recorder()) as (forward, _):
+        await forward(request(query=b"a=1&b=%20"))
+    assert sorted(leader.headers()) == [b"accept", b"ayder-forwarded-by", b"content-length", b"host", b"via"]
+    assert leader.connections[0][0].startswith(b"POST /x?a=1&b=%20 HTTP/1.1\r\n")
+
+
+async def test_headers_named_in_connection_are_dropped_and_via_is_extended() -> None:
     asked = request()
     asked.headers |= {b"connection": b"close, X-Hop ,te", b"x-hop": b"1", b"x-end": b"2", b"via": b"1.1 edge"}
-    head, *_ = forwarder()._events(asked, "http://127.0.0.1:8001")
-    sent = dict(head.headers)  # type: ignore[attr-defined]
-    assert b"x-hop" not in sent and (sent[b"x-end"], sent[b"connection"]) == (b"2", b"close")
+    async with leader_that(leader := Recorder()) as (forward, _):
+        await forward(asked)
+    sent = leader.headers()
+    assert b"x-hop" not in sent and sent[b"x-end"] == b"2"
     assert sent[b"via"].startswith(b"1.1 edge, 1.1 ")
+
+
+async def test_forward_url_replaces_an_address_that_only_clients_can_reach() -> None:
+    (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
+    setting = {"cluster.forward_url": f"http://{{host}}:{listener.socket.getsockname()[1]}"}
+    async with leader_that(hang_up, **setting) as (forward, _), trio.open_nursery() as nursery:
+        nursery.start_soon(trio.serve_listeners, Recorder(), [listener])
+        asked = request()
+        assert (await forward(asked, "http://127.0.0.1:1")).status == 200
+        assert asked.response_lines == b"ayder-leader: http://127.0.0.1:1\r\n"
+        nursery.cancel_scope.cancel()
+
+
+async def test_pipelined_writes_keep_their_order_through_a_follower() -> None:
+    async with three_nodes(cluster__forward=True) as cluster:
+        follower = cluster.followers[0]
+        async with trio.open_nursery() as nursery:  # leaves several idle connections, on which requests could overtake
+            for _ in range(8):
+                nursery.start_soon(partial(follower.call, "POST", "/broker/topics/other/produce", b"x", ok=200))
+        await follower.call("POST", PRODUCE, b"first", ok=200)
+        values = [b"%d" % number * (30_000 if number % 4 == 0 else 1) for number in range(16)]
+        head = b"POST %b HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\n" % PRODUCE.encode()
+        async with await trio.open_tcp_stream("127.0.0.1", follower.node.config.http.port) as stream:
+            await stream.send_all(b"".join(head + b"Content-Length: %d\r\n\r\n%b" % (len(value), value) for value in values))
+            received, most = b"", 0
+            while received.count(b'"offset"') < len(values):
+                most = max(most, follower.application.forwarder.calls)
+                received += await stream.receive_some()
+        assert re.findall(rb'"offset":(\d+)', received) == [b"%d" % offset for offset in range(1, 17)] and most <= 1
+        assert received.count(b"ayder-leader: http://127.0.0.1:%d\r\n" % cluster.leader.node.config.http.port) == len(values)
+
+
+async def test_a_follower_is_not_held_to_the_limits_of_one_client() -> None:
+    async with three_nodes(cluster__forward=True, http__max_connections=3, http__max_connections_loopback=3) as cluster:
+        await cluster.leader.call("POST", PRODUCE, b"x", ok=200)
+        async with trio.open_nursery() as nursery:
+            for follower in cluster.followers * 3:
+                nursery.start_soon(partial(follower.get, "/broker/topics/t/0/records?offset=1&wait_ms=20000"))
+            await until(lambda: sum(follower.application.forwarder.calls for follower in cluster.followers) == 6)
+            await cluster.followers[0].call("POST", PRODUCE, b"y", ok=200)
+
+
+async def test_a_missing_token_in_a_cluster_points_to_redirects() -> None:
+    async with three_nodes() as cluster:
+        assert "redirect" in (await cluster.leader.holding("").post(PRODUCE, ok=401))["message"]
+        assert "redirect" not in (await cluster.leader.holding("wrong").post(PRODUCE, ok=401))["message"]
 
 
 async def test_a_forwarded_head_request_reports_the_content_length() -> None:

@@ -11,9 +11,12 @@ import trio
 import trustme
 
 from ayder.config.loading import load_config
-from ayder.http.messages import Request
+from ayder.http.awaiting import response_of
+from ayder.http.messages import Request, Response
 from ayder.http.middleware.forwarding import Forwarder
+from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.runtime.poller import Poller
 
 AUTHORITY = trustme.CA()
 HOST = "127.0.0.1"
@@ -37,8 +40,12 @@ async def ask(settings: dict[str, str]) -> int:
         (listener,) = await trio.open_tcp_listeners(0, host=HOST)
         url = f"https://{HOST}:{listener.socket.getsockname()[1]}"
         nursery.start_soon(partial(trio.serve_listeners, answer, [trio.SSLListener(listener, context)]))
+        forwarder = Forwarder(config, poller := Poller())
+        nursery.start_soon(poller.run)
+        nursery.start_soon(forwarder.run)
         try:
-            response = await Forwarder(config).call(Request("GET", b"/x", b"", {}), url)
+            route = Match(Route("GET", "/x", lambda *_: Response(200), None), ())
+            response = await response_of(forwarder.forward(Request("GET", b"/x", b"", {}, route=route), url))
         finally:
             nursery.cancel_scope.cancel()
     return response.status

@@ -131,6 +131,11 @@ def _add_cluster(command: argparse.ArgumentParser) -> None:
         default=11090,
         help="use PORT, PORT+2, ... for peers, and the next port after each for clients (default: 11090)",
     )
+    command.add_argument(
+        "--forward",
+        action="store_true",
+        help="have followers forward requests to the leader instead of redirecting",
+    )
     command.add_argument("--config", metavar="FILE.toml", help="configuration file for all nodes")
     command.add_argument(
         "--set", metavar="SECTION.KEY=VALUE", action="append", default=[], help="override a setting on all nodes (repeatable)"
@@ -300,6 +305,7 @@ def _cluster(options: argparse.Namespace) -> int:
         raise ConfigError([f"flag --nodes {options.nodes}: a cluster has 1, 3, 5 or 7 nodes"])
     more = [
         *(("--config", options.config) if options.config else ()),
+        *(("--set", "cluster.forward=true") if options.forward else ()),
         *(part for text in options.set for part in ("--set", text)),
     ]
     data_dir = os.path.abspath(options.data)
@@ -393,13 +399,13 @@ def _limit_of_dev(config: Config) -> str:
 
 def _sample_commands(config: Config, token: str, url: str) -> list[str]:
     # A follower redirects to the leader, and without --location-trusted curl does not send the token there.
-    member = bool(config.cluster.nodes)
-    curl = f'curl {"-L --location-trusted " if member else ""}-H "Authorization: Bearer {token}"'
+    redirects = bool(config.cluster.nodes) and not config.cluster.forward
+    curl = f'curl {"-L --location-trusted " if redirects else ""}-H "Authorization: Bearer {token}"'
     first = f"{url}/broker/consume/orders/readers/0"
     return [
         f"""{curl} -d '{{"name":"orders","partitions":4}}' {url}/broker/topics""",
         f"""{curl} -d 'hello' '{url}/broker/topics/orders/produce?partition=0'""",
-        f"{curl} '{first}?redirect=1'" if member else f"{curl} {first}",
+        f"{curl} '{first}?redirect=1'" if redirects else f"{curl} {first}",
     ]
 
 
