@@ -1,8 +1,11 @@
 """A follower's reverse proxy, which forwards a request to the leader and returns the leader's response.
 
 A request goes to the leader's configured address, never to an address taken from the request. It carries the client's token,
-which the leader checks again, and a header that keeps it from being forwarded a second time. Each request in progress has a
-pooled connection to itself, so a slow one delays no other, and closing that connection tells the leader that the client has left.
+which the leader checks again, and a header that keeps it from being forwarded a second time.
+
+Small writes that arrive together are pipelined on one pooled connection, because system calls are most of the cost of forwarding.
+Every other request has a connection to itself, so a slow one delays no other, and closing that connection tells the leader that
+the client has left.
 
 Invariants: requests that wait for records have their own limit, so they cannot shut out writes; every request has a deadline; a
 request that reached the leader is never sent again, and if it was a write, the error says that its outcome is unknown.
@@ -98,8 +101,8 @@ class Forwarder:
             return b"forward=1" in query
         return self._config.cluster.forward and b"redirect=1" not in query
 
-    def forward(self, request: Request, leader_url: str) -> Answer:
-        """Forward a request. No task is needed if it is small and a connection is idle.
+    def forward(self, request: Request, leader_url: str, *, is_quick: bool = False) -> Answer:
+        """Forward a request. ``is_quick`` says that the leader needs only one commit for it, so that it may be pipelined.
 
         A failure is an ``AyderError``, raised or in the response: overloaded or no_quorum if nothing happened, commit_timeout if
         the outcome is unknown.
@@ -114,8 +117,11 @@ class Forwarder:
                 ErrorCode.OVERLOADED, "too many requests are being forwarded to the leader; retry later", retry_after=1
             )
         head = self._head(request, pool)
-        exchange = pool.start_nowait(head, request.body, MAX_RESPONSE_BYTES)
-        return Work(partial(call.send, pool, head)) if exchange is None else call.follow(exchange)
+        exchange = pool.pipeline(head, request.body, MAX_RESPONSE_BYTES) if is_quick else None
+        if exchange is None:
+            return Work(partial(call.send, pool, head))
+        call.is_pipelined = True
+        return call.follow(exchange)
 
     def _head(self, request: Request, pool: ConnectionPool) -> bytes:
         headers = request.headers
@@ -177,6 +183,7 @@ class _Call(Deferred):
     deadline: float = math.inf
     exchange: Exchange | None = None
     is_event_stream: bool = False
+    is_pipelined: bool = False
 
     @property
     def is_resumable(self) -> bool:
@@ -213,9 +220,9 @@ class _Call(Deferred):
 
     def abandon(self) -> None:
         super().abandon()
-        if self.exchange is not None:
+        if self.exchange is not None and not self.is_pipelined:
             self.exchange.ignore_changes()
-        self.stop("the client disconnected")
+            self.stop("the client disconnected")
 
     def _progress(self) -> None:
         exchange = self.exchange

@@ -1,12 +1,13 @@
 """A client connection, and the exchange of one request and response on it.
 
-Invariants: a connection carries one exchange at a time; it is reused only after a complete request and a complete response;
-reading pauses while an exchange holds more than ``max_buffered`` bytes of body.
+Invariants: responses are matched to requests in order; a connection is reused only after every request and response on it was
+complete; reading pauses while an exchange holds more than ``max_buffered`` bytes of body.
 """
 
 from __future__ import annotations
 
 import socket
+from collections import deque
 from collections.abc import Callable
 from typing import Final
 
@@ -73,7 +74,7 @@ class Exchange:
         body = b"".join(self.chunks)
         self.chunks.clear()
         self.buffered = 0
-        if self._connection.exchange is self:
+        if self in self._connection.exchanges:
             self._connection.watch()
         return body
 
@@ -94,7 +95,7 @@ class Exchange:
 
     def abort(self, reason: str = "the request was cancelled") -> None:
         """Fail an unfinished exchange and close its connection, so that the server stops working on the request."""
-        if self._connection.exchange is self:
+        if self in self._connection.exchanges:
             self._connection.close(reason)
 
 
@@ -111,27 +112,36 @@ class Connection:
         self._is_watched = False
         self._is_reusable = False
         self._head_bytes = 0
-        self.exchange: Exchange | None = None
+        self._unsent: list[bytes] = []
+        self._completed: list[Exchange] = []
+        self.exchanges: deque[Exchange] = deque()
+        """The exchanges whose responses are incomplete, oldest first."""
         self.is_closed = False
         self.watch()
 
     # -- sending --------------------------------------------------------------------------------------------------
-    def send_nowait(self, request: bytes, max_buffered: int) -> Exchange | None:
-        """Send a small request. If the socket does not take all of it, close the connection and return ``None``."""
-        try:
-            is_sent = self._socket.send(request) == len(request)
-        except OSError:
-            is_sent = False
-        if not is_sent:
-            self.close()
-            return None
-        exchange = self._begin(max_buffered)
-        exchange.was_sent = True
+    def enqueue(self, request: bytes, max_buffered: int) -> Exchange:
+        """Add a small request to those that ``flush`` will send."""
+        self._unsent.append(request)
+        self.exchanges.append(exchange := Exchange(self, max_buffered))
         return exchange
+
+    def flush(self) -> None:
+        """Send the enqueued requests together. They fail if the socket does not take them all at once."""
+        data = b"".join(self._unsent)
+        self._unsent.clear()
+        try:
+            sent = self._socket.send(data)
+        except OSError:
+            sent = 0
+        for exchange in self.exchanges:
+            exchange.was_sent = sent > 0
+        if sent < len(data):
+            self.close()
 
     async def send(self, head: bytes, body: bytes, max_buffered: int) -> Exchange:
         """Send a request of any size. A failure is reported in the exchange's ``error``."""
-        exchange = self._begin(max_buffered)
+        self.exchanges.append(exchange := Exchange(self, max_buffered))
         try:
             for part in (head + body,) if len(body) <= _READ_BYTES else (head, body):
                 rest = memoryview(part)
@@ -153,11 +163,6 @@ class Connection:
         except BlockingIOError:
             return 0
 
-    def _begin(self, max_buffered: int) -> Exchange:
-        self._head_bytes = 0
-        self.exchange = exchange = Exchange(self, max_buffered)
-        return exchange
-
     # -- receiving ------------------------------------------------------------------------------------------------
     def watch(self) -> None:
         """Read the socket whenever it is readable. An idle connection is also read, to notice when the server closes it."""
@@ -178,68 +183,73 @@ class Connection:
         except OSError:
             self.close()
             return
-        exchange = self.exchange
-        if exchange is None or not data:
-            if exchange is not None and exchange.status and exchange.length is None:
-                exchange.is_complete = all(name != b"transfer-encoding" for name, _ in exchange.headers)
-            self.close()
+        if not data or not self.exchanges or self._unsent:
+            self._end_of_input()
             return
+        self._head_bytes += len(data)
         try:
             self._parser.feed_data(data)
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             self.close("the response is not valid HTTP")
-            return
-        if exchange.is_complete:
-            self.exchange = None
-            if self._is_reusable and exchange.was_sent:
-                self._state_changed(self)
-            else:
-                self.close()
-        elif not exchange.status:
-            self._head_bytes += len(data)
-            if self._head_bytes > _MAX_HEAD_BYTES:
-                self.close("the response headers are too large")
-            return
-        exchange.changed()
-        if self.exchange is exchange and exchange.buffered > exchange.max_buffered:
-            self._forget()
+        completed, self._completed = self._completed, []
+        if completed and not (self._is_reusable and completed[-1].was_sent):
+            for exchange in self.exchanges:
+                exchange.was_sent = False  # a server that announces the end processes no later request (RFC 9112 section 9.6)
+            self.close()
+        elif not (self.exchanges or self.is_closed):
+            self._state_changed(self)
+        current = self.exchanges[0] if self.exchanges else None
+        for exchange in completed:
+            exchange.changed()
+        if current is not None and not self.is_closed:
+            self._partly_received(current)
 
-    # These are the parser's callbacks. An exception in one makes ``feed_data`` raise ``HttpParserError``.
+    def _partly_received(self, exchange: Exchange) -> None:
+        if exchange.status:
+            exchange.changed()
+            if exchange.buffered > exchange.max_buffered:
+                self._forget()
+        elif self._head_bytes > _MAX_HEAD_BYTES:
+            self.close("the response headers are too large")
 
-    def on_message_begin(self) -> None:
-        assert self.exchange is not None
-        if self.exchange.is_complete:
-            raise ValueError("a second response to one request")
+    def _end_of_input(self) -> None:
+        """Close the connection. That completes a response that has neither a length nor chunks."""
+        if self.exchanges and (exchange := self.exchanges[0]).status and exchange.length is None:
+            exchange.is_complete = all(name != b"transfer-encoding" for name, _ in exchange.headers)
+        self.close()
+
+    # These are the parser's callbacks. An exception, such as the ``IndexError`` of a response that no request asked for, makes
+    # ``feed_data`` raise ``HttpParserError``.
 
     def on_header(self, name: bytes, value: bytes) -> None:
-        assert self.exchange is not None
         name = name.lower()
         if name == b"content-length":
-            self.exchange.length = int(value)
+            self.exchanges[0].length = int(value)
         else:
-            self.exchange.headers.append((name, value))
+            self.exchanges[0].headers.append((name, value))
+
+    def on_message_begin(self) -> None:
+        self.exchanges[0].headers.clear()  # those of an interim response
 
     def on_headers_complete(self) -> None:
-        assert self.exchange is not None
-        status = self._parser.get_status_code()
-        if status < 200:
-            self.exchange.headers.clear()
-        else:
-            self.exchange.status = status
-            self._is_reusable = self._parser.should_keep_alive()
+        if (status := self._parser.get_status_code()) >= 200:
+            self.exchanges[0].status = status
 
     def on_body(self, chunk: bytes) -> None:
-        assert self.exchange is not None
-        self.exchange.chunks.append(chunk)
-        self.exchange.buffered += len(chunk)
+        exchange = self.exchanges[0]
+        exchange.chunks.append(chunk)
+        exchange.buffered += len(chunk)
 
     def on_message_complete(self) -> None:
-        assert self.exchange is not None
-        self.exchange.is_complete = self.exchange.status > 0
+        if self.exchanges[0].status:
+            self._head_bytes = 0
+            self._is_reusable = self._parser.should_keep_alive()
+            self._completed.append(exchange := self.exchanges.popleft())
+            exchange.is_complete = True
 
     # -- closing --------------------------------------------------------------------------------------------------
     def close(self, reason: str = "the connection was lost") -> None:
-        """Close the socket, and fail an unfinished exchange with ``reason``. Idempotent."""
+        """Close the socket, and fail the unfinished exchanges with ``reason``. Idempotent."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -250,8 +260,8 @@ class Connection:
         self._tcp.close()
         self._state_changed(self)
         del self._parser  # it refers back to this connection
-        exchange, self.exchange = self.exchange, None
-        if exchange is not None:
+        unfinished, self.exchanges = self.exchanges, deque()
+        for exchange in unfinished:
             if not exchange.is_complete:
                 exchange.error = UpstreamError(reason, was_sent=exchange.was_sent)
             exchange.changed()

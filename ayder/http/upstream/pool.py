@@ -10,6 +10,7 @@ import socket
 import ssl
 from collections.abc import Callable, Iterable
 from contextlib import ExitStack
+from functools import partial
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -23,8 +24,10 @@ from ayder.runtime.tls import TlsSocket
 
 __all__ = ["ConnectionPool", "UpstreamError"]
 
-_MAX_NOWAIT_BYTES: Final = 16 << 10
-"""Maximum size of a request that is expected to fit into an empty socket buffer."""
+_MAX_PIPELINED: Final = 16
+"""The default of ``http.max_pipelined_requests``."""
+_MAX_PIPELINED_BYTES: Final = 16 << 10
+"""Maximum total size of pipelined requests, which are expected to fit into an empty socket buffer."""
 
 
 class ConnectionPool:
@@ -54,6 +57,9 @@ class ConnectionPool:
         self._open: set[Connection] = set()
         self._idle: dict[Connection, float] = {}
         """The time at which each idle connection expires, earliest first."""
+        self._batch: Connection | None = None
+        """The connection on which further requests may be pipelined."""
+        self._batch_free_bytes = 0
 
     def __len__(self) -> int:
         """Return the number of open connections."""
@@ -65,11 +71,26 @@ class ConnectionPool:
             method.encode(), target, self._host, header_lines, body_length,
         )  # fmt: skip
 
-    def start_nowait(self, head: bytes, body: bytes, max_buffered: int) -> Exchange | None:
-        """Send a small request on an idle connection. Return ``None`` if that is not possible; ``start`` may then be used."""
-        if len(head) + len(body) <= _MAX_NOWAIT_BYTES and (connection := self._take_idle()):
-            return connection.send_nowait(head + body, max_buffered)
-        return None
+    def pipeline(self, head: bytes, body: bytes, max_buffered: int) -> Exchange | None:
+        """Send a small request at the end of this poller iteration, in one write with the others that are pipelined meanwhile.
+
+        The requests share a connection, so a slow one delays those after it, and aborting one fails them all. Return ``None``
+        if the request is too large or no connection is idle; ``start`` may then be used.
+        """
+        size = len(head) + len(body)
+        batch = self._batch
+        if batch is None or batch.is_closed or len(batch.exchanges) == _MAX_PIPELINED or size > self._batch_free_bytes:
+            if size > _MAX_PIPELINED_BYTES or (batch := self._take_idle()) is None:
+                return None
+            self._batch, self._batch_free_bytes = batch, _MAX_PIPELINED_BYTES
+            self._poller.call_at_end(partial(self._flush, batch))
+        self._batch_free_bytes -= size
+        return batch.enqueue(head + body, max_buffered)
+
+    def _flush(self, batch: Connection) -> None:
+        if self._batch is batch:
+            self._batch = None
+        batch.flush()
 
     async def start(self, head: bytes, body: bytes, max_buffered: int) -> Exchange:
         """Send a request. The caller sets the deadline, and must read or abort the exchange. Raises ``UpstreamError``."""
