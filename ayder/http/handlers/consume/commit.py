@@ -50,6 +50,7 @@ __all__ = [
     "last_processed",
     "max_expanded",
     "position_of",
+    "require_topic_id",
 ]
 
 logger = logging.getLogger("ayder.groups")
@@ -72,6 +73,8 @@ class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
     epoch: str | None = None
     cursor: str | None = None
     """A topic cursor, given instead of partition, offset and epoch. All records before it are marked as processed."""
+    topic_id: str | None = None
+    """The ID of the topic that was read. If the topic has since been recreated, the commit is rejected."""
 
 
 class _Commit(NamedTuple):
@@ -232,6 +235,8 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
     check_name("group", body.group)
     name = check_name("topic", body.topic)
     principal.require("consume", name)
+    if body.topic_id:
+        require_topic_id(context, context.broker.topic(name), body.topic_id)
     if body.cursor is not None:
         return cursor_commits(context, body, context.broker.topic(name), body.cursor)
     offset = last_processed(body)
@@ -252,18 +257,31 @@ def cursor_commits(context: Context, body: CommitBody, topic: Topic, cursor: str
     cursors = topic_cursors(context, topic)
     return [
         _Commit(_commit_offset(body, topic, partition, next_offset - 1), topic, partition)
-        for partition, next_offset in zip(cursors.partitions, position_of(cursors, cursor), strict=False)
+        for partition, next_offset in zip(cursors.partitions, position_of(cursors, cursor), strict=True)
     ]
 
 
 def position_of(cursors: TopicCursors, cursor: str, name: str = "cursor") -> tuple[int, ...]:
-    """Return the offsets in a cursor from a JSON body. Raise ``AyderError`` if the cursor is invalid.
+    """Return the next offset in every partition for a cursor from a JSON body. Raise ``AyderError`` if it is invalid.
+
+    A cursor is at offset 0 in partitions that were added after it was issued.
 
     The length is checked first, because a string in a body, unlike one in a query string, can be megabytes long.
     """
     if len(cursor) > _MAX_CURSOR_CHARACTERS:
         raise invalid(name, "is too long to be a cursor; send the next_cursor of a page unchanged")
-    return cursors.position(cursor.encode(), name).offsets
+    return tuple(cursors.position(cursor.encode(), name).within(len(cursors.partitions)))
+
+
+def require_topic_id(context: Context, topic: Topic, topic_id: str | None) -> None:
+    """Raise ``AyderError`` (topic_not_found) if ``topic_id`` is given and is not the ID of ``topic``."""
+    if topic_id and topic_id != (current := topic.identity(context.broker.store.cluster_id)):
+        raise AyderError(
+            ErrorCode.TOPIC_NOT_FOUND,
+            f"topic {topic.name!r} does not have the given topic_id; it was deleted and recreated, so the offsets do not apply",
+            topic=topic.name,
+            topic_id=current,
+        )
 
 
 def _partition_number(body: CommitBody) -> int:

@@ -19,6 +19,7 @@ from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wa
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.topics import TopicHub
+from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.partition import ReadOptions, long_poll, page_response, page_type, position_of, read_options
 from ayder.http.handlers.consume.tail import tail_response
 from ayder.http.messages import JSON, Answer, Request, Response, Work
@@ -65,6 +66,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
 
     def read() -> Response | Work:
         topic = context.broker.topic(name)
+        require_topic_id(context, topic, query.text("topic_id"))
         cursors = topic_cursors(context, topic)
         if options.epoch:
             require_epoch(options.epoch, cursors.partitions[0])
