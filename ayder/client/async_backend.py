@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from collections import deque
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from typing import Generic, TypeVar, assert_never
 
 import anyio
@@ -13,7 +13,8 @@ import anyio.lowlevel
 from anyio.abc import TaskGroup
 
 from ayder.client.async_transport import AsyncTransport
-from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
+from ayder.client.errors import AyderError
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, StopSignal, Wait, until_stopped
 
 __all__ = ["AsyncBackend"]
 
@@ -26,8 +27,11 @@ CLEANUP_TIMEOUT_S = 2.0
 class AsyncBackend:
     """Performs the requests and waits of an ``AsyncClient`` under Trio or asyncio."""
 
+    is_async = True
+
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = AsyncTransport(verify)
+        self._closed = StopSignal()
 
     async def run(self, plan: Plan[T]) -> T:
         """Run a plan (a generator that yields requests and waits) and return its result."""
@@ -37,9 +41,35 @@ class AsyncBackend:
                 runner.result = await self._wait_for(runner.effect)
         return runner.returned
 
-    async def close(self) -> None:
-        """Close the connections, even if the caller has been cancelled."""
-        await self.http.close()
+    async def run_or_clean_up(self, plan: Plan[None], cleanup: Callable[[BaseException], Plan[None]]) -> None:
+        """Run a plan. If it is cancelled or interrupted, run ``cleanup`` for a short time first, and ignore its errors."""
+        try:
+            await self.run(plan)
+        except BaseException as error:
+            if not isinstance(error, Exception | GeneratorExit):
+                with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(AyderError):
+                    await self.run(cleanup(error))
+            raise
+
+    async def close(self, flush: Plan[None] | None = None) -> None:
+        """Run ``flush``. Then, even if cancelled, end the existing iterators when they are idle and close the connections."""
+        try:
+            if flush is not None:
+                await self.run(flush)
+        finally:
+            closed, self._closed = self._closed, StopSignal()
+            closed.set()
+            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
+                await self.http.close()
+
+    def spawn(self, plan: Plan[None]) -> bool:
+        """Return ``False``, because a task cannot outlive the ``async with`` block that started it."""
+        plan.close()
+        return False
+
+    def is_exiting(self) -> bool:
+        """Return ``False``. Only threads from ``spawn`` need to know."""
+        return False
 
     async def checkpoint(self) -> None:
         """Let other tasks run."""
@@ -47,7 +77,7 @@ class AsyncBackend:
 
     def iterate(self, items: Pages[T]) -> _AsyncItems[T]:
         """Return an async iterator over the items of all pages."""
-        return _AsyncItems(self, items)
+        return _AsyncItems(self, items, self._closed)
 
     async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
         """Run a plan in a new task. Tasks are cheap, so it starts at once, whatever ``idle_s`` is."""
@@ -81,8 +111,9 @@ class AsyncBackend:
 class _AsyncItems(Generic[T]):
     """An async iterator over pages. It is not a generator, so leaving the loop early needs no cleanup."""
 
-    def __init__(self, backend: AsyncBackend, items: Pages[T]) -> None:
+    def __init__(self, backend: AsyncBackend, items: Pages[T], closed: StopSignal) -> None:
         self._backend = backend
+        self._closed = closed
         self._items = items
         self._page: deque[T] = deque()
 
@@ -91,7 +122,7 @@ class _AsyncItems(Generic[T]):
 
     async def __anext__(self) -> T:
         while not self._page:
-            page = await self._backend.run(self._items.next_page())
+            page = await self._backend.run(until_stopped(self._items.next_page(), self._closed, only_idle=True))
             if page is None:
                 raise StopAsyncIteration
             self._page.extend(page)
@@ -114,37 +145,59 @@ class BackgroundTask:
         if await self._backend.run(plan):
             self._group.cancel_scope.cancel()
 
-    async def join(self, error: BaseException | None, end: Callable[[BaseException | None], Plan[None]]) -> bool:
+    async def join(
+        self,
+        error: BaseException | None,
+        end: Callable[[BaseException | None], Plan[None]],
+        abandon: Callable[[BaseException], None],
+    ) -> bool:
         """Wait for the background task to finish, then run the cleanup plan ``end``.
 
         ``error`` is the exception that left the ``async with`` block, if any. Return whether it is a cancellation that this
-        task caused, which the caller must suppress.
+        task caused, which the caller must suppress. On any other cancellation, ``abandon`` is called and ``end`` gets a short
+        time to run. It still receives ``error``, because a cancellation after the block does not change the block's outcome.
         """
+
+        def end_early(interrupt: BaseException) -> Plan[None]:
+            abandon(interrupt)
+            return end(error)
+
+        if isinstance(error, KeyboardInterrupt):
+            self._group.cancel_scope.cancel()
         cancelled = error if isinstance(error, anyio.get_cancelled_exc_class()) else None
         try:  # pass only cancellations to the task group, which would wrap any other error in an exception group
             caught = await self._group.__aexit__(type(cancelled) if cancelled else None, cancelled, None)
         except BaseException as outer:
-            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True):
-                await self._backend.run(end(outer))
+            with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(AyderError):
+                await self._backend.run(end_early(outer))
             raise
         ours = cancelled is not None and bool(caught)
-        await self._backend.run(end(None if ours else error))
+        error = None if ours else error
+        await self._backend.run_or_clean_up(end(error), end_early)
         return ours
 
 
 class TaskEvent:
-    """An ``Event`` for tasks."""
+    """An ``Event`` for tasks. Between waits it belongs to no event loop, so it can be used in one after another."""
 
     def __init__(self) -> None:
-        self._event = anyio.Event()
+        self._is_set = False
+        self._waiters: list[anyio.Event] = []
 
     def set(self) -> None:
-        self._event.set()
+        self._is_set = True
+        for waiter in self._waiters:
+            waiter.set()
 
     async def wait(self, seconds: float) -> None:
         """Wait up to ``seconds`` for the event, then clear it. Return at once if it is already set."""
-        event = self._event
-        with anyio.move_on_after(seconds):
-            await event.wait()
-            if self._event is event:  # unless another waiter has already cleared it
-                self._event = anyio.Event()
+        waiter = anyio.Event()
+        if self._is_set:
+            waiter.set()
+        self._waiters.append(waiter)
+        try:
+            with anyio.move_on_after(seconds):
+                await waiter.wait()
+                self._is_set = False
+        finally:
+            self._waiters.remove(waiter)

@@ -7,7 +7,7 @@ import os
 import socket
 import ssl
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from typing import Any, TypeVar
 from weakref import WeakKeyDictionary
 
@@ -68,7 +68,8 @@ class AsyncTransport:
         origin, request = encode_request(exchange)
         connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop)
         try:
-            reply = await _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, loop)
+            with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
+                reply = await _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, loop)
         except OSError as error:
             connection.close()
             raise broken(error) from None

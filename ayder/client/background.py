@@ -6,20 +6,30 @@ before the ``with`` statement does.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Awaitable
+from contextlib import suppress
+from contextvars import ContextVar
 from types import TracebackType
-from typing import Any, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
+from ayder.client.errors import AyderError
 from ayder.client.plans import Awaits, Blocks, Event, Plan, W
 from ayder.client.session import Resource, Session
 
-__all__ = ["BackgroundContext"]
+__all__ = ["BackgroundContext", "SharedContext"]
 
 CLEANUP_TIMEOUT_S = 2.0
 """Maximum time, in seconds, to wait after Ctrl-C, first for the background work and then for the cleanup."""
 
 B = TypeVar("B", bound="BackgroundContext[Blocks]")
 A = TypeVar("A", bound="BackgroundContext[Awaits]")
+C = TypeVar("C", bound="BackgroundContext[Any]")
+SB = TypeVar("SB", bound="SharedContext[Blocks, Any]")
+SA = TypeVar("SA", bound="SharedContext[Awaits, Any]")
+
+_entered: ContextVar[tuple[BackgroundContext[Any], ...]] = ContextVar("ayder.client.entered", default=())
+"""The blocks of shared context managers that the current thread or task has entered, innermost last."""
 
 
 class BackgroundContext(Resource[W]):
@@ -34,6 +44,7 @@ class BackgroundContext(Resource[W]):
         self.wakeup = session.backend.event()
         """The event that wakes the background work."""
         self._background: Any = None
+        self._pid = 0
 
     def begin(self) -> Plan[None]:
         """Prepare to enter the block. Called by the ``with`` statement, not by users."""
@@ -48,7 +59,10 @@ class BackgroundContext(Resource[W]):
         raise NotImplementedError
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        """Clean up after the block, given the exception that left it, if any. Called by the ``with`` statement, not by users."""
+        """Clean up after the block, given the exception that left it, if any. Called by the ``with`` statement, not by users.
+
+        It is also called if ``begin`` is interrupted, and once more if it is cancelled itself.
+        """
         raise NotImplementedError
 
     def at_most(self, seconds: float) -> float:
@@ -67,14 +81,29 @@ class BackgroundContext(Resource[W]):
         """
         return 0.0
 
+    def _adopt_after_fork(self) -> bool:
+        """Return whether a child that was forked inside the block should clean up. A lock or lease stays with the parent."""
+        return False
+
     def _stop(self, error: BaseException | None) -> None:
         self.abandoned = error is not None and not isinstance(error, Exception)
         self.stopping = True
         self.wakeup.set()
 
+    def _end_early(self, interrupt: BaseException) -> Plan[None]:
+        self._stop(interrupt)
+        return self.end(interrupt)
+
     def __enter__(self: B) -> B:  # noqa: PYI019 - in blocking code only
-        self.stopping = False
-        self.backend.run(self.begin())
+        self._require_blocking()
+        self.stopping = self.abandoned = False
+        self._pid = os.getpid()
+        try:
+            self.backend.run(self.begin())
+        except (KeyboardInterrupt, SystemExit) as interrupt:
+            with suppress(AyderError):
+                self.backend.run(self._end_early(interrupt))
+            raise
         self._background = self.backend.start(self.work(), self._idle_s())
         return self
 
@@ -84,14 +113,18 @@ class BackgroundContext(Resource[W]):
         error: BaseException | None,
         trace: TracebackType | None,
     ) -> None:
+        if self._pid != os.getpid() and not self._adopt_after_fork():
+            return
         self._stop(error)
         self._background.join(CLEANUP_TIMEOUT_S if self.abandoned else None)
         self.backend.run(self.end(error))
 
     async def __aenter__(self: A) -> A:  # noqa: PYI019 - in async code only
-        self.stopping = False
-        await self.backend.run(self.begin())
-        self._background = await self.backend.start(self.work(), self._idle_s())
+        self._require_async()
+        self.stopping = self.abandoned = False
+        backend: Any = self.backend
+        await backend.run_or_clean_up(self.begin(), self._end_early)
+        self._background = await backend.start(self.work(), self._idle_s())
         return self
 
     def __aexit__(
@@ -101,5 +134,67 @@ class BackgroundContext(Resource[W]):
         trace: TracebackType | None,
     ) -> Awaitable[bool]:
         self._stop(error)
-        ended: Awaitable[bool] = self._background.join(error, self.end)
+        ended: Awaitable[bool] = self._background.join(error, self.end, self._stop)
         return ended
+
+
+class SharedContext(Resource[W], Generic[W, C]):
+    """A context manager that can be reused, and entered by several threads or tasks, because each block has its own state."""
+
+    def __init__(self, session: Session) -> None:
+        super().__init__(session)
+        self._blocks: list[C] = []
+        self._latest: C | None = None
+
+    def _new_block(self) -> C:
+        raise NotImplementedError
+
+    def _own_block(self) -> C | None:
+        """Return the running block that the calling thread or task entered, if any."""
+        blocks = self._blocks.copy()
+        return next((block for entered in reversed(_entered.get()) for block in blocks if block is entered), None)
+
+    def _push(self, block: C) -> None:
+        self._blocks.append(block)
+        self._latest = block
+        # A block that exited in another context is still listed in this one.
+        _entered.set((*[one for one in _entered.get() if not one.stopping], block))
+
+    def _pop(self) -> C:
+        block = self._own_block() or self._blocks[0]  # web frameworks may enter in one thread and exit in another
+        self._blocks.remove(block)
+        return block
+
+    def __enter__(self: SB) -> SB:  # noqa: PYI019 - in blocking code only
+        self._push(self._new_block().__enter__())
+        return self
+
+    def __exit__(
+        self: SharedContext[Blocks, Any],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> None:
+        self._pop().__exit__(kind, error, trace)
+
+    async def __aenter__(self: SA) -> SA:  # noqa: PYI019 - in async code only
+        self._push(await self._new_block().__aenter__())
+        return self
+
+    def __aexit__(
+        self: SharedContext[Awaits, Any],
+        kind: type[BaseException] | None,
+        error: BaseException | None,
+        trace: TracebackType | None,
+    ) -> Awaitable[bool]:
+        ended: Awaitable[bool] = self._pop().__aexit__(kind, error, trace)
+        return ended
+
+    if not TYPE_CHECKING:
+
+        def __getattr__(self, name: str) -> object:
+            """Provide the attributes that locks and producers had before each block got its own state."""
+            if name not in ("abandoned", "at_most", "begin", "bell", "end", "stopping", "wakeup", "work"):
+                raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
+            self._latest = self._latest or self._new_block()
+            return getattr(self._latest, name)

@@ -12,7 +12,7 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from ayder.client.blocking_transport import BlockingTransport
-from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, Wait
+from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, StopSignal, Wait, until_stopped
 
 __all__ = ["BlockingBackend"]
 
@@ -25,9 +25,12 @@ STARTER_CHECK_S = 1.0
 class BlockingBackend:
     """Performs the requests and waits of a ``Client`` in the calling thread."""
 
+    is_async = False
+
     def __init__(self, verify: ssl.SSLContext | bool = True) -> None:
         self.http = BlockingTransport(verify)
         self._starter: _ThreadStarter | None = None
+        self._closed = StopSignal()
 
     def run(self, plan: Plan[T]) -> T:
         """Run a plan (a generator that yields requests and waits) and return its result."""
@@ -37,10 +40,36 @@ class BlockingBackend:
                 runner.result = self._wait_for(runner.effect)
         return runner.returned
 
+    def close(self) -> None:
+        """End the existing iterators when they are idle, and close the connections."""
+        closed, self._closed = self._closed, StopSignal()
+        closed.set()
+        self.http.close()
+
     def iterate(self, items: Pages[T]) -> Iterator[T]:
-        """Yield the items of all pages."""
-        while (page := self.run(items.next_page())) is not None:
+        """Return an iterator over the items of all pages."""
+        return self._items(items, self._closed)
+
+    def _items(self, items: Pages[T], closed: StopSignal) -> Iterator[T]:
+        while (page := self.run(until_stopped(items.next_page(), closed, only_idle=True))) is not None:
             yield from page
+
+    def spawn(self, plan: Plan[None]) -> bool:
+        """Run a plan in a thread that the interpreter waits for at exit. Return ``False`` if that is impossible.
+
+        Unlike an ``atexit`` handler, such a thread is also waited for in a ``multiprocessing`` child.
+        """
+        if self.is_exiting() and threading.current_thread() is threading.main_thread():
+            return False  # in an atexit handler, the wait for threads is already over
+        try:
+            threading.Thread(target=self.run, args=[plan], name="ayder producer", daemon=False).start()
+        except RuntimeError:  # the interpreter is shutting down, or the system's limit on threads is reached
+            return False
+        return True
+
+    def is_exiting(self) -> bool:
+        """Return whether the main thread has finished."""
+        return not threading.main_thread().is_alive()
 
     def checkpoint(self) -> None:
         """Do nothing. Threads are preempted, so there is no need to yield to other threads."""
@@ -50,6 +79,8 @@ class BlockingBackend:
         thread = BackgroundThread(partial(self.run, plan))
         if idle_s <= 0:
             thread.start()
+            return thread
+        if idle_s == math.inf:
             return thread
         starter = self._starter
         if starter is None or starter.pid != os.getpid():  # threads do not survive a fork

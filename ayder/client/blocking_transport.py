@@ -5,6 +5,7 @@ from __future__ import annotations
 import select
 import socket
 import ssl
+from contextlib import nullcontext
 from typing import TypeVar
 
 from ayder.client.connections import READ, Connection, ConnectionPool, Steps, broken, describe, split_origin, tls_context
@@ -28,7 +29,8 @@ class BlockingTransport:
         origin, request = encode_request(exchange)
         connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s)
         try:
-            reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s)
+            with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
+                reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s)
         except OSError as error:
             connection.close()
             raise broken(error) from None

@@ -6,7 +6,7 @@ import os
 import random
 import ssl
 import time
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Awaitable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from types import TracebackType
 from typing import Any, Self
@@ -19,7 +19,7 @@ from ayder.client.keys import Keys
 from ayder.client.nodes import Nodes
 from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
 from ayder.client.queues import Queue
-from ayder.client.records import Data, as_bytes
+from ayder.client.records import Data, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session
 from ayder.client.topics import Topic
@@ -254,8 +254,17 @@ class Client(_Client[Blocks]):
         self.close()
 
     def close(self) -> None:
-        """Close the idle connections now, and the others when their requests complete."""
-        self._blocking_backend.http.close()
+        """Flush all producers, end the iterators that are waiting for new data, and close the connections.
+
+        Other requests in progress are allowed to complete.
+
+        Raises:
+            AyderError: A producer failed to store its records, and had not raised that error yet.
+        """
+        try:
+            self.backend.run(self._session.flush())
+        finally:
+            self._blocking_backend.close()
 
 
 class AsyncClient(_Client[Awaits]):
@@ -282,13 +291,21 @@ class AsyncClient(_Client[Awaits]):
         return self.close()
 
     async def close(self) -> None:
-        """Close the idle connections now, and the others when their requests complete. This works even when cancelled."""
-        await self._async_backend.close()
+        """Do the same as ``Client.close``. The connections are closed even if the caller has been cancelled."""
+        await self._async_backend.close(self._session.flush())
 
 
 def _session(backend: Backend, url: str | Sequence[str] | None, token: str | None, timeout: float) -> Session:
-    given = url or os.environ.get("AYDER_URL") or DEFAULT_URL
-    nodes = [one.strip() for one in given.split(",")] if isinstance(given, str) else list(given)
+    given: Any = url or os.environ.get("AYDER_URL") or DEFAULT_URL
+    nodes = (
+        [one.strip() for one in given.split(",")]
+        if isinstance(given, str)
+        else list(given)
+        if isinstance(given, Iterable)
+        else [given]
+    )
     secret = os.environ.get("AYDER_TOKEN", DEV_TOKEN) if token is None else token
-    policy = RetryPolicy(Nodes(nodes, random.random), secret, timeout, time.monotonic, backend.run)
+    if not isinstance(secret, str):
+        raise TypeError(f"the token must be a str, not {type(secret).__name__}")
+    policy = RetryPolicy(Nodes(nodes, random.random), secret, seconds_of("timeout", timeout), time.monotonic, backend.run)
     return Session(backend, policy, lambda: os.urandom(12).hex(), lambda: datetime.now(UTC))

@@ -93,6 +93,12 @@ class Connection:
             pass
         return False
 
+    def abort(self) -> None:
+        """End the request in progress, from any thread. Unlike ``close``, this wakes the thread or task that is waiting."""
+        if self.pid == os.getpid():
+            with suppress(OSError):
+                self.socket.shutdown(socket.SHUT_RDWR)
+
     def close(self) -> None:
         """Close the file descriptor without a shutdown, which would also affect the parent process after a fork."""
         self.socket.close()

@@ -11,7 +11,7 @@ from typing import Any
 from urllib.parse import quote
 
 from ayder.client.plans import Reply
-from ayder.client.records import Data, as_bytes
+from ayder.client.records import Data, as_bytes, milliseconds_of
 from ayder.client.retry_policy import Call, json_of
 
 __all__ = ["Change", "Entry", "delete_call", "get_call", "key_path", "list_call", "put_call", "watch_call"]
@@ -62,7 +62,7 @@ def put_call(
     path: str, key: str, value: Data, request_key: str, cas: int | None, ttl: float | None, timeout: float | None
 ) -> Call[int]:
     """Return the request that stores a key. Its result is the new version."""
-    parameters = {"cas": cas, "ttl_ms": None if ttl is None else max(1, round(ttl * 1000))}
+    parameters = {"cas": cas, "ttl_ms": milliseconds_of("ttl", ttl)}
     return Call(
         "PUT", key_path(path, key), _version, parameters, as_bytes(value), {"idempotency-key": request_key}, timeout=timeout
     )
@@ -125,6 +125,8 @@ def _name(fields: Mapping[str, Any], field: str) -> bytes | None:
 
 
 def _bytes(key: str) -> bytes:
+    if not isinstance(key, str):
+        raise TypeError(f"a KV key or prefix must be a str, not {type(key).__name__}")
     return key.encode(errors="surrogateescape")
 
 

@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic
+from typing import Any, Generic, TypeVar
 
+from ayder.client.errors import Invalid
 from ayder.client.plans import Backend, Pages, Plan, ResourceBase, W, call, pages
-from ayder.client.reading import Options, Reader, Start, from_parameter
+from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
 from ayder.client.records import Record, as_bytes
-from ayder.client.retry_policy import Call, json_of
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session, path_segment
 
-__all__ = ["Group", "GroupRecord"]
+__all__ = ["Group", "GroupRecord", "commit_fields", "execute_commits"]
+
+T = TypeVar("T")
 
 
 class Group(Resource[W]):
@@ -46,27 +49,30 @@ class Group(Resource[W]):
         Raises:
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
         """
-        partitions = [partition] if isinstance(partition, int) else partition
         begin = None if start is None else from_parameter(start, self._session.now())
-        options = Options(begin, follow, limit, partitions, path_segment(self.name) and self.name)
+        options = Options(begin, follow, limit, partition_numbers(partition), path_segment(self.name) and self.name)
         return Reader(self._session.policy, topic, partial(GroupRecord[W], group=self), options)
 
     @call
     def commit(self, *records: Record) -> Plan[None]:
-        """Mark these records, and all earlier ones in their partitions, as processed. The offsets are committed atomically."""
+        """Mark these records, and all earlier ones in their partitions, as processed. The offsets are committed atomically.
+
+        Raises ``NotFound`` if the topic was deleted or recreated after the group read the records.
+        """
         return self.commit_plan(records)
 
     def commit_plan(self, records: Iterable[Record]) -> Plan[None]:
         """Return the operation that commits offsets, for ``Group.commit`` and a record's ``commit``. For internal use."""
-        newest: dict[tuple[str, int], int] = {}
+        newest: dict[tuple[object, ...], dict[str, Any]] = {}
         for record in records:
-            where = record.topic, record.partition
-            newest[where] = max(record.offset + 1, newest.get(where, 0))
-        commits = [
-            {"topic": topic, "group": self.name, "partition": partition, "next_offset": offset}
-            for (topic, partition), offset in newest.items()
-        ]
-        return self._session.policy.execute(Call("POST", "/broker/commit", lambda _reply: None, body=as_bytes(commits)))
+            fields = commit_fields(self.name, record)
+            where = record.topic, record.partition, fields.get("topic_id")
+            if where not in newest or record.offset >= newest[where]["next_offset"]:
+                newest[where] = fields
+        commits = list(newest.values())
+        return execute_commits(
+            self._session.policy, lambda: Call("POST", "/broker/commit", lambda _reply: None, body=as_bytes(commits)), commits
+        )
 
     @call
     def seek(self, topic: str, to: Start, *, partition: int | None = None) -> Plan[None]:
@@ -109,6 +115,8 @@ class GroupRecord(Record, ResourceBase[W], Generic[W]):
     """A record that was read by a consumer group and can be committed."""
 
     group: Group[W] = field(kw_only=True, repr=False, compare=False)
+    topic_id: str = field(default="", kw_only=True, repr=False, compare=False)
+    """The ID of the topic when the record was read; empty if the node did not report it."""
 
     @property
     def backend(self) -> Backend:
@@ -118,3 +126,26 @@ class GroupRecord(Record, ResourceBase[W], Generic[W]):
     def commit(self) -> Plan[None]:
         """Mark this record, and all earlier ones in its partition, as processed. The group resumes after it."""
         return self.group.commit_plan([self])
+
+
+def commit_fields(group: str, record: Record) -> dict[str, object]:
+    """Return the JSON object that commits a record. Its ``topic_id`` keeps the offset from applying to a recreated topic."""
+    if not isinstance(record, Record):
+        raise TypeError(f"only a Record can be committed, not {type(record).__name__}; for a list, write commit(*records)")
+    fields = {"topic": record.topic, "group": group, "partition": record.partition, "next_offset": record.offset + 1}
+    return fields | {"topic_id": record.topic_id} if isinstance(record, GroupRecord) and record.topic_id else fields
+
+
+def execute_commits(policy: RetryPolicy, request: Callable[[], Call[T]], commits: Sequence[dict[str, object]]) -> Plan[T]:
+    """Send a request that contains ``commits``. If the node rejects their ``topic_id``, remove it and build the request again.
+
+    That happens during a rolling upgrade, when the records came from a newer leader than the current one.
+    """
+    try:
+        return (yield from policy.execute(request()))
+    except Invalid as error:
+        if "topic_id" not in error.message:
+            raise
+    for commit in commits:
+        commit.pop("topic_id", None)
+    return (yield from policy.execute(request()))

@@ -33,6 +33,8 @@ def encode_request(exchange: Exchange) -> tuple[str, bytes]:
     if body or exchange.method in _METHODS_WITH_BODY:
         lines["content-length"] = f"content-length: {len(body)}\r\n"
     for name, value in exchange.headers.items():
+        if not isinstance(value, str):
+            raise TypeError(f"the value of the header {name!r} must be a str, not {type(value).__name__}")
         if "\r" in value or "\n" in value or "\0" in value:  # the value may be a secret, so the message omits it
             raise ValueError(f"the value of the header {name!r} contains a line break or a null character")
         lines[_checked_token(name).lower()] = f"{name}: {value}\r\n"

@@ -118,19 +118,23 @@ class Keys(Resource[W]):
         return Lock(self._session, self._path, name, ttl, wait)
 
     def __getitem__(self: Keys[Blocks], key: str) -> bytes:
+        self._require_blocking("`await keys.get(key)`")
         found = self.get(key)
         if found is None:
             raise KeyError(key)
         return found.value
 
     def __setitem__(self: Keys[Blocks], key: str, value: Data) -> None:
+        self._require_blocking("`await keys.put(key, value)`")
         self.put(key, value)
 
     def __delitem__(self: Keys[Blocks], key: str) -> None:
+        self._require_blocking("`await keys.delete(key)`")
         if not self.delete(key):
             raise KeyError(key)
 
     def __contains__(self: Keys[Blocks], key: str) -> bool:
+        self._require_blocking("`await keys.get(key)`")
         return self.get(key) is not None
 
 

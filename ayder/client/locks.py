@@ -5,10 +5,13 @@ The node measures the TTL, so the lock does not depend on the client's clock.
 
 from __future__ import annotations
 
-from ayder.client.background import BackgroundContext
+from dataclasses import replace
+
+from ayder.client.background import BackgroundContext, SharedContext
 from ayder.client.entries import delete_call, key_path, put_call, watch_call
 from ayder.client.errors import AyderError, Conflict, NotFound
 from ayder.client.plans import Pause, Plan, W, Wait
+from ayder.client.records import seconds_of
 from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
@@ -22,34 +25,62 @@ class LockLost(Conflict):
     """The lock could not be renewed in time, so another process may hold it."""
 
 
-class Lock(BackgroundContext[W]):
+class Lock(SharedContext[W, "_Hold[W]"]):
     """A distributed lock. ``with keys.lock(name):`` waits for it, renews it while the block runs, and releases it.
 
     The lock is lost if it cannot be renewed in time, for example because no node is reachable. An async block is then
     cancelled, and blocking code can check ``lost``. In both cases, leaving the block raises ``LockLost``.
+
+    Like a ``threading.Lock``, the object can be reused and shared by threads or tasks, and is not reentrant.
     """
 
     def __init__(self, session: Session, path: str, name: str, ttl: float, wait: float | None) -> None:
-        if ttl < 1:
+        super().__init__(session)
+        self._path = path
+        self._name = name
+        self._ttl = seconds_of("ttl", ttl)
+        self._wait = None if wait is None else seconds_of("wait", wait)
+        if self._ttl < 1:
             raise ValueError("the ttl of a lock must be at least 1 second, so that there is time to renew it")
+
+    @property
+    def lost(self) -> bool:
+        """Whether the lock was lost, so that another process may hold it."""
+        hold = self._own_block() or self._latest
+        return hold is not None and hold.lost
+
+    @property
+    def token(self) -> int:
+        """A fencing token, which increases with each holder. The protected resource can use it to reject a former holder."""
+        hold = self._own_block() or self._latest
+        return 0 if hold is None else hold.token
+
+    def _new_block(self) -> _Hold[W]:
+        return _Hold(self._session, self._path, self._name, self._ttl, self._wait)
+
+
+class _Hold(BackgroundContext[W]):
+    """One acquisition of a lock."""
+
+    def __init__(self, session: Session, path: str, name: str, ttl: float, wait: float | None) -> None:
         super().__init__(session)
         self.lost = False
-        """Whether the lock was lost, so that another process may hold it."""
         self.token = 0
-        """A fencing token, which increases with each holder. The protected resource can use it to reject a former holder."""
         self._path = path
         self._name = name
         self._ttl = ttl
         self._wait = wait
         self._version = 0
+        self._release_key = session.new_key()
+        self._pending: Call[int] | None = None
+        """The write in progress. If it is cancelled, it may still take effect and give the key a version that is unknown here."""
 
     def begin(self) -> Plan[None]:
-        self.lost = False
         policy = self._session.policy
         until = policy.now() + (float("inf") if self._wait is None else self._wait)
         while True:
             try:
-                self._version = yield from policy.execute(self._put(0, None))
+                yield from self._put(None)
             except Conflict as error:
                 left = min(until - policy.now(), POLL_INTERVAL_S)
                 if left <= 0:
@@ -71,16 +102,19 @@ class Lock(BackgroundContext[W]):
             if self.stopping:
                 return False
             try:
-                self._version = yield from self._session.policy.execute(self._put(self._version, self._ttl / 3))
+                yield from self._put(self._ttl / 3)
             except AyderError:
                 self.lost = True
                 return True
 
     def end(self, error: BaseException | None) -> Plan[None]:
+        policy, timeout = self._session.policy, self.at_most(self._ttl / 3)
         if not self.lost:
             try:
-                free = delete_call(self._path, self._name, self._session.new_key(), self._version, self.at_most(self._ttl / 3))
-                yield from self._session.policy.execute(free)
+                if self._pending is not None:  # its idempotency key makes the node report the version that it wrote
+                    self._version = yield from policy.execute(replace(self._pending, timeout=timeout))
+                if self._version:
+                    yield from policy.execute(delete_call(self._path, self._name, self._release_key, self._version, timeout))
             except Conflict:
                 self.lost = True
             except AyderError:  # the lock expires anyway
@@ -88,5 +122,12 @@ class Lock(BackgroundContext[W]):
         if self.lost and error is None:
             raise LockLost(f"the lock {self._name!r} was lost: another program may have held it at the same time")
 
-    def _put(self, version: int, timeout: float | None) -> Call[int]:
-        return put_call(self._path, self._name, b"", self._session.new_key(), version, self._ttl, timeout)
+    def _put(self, timeout: float | None) -> Plan[None]:
+        """Create or renew the key."""
+        self._pending = put_call(self._path, self._name, b"", self._session.new_key(), self._version, self._ttl, timeout)
+        try:
+            self._version = yield from self._session.policy.execute(self._pending)
+        except AyderError:
+            self._pending = None
+            raise
+        self._pending = None

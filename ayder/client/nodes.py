@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from urllib.parse import urlsplit
 
 __all__ = ["Nodes", "address"]
@@ -20,6 +21,8 @@ REDIRECT_PAUSE_S = 0.1
 """Backoff, in seconds, from a node that redirected to another one."""
 FORWARD_S = 10.0
 """Time, in seconds, for which followers are asked to forward requests when the client cannot reach the leader."""
+AVOID_S = 30.0
+"""Time, in seconds, after a failed request to a node during which a follower that forwards to it is preferred."""
 
 
 class Nodes:
@@ -36,6 +39,7 @@ class Nodes:
         self._leader = self.given[0]
         self._free_at: dict[str, float] = dict.fromkeys(self.given, 0.0)
         self._failures: dict[str, int] = {}
+        self._failed_at: dict[str, float] = {}
         self._forward_until = 0.0
         self._jitter = jitter
 
@@ -48,10 +52,20 @@ class Nodes:
         node = next(one for one in (self._leader, *free_at) if free_at.get(one, math.inf) <= soonest)
         return node, soonest - now
 
-    def succeeded(self, node: str) -> None:
-        """Record a successful response. The node is tried first from now on."""
+    def succeeded(self, node: str, forwarded_to: str = "", now: float = 0.0) -> None:
+        """Record a successful response. The node is tried first from now on.
+
+        If it forwarded the request to a leader whose address is already known, that leader is tried first instead. An unknown
+        address is ignored, because behind a load balancer it is often private.
+        """
         self._failures.pop(node, None)
         self._leader = node
+        if forwarded_to:
+            with suppress(ValueError):
+                leader = address(forwarded_to)
+                is_downgrade = node.startswith("https:") and not leader.startswith("https:")
+                if leader in self._free_at and not is_downgrade and now - self._failed_at.get(leader, -math.inf) > AVOID_S:
+                    self._leader = leader
 
     def forwards(self, now: float) -> bool:
         """Return whether followers should be asked to forward requests to the leader."""
@@ -95,6 +109,9 @@ class Nodes:
         There is no backoff after a first failure other than a timeout, because the cause may be a stale connection.
         """
         failures = self._failures[node] = self._failures.get(node, 0) + 1
+        self._failed_at[node] = now
+        if node not in self.given and (silent or failures > 1):  # it accepts connections, but may not be the leader at all
+            self._forward_until = now + FORWARD_S
         pause = (
             TIMEOUT_PAUSE_S if silent else min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), MAX_PAUSE_S) if failures > 1 else 0.0
         )
@@ -107,6 +124,8 @@ class Nodes:
 
 def address(url: str) -> str:
     """Normalise the URL of a node to ``scheme://host:port``. Raises ``ValueError`` if it is not a node address."""
+    if not isinstance(url, str):
+        raise TypeError(f"a node address must be a str such as 'http://HOST:PORT', not {type(url).__name__}")
     parts = urlsplit(url if "://" in url else f"http://{url}")
     if parts.scheme not in ("http", "https") or not parts.hostname:
         raise ValueError(f"{url!r} is not a valid node address: expected http://HOST:PORT or https://HOST:PORT")

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable, Generator, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import dataclass, field
 from functools import wraps
 from types import TracebackType
@@ -30,17 +30,43 @@ __all__ = [
     "PlanRunner",
     "Reply",
     "ResourceBase",
+    "StopSignal",
     "Unreachable",
     "W",
     "Wait",
     "call",
     "pages",
+    "until_stopped",
 ]  # fmt: skip
 
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
+
+
+class StopSignal:
+    """Ends the plans that run under ``until_stopped``, and aborts their requests. Any thread may set it."""
+
+    def __init__(self) -> None:
+        self.is_set = False
+        self._callbacks: set[Callable[[], None]] = set()
+
+    def set(self) -> None:
+        self.is_set = True
+        for callback in self._callbacks.copy():
+            callback()
+
+    @contextmanager
+    def calling(self, callback: Callable[[], None]) -> Iterator[None]:
+        """Call ``callback`` if the signal is set before or during the ``with`` block."""
+        self._callbacks.add(callback)
+        try:
+            if self.is_set:
+                callback()
+            yield
+        finally:
+            self._callbacks.discard(callback)
 
 
 # -- effects ------------------------------------------------------------------------------------------------------
@@ -58,6 +84,8 @@ class Exchange:
     """The timeout, in seconds, of each read and write."""
     is_long_poll: bool = False
     """Whether the node may delay the response on purpose."""
+    stop: StopSignal | None = None
+    """A signal that aborts the request, which then raises ``Broken``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +123,8 @@ class Pause:
     """A plan's request that the backend sleep for a given time."""
 
     seconds: float
+    is_idle: bool = False
+    """Whether the plan is waiting without a time limit, for a topic to be created or an outage to end."""
 
 
 class Event(Protocol):
@@ -165,6 +195,27 @@ class PlanRunner(Generic[T]):
         return False
 
 
+def until_stopped(plan: Plan[T], stop: StopSignal, *, only_idle: bool = False) -> Plan[T | None]:
+    """Run a plan, but return ``None`` instead of continuing once ``stop`` is set.
+
+    With ``only_idle``, the plan is ended only where it would wait for new data. A finite iteration never does that, and is
+    therefore never truncated.
+    """
+    runner = PlanRunner(plan)
+    while runner.advance():
+        effect = runner.effect
+        is_idle = effect.is_long_poll if isinstance(effect, Exchange) else isinstance(effect, Pause) and effect.is_idle
+        if is_idle or not only_idle:
+            if stop.is_set:
+                plan.close()
+                return None
+            if isinstance(effect, Exchange):
+                effect.stop = stop
+        with runner:
+            runner.result = yield effect
+    return runner.returned
+
+
 # -- backends -----------------------------------------------------------------------------------------------------
 class Backend(Protocol):
     """Runs plans. ``run`` and ``iterate`` return plain values for blocking code, or awaitables and async iterators.
@@ -172,6 +223,14 @@ class Backend(Protocol):
     ``start`` runs a plan in the background, and may postpone it by ``idle_s`` seconds. ``lock`` protects state that several
     threads change; it must not be held across an effect.
     """
+
+    is_async: bool
+
+    def spawn(self, plan: Plan[None]) -> bool:
+        """Run a plan in a thread that the interpreter waits for at exit. Return ``False`` if that is impossible."""
+
+    def is_exiting(self) -> bool:
+        """Return whether the main thread has finished."""
 
     def run(self, plan: Plan[Any]) -> Any: ...
 
@@ -209,6 +268,15 @@ class ResourceBase(Generic[W]):
     def world(self) -> Backend:
         """The former name of ``backend``."""
         return self.backend
+
+    def _require_blocking(self, instead: str = "`async with`") -> None:
+        """Reject blocking syntax on an async object, where it would create a coroutine and never run it."""
+        if self.backend.is_async:
+            raise TypeError(f"this object belongs to an AsyncClient: use {instead}")
+
+    def _require_async(self) -> None:
+        if not self.backend.is_async:
+            raise TypeError("this object belongs to a blocking Client: use `with`, or create an AsyncClient")
 
 
 if TYPE_CHECKING:

@@ -1,19 +1,24 @@
 """A producer that sends records in batches in the background.
 
-Only one batch is in flight at a time, which keeps the records in order. The next batch accumulates meanwhile.
+Only one batch is in flight at a time, which keeps the records in order. The next batch accumulates meanwhile. Batches are sent
+by a thread that exists while there are records, or by a task that runs during an ``async with`` block. If neither is
+available, the caller sends them, so an accepted record never depends on a sender that does not exist.
 """
 
 from __future__ import annotations
 
+import logging
+import math
+import os
 from collections import deque
-from collections.abc import Mapping, Sequence
-from itertools import islice
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
 
-from ayder.client.background import BackgroundContext
+from ayder.client.background import BackgroundContext, SharedContext
 from ayder.client.batches import batch_call
-from ayder.client.errors import AyderError
-from ayder.client.plans import Plan, W, Wait, call
-from ayder.client.records import Data, Message
+from ayder.client.errors import OutcomeUnknown
+from ayder.client.plans import Event, Plan, StopSignal, W, Wait, call, until_stopped
+from ayder.client.records import Data, Delay, Message, seconds_of
 from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
@@ -25,34 +30,34 @@ WAITING_RECORDS = 10_000
 WAITING_BYTES = 16 << 20
 MAX_WAIT_S = 1.0
 """Maximum time, in seconds, that the producer waits for an event before it checks its state again."""
+THREAD_IDLE_S = 0.1
+"""Time, in seconds, after which an idle sender thread exits. The interpreter waits for that thread before it exits."""
+
+logger = logging.getLogger("ayder.client")
 
 
-class Producer(BackgroundContext[W]):
+class Producer(SharedContext[W, "_Block[W]"]):
     """Sends records to one topic in batches, in the background. Get one from ``Topic.producer()``.
 
-    Leaving its ``with`` block waits until all records are durable, and raises if a batch failed. Each batch has an
-    idempotency key and is retried until the client's ``timeout``. After a failure nothing more is sent, so records are never
-    reordered; ``unsent`` lists those that are not known to be stored.
+    ``flush``, leaving a ``with`` block, closing the producer or its client, and a normal exit of the program all wait until
+    the records are durable. Each batch has an idempotency key and is retried until the client's ``timeout``. After a failure
+    nothing more is sent, so records are never reordered; ``unsent`` lists those that are not known to be stored.
+
+    Threads or tasks may share a producer. A forked child starts with an empty buffer.
     """
 
     def __init__(self, session: Session, path: str, linger: float) -> None:
         """Create a producer for the topic at ``path``. It waits ``linger`` seconds for more records before sending a batch."""
         super().__init__(session)
         self._path = path
-        self._linger = linger
-        self._lock = session.backend.lock()
-        self._progress = session.backend.event()
-        self._waiting: deque[tuple[Message, bytes]] = deque()
-        self._waiting_bytes = 0
-        self._in_flight: list[tuple[Message, bytes]] = []
-        self._flushing = False
-        self._failure: AyderError | None = None
+        self._linger = seconds_of("linger", linger or 0)
+        self._buffers: dict[int, _Buffer] = {}
+        """The buffer of each process, so that a forked child does not send its parent's records again."""
 
     @property
     def unsent(self) -> Sequence[Message]:
         """The records that are not known to be stored, oldest first."""
-        with self._lock:
-            return [message for message, _ in (*self._in_flight, *self._waiting)]
+        return [entry.message for entry in self._buffer().entries.copy()]
 
     @call
     def send(
@@ -63,88 +68,263 @@ class Producer(BackgroundContext[W]):
         headers: Mapping[str, str] | None = None,
         partition: int | None = None,
         timestamp_ms: int | None = None,
+        delay: Delay | None = None,
     ) -> Plan[None]:
         """Queue a record for sending. Wait only if 10,000 records or 16 MiB are already queued.
 
-        The arguments are those of ``Topic.send``. The record is durable once ``flush`` returns or the block exits without an
-        exception.
+        The arguments are those of ``Topic.send``. The record is durable once ``flush`` returns. An async producer has no
+        background task outside an ``async with`` block, so there this method waits until the record is durable.
 
         Raises:
-            AyderError: An earlier batch failed. This record was not queued.
-            TypeError: The value cannot be encoded as JSON, or the key is neither ``str`` nor ``bytes``.
+            AyderError: A batch failed. ``unsent`` includes this record if it had been queued by then.
+            TypeError: An argument has the wrong type, or the value cannot be encoded as JSON.
         """
-        message = Message(value, key, headers, partition, timestamp_ms)
-        text = message.line()
-        while self._is_full():
-            yield Wait(self._progress, MAX_WAIT_S)
-        self._raise_failure()
-        with self._lock:
-            self._waiting.append((message, text))
-            self._waiting_bytes += len(text)
-            waiting = len(self._waiting)
-        if waiting == 1 or self._fills_a_batch():
-            self.wakeup.set()
+        message = Message(value, key, headers, partition, timestamp_ms, delay)
+        return self._buffer().add(_Entry(message, message.line()))
 
     @call
     def flush(self) -> Plan[None]:
-        """Wait until all queued records are durable. Raises the ``AyderError`` of a batch that failed."""
-        self._flushing = True
-        self.wakeup.set()
-        while self._failure is None and self.unsent:
-            yield Wait(self._progress, MAX_WAIT_S)
-        self._flushing = False
-        self._raise_failure()
+        """Wait until the records that were queued before this call are durable. Raises the ``AyderError`` of a failed batch."""
+        return self._buffer().flush()
 
-    # -- background work ---------------------------------------------------------------------------------------------
+    @call
+    def close(self) -> Plan[None]:
+        """Flush the producer. It holds no other resources, so it remains usable."""
+        return self._buffer().flush()
+
+    def _buffer(self) -> _Buffer:
+        pid = os.getpid()
+        return self._buffers.get(pid) or self._buffers.setdefault(pid, _Buffer(self._session, self._path, self._linger))
+
+    def _new_block(self) -> _Block[W]:
+        return _Block(self._session, self._buffer)
+
+
+class _Block(BackgroundContext[W]):
+    """One ``with`` block of a producer."""
+
+    def __init__(self, session: Session, current_buffer: Callable[[], _Buffer]) -> None:
+        super().__init__(session)
+        self._current_buffer: Callable[[], _Buffer] = current_buffer
+        self._buffer: _Buffer = current_buffer()
+        self.wakeup = self._buffer.wakeup
+
     def begin(self) -> Plan[None]:
+        if self.backend.is_async:
+            self._buffer.senders.add(self)  # now, because the block may send before its task first runs
         return
         yield
 
     def work(self) -> Plan[bool]:
-        """Send batches until the block has exited and the queue is empty."""
-        while not self.abandoned and (self._waiting or not self.stopping):
-            if not self._waiting:
-                yield Wait(self.wakeup, MAX_WAIT_S)
-                continue
-            if self._linger and not (self.stopping or self._flushing or self._fills_a_batch()):
-                yield Wait(self.wakeup, self._linger)
-            try:
-                yield from self._session.policy.execute(self._next_batch())
-            except AyderError as error:
-                self._failure = error
-                self._progress.set()
-                return False
-            self._in_flight = []
-            self._progress.set()
+        try:
+            while not self.stopping and self._buffer.failure is None:
+                yield from self._buffer.send_next(MAX_WAIT_S, lambda: self.stopping)
+        finally:
+            self._buffer.remove_sender(self)
         return False
 
+    def _idle_s(self) -> float:
+        return math.inf  # blocking code uses the buffer's own thread
+
+    def _adopt_after_fork(self) -> bool:
+        self._buffer = self._current_buffer()
+        self.wakeup = self._buffer.wakeup
+        return True
+
     def end(self, error: BaseException | None) -> Plan[None]:
-        if error is None:
+        buffer = self._buffer
+        buffer.remove_sender(self)
+        is_normal_exit = error is None or (isinstance(error, SystemExit) and not error.code)
+        if isinstance(error, SystemExit | GeneratorExit):
+            self.abandoned = False
+        try:
+            yield from buffer.flush(self.at_most(math.inf), gives_up=self.abandoned)
+        except Exception:
+            if is_normal_exit:  # otherwise the block's own exception propagates; the failure has been logged
+                raise
+
+
+@dataclass(slots=True, eq=False)
+class _Entry:
+    message: Message
+    line: bytes
+    is_stored: bool = False
+
+
+class _Buffer:
+    """The unsent records of a producer in one process.
+
+    It has no lock, so that a signal handler can flush it while the thread that it interrupted is adding a record. Any caller
+    may append to ``entries``, but only the one that holds ``_claim`` removes from it.
+    """
+
+    def __init__(self, session: Session, path: str, linger: float) -> None:
+        self.entries: deque[_Entry] = deque()
+        """The records that are not known to be stored, including those in flight."""
+        self.failure: Exception | None = None
+        self.senders: set[object] = set()
+        """One token for each background sender that is running."""
+        self.wakeup = session.backend.event()
+        """Wakes the background senders."""
+        self._session = session
+        self._path = path
+        self._linger = linger
+        self._pid = os.getpid()
+        self._bytes = 0
+        self._is_sender_idle = False
+        self._is_failure_raised = False
+        self._claim: dict[None, object] = {}
+        """Holds the token of the caller that is sending a batch. ``setdefault`` acquires it atomically."""
+        self._batch: tuple[Call[None], int] | None = None
+        """The request in flight and its number of records. After a cancellation it is sent again with the same key."""
+        self._waiters: set[Event] = set()
+        self._failed = StopSignal()
+        session.buffers[id(self)] = self
+
+    def add(self, entry: _Entry) -> Plan[None]:
+        """Queue a record. If there is no background sender, wait until it is stored."""
+        if self.failure is not None or not self._has_space():
+            yield from self._wait_until(self._has_space)
             self._raise_failure()
-        return
-        yield
+        size = len(entry.line)
+        self._bytes += size
+        self.entries.append(entry)
+        if not self._ensure_sender():
+            yield from self.flush()
+        elif self._is_sender_idle or (self._linger and self._fills_a_batch()):
+            self._is_sender_idle = False
+            self.wakeup.set()
 
-    def _next_batch(self) -> Call[object]:
-        with self._lock:
-            size = count = 0
-            for _, text in islice(self._waiting, BATCH_RECORDS):
-                size += len(text) + 1
-                if count and size > BATCH_BYTES:
-                    break
-                count += 1
-            self._in_flight = [self._waiting.popleft() for _ in range(count)]
-            self._waiting_bytes -= sum(len(text) for _, text in self._in_flight)
-        self._progress.set()
-        return batch_call(
-            self._path, b"\n".join(text for _, text in self._in_flight), self._session.new_key(), lambda _reply: None
-        )
+    def flush(self, limit_s: float = math.inf, *, gives_up: bool = False) -> Plan[None]:
+        """Wait until the records queued so far are stored. With ``gives_up``, fail the producer if the wait is cut short."""
+        try:
+            newest = self.entries[-1]
+        except IndexError:
+            return
+        try:
+            yield from self._wait_until(lambda: newest.is_stored, limit_s)
+        finally:
+            if gives_up and not newest.is_stored:
+                self._fail(OutcomeUnknown("the producer was interrupted before its records were confirmed"))
+                self._is_failure_raised = True
+        if not newest.is_stored:
+            self._raise_failure()
 
-    def _is_full(self) -> bool:
-        return self._failure is None and (len(self._waiting) >= WAITING_RECORDS or self._waiting_bytes >= WAITING_BYTES)
+    def close(self) -> Plan[None]:
+        """Flush on behalf of a client that is closing, unless the program has already been told of a failure."""
+        if self._pid == os.getpid() and not self._is_failure_raised:
+            yield from self.flush()
+
+    def send_next(self, idle_s: float, is_stopping: Callable[[], bool]) -> Plan[None]:
+        """Send one batch in the background, or wait up to ``idle_s`` seconds for a record."""
+        self._is_sender_idle = True  # before the check, so that a record added just after it sets the event
+        if not self.entries:
+            yield Wait(self.wakeup, idle_s)
+            return
+        self._is_sender_idle = False
+        now = self._session.policy.now
+        deadline = now() + self._linger
+        while (left := deadline - now()) > 0 and not (self._waiters or self._fills_a_batch() or is_stopping()):
+            yield Wait(self.wakeup, min(left, idle_s))
+        if not (yield from self._send_batch()):
+            yield Wait(self.wakeup, idle_s)
+
+    def remove_sender(self, token: object) -> None:
+        """Unregister a background sender, so that waiting callers take over its work."""
+        self.senders.discard(token)
+        self._notify()
+
+    def _ensure_sender(self) -> bool:
+        """Start a sender thread if necessary and possible, and return whether there is a background sender."""
+        return bool(self.senders) or self._session.backend.spawn(self._send_until_idle())
+
+    def _send_until_idle(self) -> Plan[None]:
+        token, now = object(), self._session.policy.now
+        # Checking again after unregistering catches a record whose caller still saw this sender.
+        while self.entries and self.failure is None:
+            self.senders.add(token)
+            try:
+                exit_at = now() + THREAD_IDLE_S
+                while not self._failed.is_set and ((is_busy := bool(self.entries)) or now() < exit_at):
+                    yield from self.send_next(THREAD_IDLE_S, self._session.backend.is_exiting)
+                    if is_busy:
+                        exit_at = now() + THREAD_IDLE_S
+            finally:
+                self.remove_sender(token)
+
+    def _wait_until(self, is_done: Callable[[], bool], limit_s: float = math.inf) -> Plan[None]:
+        """Wait for a condition, a failure or the time limit. Send the batches if there is no background sender."""
+        now = self._session.policy.now
+        deadline, progress = now() + limit_s, self._session.backend.event()
+        self._waiters.add(progress)
+        try:
+            self.wakeup.set()
+            while self.failure is None and not is_done() and (left := deadline - now()) > 0:
+                if self._ensure_sender() or not (yield from self._send_batch(limit_s)):
+                    yield Wait(progress, min(left, MAX_WAIT_S))
+        finally:
+            self._waiters.discard(progress)
+
+    def _send_batch(self, limit_s: float = math.inf) -> Plan[bool]:
+        """Send the oldest records, if any. Return ``False`` if another caller is already sending."""
+        token = object()
+        try:
+            if self._claim.setdefault(None, token) is not token:
+                return False
+            if self.entries and self.failure is None:
+                request, count = self._batch = self._batch or self._next_batch()
+                if limit_s < math.inf:
+                    request = replace(request, timeout=limit_s)
+                yield from until_stopped(self._session.policy.execute(request), self._failed)
+                if self.failure is None:
+                    self._remove(count)
+        except Exception as error:
+            self._fail(error)
+        finally:
+            if self._claim.get(None) is token:
+                self._claim.clear()
+                self._notify()
+                if self.entries or len(self.senders) > 1:  # another sender may be waiting for its turn
+                    self.wakeup.set()
+        return True
+
+    def _next_batch(self) -> tuple[Call[None], int]:
+        lines: list[bytes] = []
+        size = 0
+        for entry in self.entries.copy():
+            size += len(entry.line) + 1
+            if len(lines) == BATCH_RECORDS or (lines and size > BATCH_BYTES):
+                break
+            lines.append(entry.line)
+        return batch_call(self._path, b"\n".join(lines), self._session.new_key(), lambda _reply: None), len(lines)
+
+    def _remove(self, count: int) -> None:
+        self._batch = None
+        stored = [self.entries.popleft() for _ in range(count)]
+        size = sum([len(entry.line) for entry in stored])
+        self._bytes -= size
+        for entry in stored:
+            entry.is_stored = True
+
+    def _fail(self, error: Exception) -> None:
+        if self.failure is None:
+            self.failure = error
+            # The program may exit without another call that could raise the error.
+            logger.error("%d record(s) sent to %s are not known to be stored: %s", len(self.entries), self._path, error)
+            self._failed.set()
+            self._notify()
+
+    def _notify(self) -> None:
+        for waiter in self._waiters.copy():
+            waiter.set()
+
+    def _has_space(self) -> bool:
+        return not self.entries or (len(self.entries) < WAITING_RECORDS and self._bytes < WAITING_BYTES)
 
     def _fills_a_batch(self) -> bool:
-        return len(self._waiting) >= BATCH_RECORDS or self._waiting_bytes >= BATCH_BYTES
+        return len(self.entries) >= BATCH_RECORDS or self._bytes >= BATCH_BYTES
 
     def _raise_failure(self) -> None:
-        if self._failure is not None:
-            raise self._failure
+        if self.failure is not None:
+            self._is_failure_raised = True
+            raise self.failure.with_traceback(None)

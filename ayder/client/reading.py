@@ -10,18 +10,19 @@ import heapq
 import logging
 import sys
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Generic, TypeAlias, TypeVar
 from urllib.parse import quote
 
-from ayder.client.errors import NotFound
+from ayder.client.errors import Invalid, NotFound
 from ayder.client.plans import Pause, Plan, Reply
 from ayder.client.records import Record, records_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
-__all__ = ["Options", "Reader", "Start", "from_parameter"]
+__all__ = ["Options", "Reader", "Start", "from_parameter", "partition_numbers"]
 
 Start: TypeAlias = int | str | datetime | timedelta
 """A start position: an offset, ``-10`` (the last ten records), ``"earliest"``, ``"latest"``, a ``datetime``, or a ``timedelta``
@@ -60,7 +61,7 @@ class Options:
     group: str = ""
 
 
-def from_parameter(start: Start, now: datetime) -> str:
+def from_parameter(start: object, now: datetime) -> str:
     """Convert a start position to the API's ``from`` parameter, or to an offset in digits. Raises ``ValueError``."""
     if isinstance(start, str) and start.lstrip("-").isdecimal():
         start = int(start)
@@ -72,12 +73,28 @@ def from_parameter(start: Start, now: datetime) -> str:
         if start.tzinfo is None:
             raise ValueError("a time without a time zone is ambiguous: use datetime.now(UTC)")
         return f"time:{start.astimezone(UTC).isoformat(timespec='milliseconds').replace('+00:00', 'Z')}"
+    if start is None:
+        return "earliest"
+    if not isinstance(start, str):
+        raise TypeError(f'start must be an offset, "earliest", "latest", a datetime or a timedelta, not {type(start).__name__}')
     return start
+
+
+def partition_numbers(partition: object) -> Sequence[int] | None:
+    """Convert the ``partition`` argument of a read to a list, or to ``None`` for all partitions."""
+    if partition is None:
+        return None
+    numbers = list(partition) if isinstance(partition, Iterable) and not isinstance(partition, str) else [partition]
+    if not all(str(number).lstrip("-").isdecimal() for number in numbers):
+        raise TypeError(f"partition must be an int or a list of them, not {partition!r}")
+    return [int(str(number)) for number in numbers]
 
 
 @dataclass(slots=True)
 class _Partition(Generic[R]):
     number: int
+    start: str | None = None
+    """Where reading begins, as in ``Options.start``."""
     next_offset: int | None = None
     end: int = -1
     """The offset up to which records are known to exist (exclusive)."""
@@ -101,16 +118,22 @@ class Reader(Generic[R]):
         self._factory = factory
         self._options = options
         self._partitions: dict[int, _Partition[R]] = {}
+        self._has_begun = False
         self._left = options.limit
         self._pause_s = POLL_INTERVAL_S[0]
+        self._topic_id = self._epoch = ""
+        """The identity of the topic when reading began; empty until a node reports it."""
+        self._commit_id = ""
+        """The ``topic_id`` of a group's records. Only nodes that accept it in commits report it with a page."""
         self._cursor: str | None = None
         """The topic-wide cursor, once all partitions have been read to the end. It is empty if the node does not support one."""
 
     def next_page(self) -> Plan[Sequence[R] | None]:
         if self._left == 0:
             return None
-        if not self._partitions:
+        if not self._has_begun:
             yield from self._begin()
+            self._has_begun = True
         for one in self._partitions.values():
             if one.needs_fetch:
                 yield from self._fill(one)
@@ -126,13 +149,16 @@ class Reader(Generic[R]):
         return []
 
     def _begin(self) -> Plan[None]:
-        numbers = self._options.partitions
-        if numbers is None or self._options.follow:
-            ends = yield from self._first_ends()
-            numbers = list(ends) if numbers is None else numbers
-        self._partitions = {number: _Partition(number) for number in numbers}
+        """Fetch the first page of each partition. After a cancellation, this continues where it stopped."""
+        if not self._partitions:
+            numbers = self._options.partitions
+            if numbers is None or self._options.follow:
+                ends = yield from self._first_ends()
+                numbers = list(ends) if numbers is None else numbers
+            self._partitions = {number: _Partition(number, self._options.start) for number in numbers}
         for one in self._partitions.values():
-            yield from self._fill(one)
+            if one.needs_fetch:
+                yield from self._fill(one)
         _, tail, newest = (self._options.start or "").partition("tail:")
         if tail:  # the count applies to the whole topic, not to each partition
             surplus = sum(one.end - one.waiting[0].offset for one in self._partitions.values() if one.waiting) - int(newest)
@@ -162,19 +188,22 @@ class Reader(Generic[R]):
         """Fetch the next records of a partition."""
         options = self._options
         where: dict[str, object] = {"offset": one.next_offset}
-        if one.next_offset is None and options.start is not None:
-            where = {"offset" if options.start.isdecimal() else "from": options.start}
+        if one.next_offset is None and one.start is not None:
+            where = {"offset" if one.start.isdecimal() else "from": one.start}
         path = f"consume/{quote(self._topic, safe='')}/{quote(options.group, safe='')}/{one.number}"
         if not options.group:
             path = f"topics/{quote(self._topic, safe='')}/{one.number}/records"
         limit = PAGE if self._left is None else min(PAGE, self._left)
         size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
-        execute = self._policy.execute_until_available if options.follow and one.next_offset is not None else self._policy.execute
+        execute = self._policy.execute_until_available if options.follow and self._has_begun else self._policy.execute
         reply = yield from execute(
             Call("GET", f"/broker/{path}", _unchanged, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
         )
-        records = records_of(self._topic, reply.body, self._factory)
+        self._require_identity(reply.headers.get("ayder-topic-id", ""), reply.headers.get("ayder-epoch", ""))
+        if options.group:
+            self._commit_id = reply.headers.get("ayder-topic-id", "")
+        records = self._records(reply)
         if skipped_to := reply.headers.get("ayder-skipped-to"):
             logger.warning("%s: partition %d of topic %s resumes at offset %s", _SKIPPED, one.number, self._topic, skipped_to)
         end = int(reply.headers["ayder-high-watermark"])
@@ -188,14 +217,31 @@ class Reader(Generic[R]):
         elif options.follow or one.end < 0:
             one.end = end
 
+    def _records(self, reply: Reply) -> list[R]:
+        factory = partial(self._factory, topic_id=self._commit_id) if self._commit_id else self._factory
+        return records_of(self._topic, reply.body, factory)
+
+    def _require_identity(self, topic_id: str, epoch: str) -> None:
+        """Raise ``NotFound`` if the topic's ID or epoch has changed, so that the offsets read so far no longer apply."""
+        self._topic_id, self._epoch = self._topic_id or topic_id, self._epoch or epoch
+        if topic_id not in ("", self._topic_id):
+            raise self._recreated("was deleted and recreated while it was being read")
+        if epoch not in ("", self._epoch):
+            raise self._recreated("was recreated in a new epoch while it was being read, so its offsets have restarted")
+
+    def _recreated(self, what_happened: str, **details: object) -> NotFound:
+        return NotFound(
+            f"topic {self._topic!r} {what_happened}", code="topic_made_anew", details={"topic": self._topic, **details}
+        )
+
     def _require_same_topic(self, one: _Partition[R], end: int) -> None:
-        """Raise ``NotFound`` if a partition's end has moved backwards, which means that the topic was recreated."""
+        """Raise ``NotFound`` if a partition's end has moved backwards. Older nodes give no other sign of a recreated topic."""
         if end <= one.newest:
             text = (
-                f"topic {self._topic!r} was deleted and recreated: partition {one.number} now ends at offset {end}, but "
-                f"offset {one.newest} was already read"
+                f"was deleted and recreated: partition {one.number} now ends at offset {end}, but offset {one.newest} was "
+                "already read"
             )
-            raise NotFound(text, code="topic_made_anew", details={"topic": self._topic, "partition": one.number})
+            raise self._recreated(text, partition=one.number)
 
     def _in_order(self, limit: int = sys.maxsize) -> list[R]:
         """Merge buffered records by timestamp. Stop when a partition with unfetched records has none left in its buffer."""
@@ -219,45 +265,56 @@ class Reader(Generic[R]):
 
     def _wait(self) -> Plan[None]:
         """Wait until there may be new records."""
-        if len(self._partitions) == 1:
-            (one,) = self._partitions.values()
-            yield from self._fill(one, WAIT_S)
-            return
         if self._cursor:
             yield from self._next_of_all()
             return
-        if self._cursor is None and self._options.partitions is None:
-            yield from self._find_cursor()
+        reads_all = self._options.partitions is None
+        cursor: str | None = self._cursor
+        if reads_all and cursor is None:
+            cursor = yield from self._latest_cursor()
+        elif len(self._partitions) == 1:
+            (one,) = self._partitions.values()
+            yield from self._fill(one, WAIT_S)
+            if one.waiting or not reads_all:
+                return
         else:
-            yield Pause(self._pause_s)
+            yield Pause(self._pause_s, is_idle=True)
             self._pause_s = min(2 * self._pause_s, POLL_INTERVAL_S[1])
         ends = yield from self._ends()
         for number, one in self._partitions.items():
             self._require_same_topic(one, ends.get(number, 0))
             one.end = ends[number]
+        if reads_all:  # everything in a partition that was added meanwhile is new, wherever the others started
+            start = None if self._options.start is None else "earliest"
+            self._partitions |= {number: _Partition(number, start) for number in ends if number not in self._partitions}
+        # Only now is every record before the cursor certain to be fetched, even if this plan is cancelled.
+        self._cursor = cursor
 
-    def _find_cursor(self) -> Plan[None]:
-        """Get a topic-wide cursor for the current end of the topic.
-
-        The caller then reads each partition up to its end again, so that no record before the cursor is missed.
-        """
+    def _latest_cursor(self) -> Plan[str]:
+        """Return a topic-wide cursor for the current end of the topic, or an empty string if the node has no cursors."""
         try:
             reply = yield from self._policy.execute_until_available(self._all_records({"from": "latest", "limit": 1}))
-            self._cursor = reply.headers["ayder-next-cursor"]
         except NotFound as error:
             if error.code != "not_found":
                 raise
-            self._cursor = ""  # release 0.1.0 does not have this endpoint
+            return ""  # release 0.1.0 does not have this endpoint
+        return reply.headers["ayder-next-cursor"]
 
     def _next_of_all(self) -> Plan[None]:
         """Wait for records of any partition."""
-        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(WAIT_S * 1000)}
-        reply = yield from self._policy.execute_until_available(self._all_records(parameters, WAIT_S))
+        group = self._options.group or None  # so that the group does not expire as idle
+        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(WAIT_S * 1000), "group": group}
+        try:
+            reply = yield from self._policy.execute_until_available(self._all_records(parameters, WAIT_S))
+        except Invalid as error:
+            if "topic_id" in error.details:
+                raise self._recreated("was deleted and recreated while it was being read") from error
+            raise
         self._cursor = reply.headers["ayder-next-cursor"]
         if skipped := reply.headers.get("ayder-skipped"):
             logger.warning("%s: skipped %s of topic %s", _SKIPPED, skipped, self._topic)
-        for record in records_of(self._topic, reply.body, self._factory):
-            one = self._partitions.setdefault(record.partition, _Partition(record.partition, 0))
+        for record in self._records(reply):
+            one = self._partitions.setdefault(record.partition, _Partition(record.partition, next_offset=0))
             if record.offset >= (one.next_offset or 0):
                 one.waiting.append(record)
                 one.newest, one.next_offset = record.offset, record.offset + 1
@@ -270,16 +327,18 @@ class Reader(Generic[R]):
 
     def _ends(self) -> Plan[dict[int, int]]:
         """Fetch the end offsets of all partitions in one request."""
-        execute = self._policy.execute_until_available if self._options.follow and self._partitions else self._policy.execute
+        execute = self._policy.execute_until_available if self._options.follow and self._has_begun else self._policy.execute
         return execute(self._ends_call())
 
     def _ends_call(self) -> Call[dict[int, int]]:
-        return Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", _bounds, changes=False)
+        return Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", self._bounds, changes=False)
+
+    def _bounds(self, reply: Reply) -> dict[int, int]:
+        fields = json_of(reply)
+        ends = {one["partition"]: one["high_watermark"] for one in fields["partitions"]}
+        self._require_identity(fields.get("topic_id", ""), fields.get("epoch", ""))
+        return ends
 
 
 def _unchanged(reply: Reply) -> Reply:
     return reply
-
-
-def _bounds(reply: Reply) -> dict[int, int]:
-    return {one["partition"]: one["high_watermark"] for one in json_of(reply)["partitions"]}

@@ -7,16 +7,48 @@ import json
 import struct
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
+from datetime import time as time_of_day
 from json.encoder import encode_basestring
 from typing import Any, TypeAlias, TypeVar
 
-__all__ = ["Data", "Message", "Record", "as_bytes", "key_bytes", "records_of", "text_or_base64"]
+__all__ = [
+    "Data",
+    "Delay",
+    "Message",
+    "Record",
+    "as_bytes",
+    "key_bytes",
+    "milliseconds_of",
+    "records_of",
+    "seconds_of",
+    "text_or_base64",
+]
 
 Data: TypeAlias = object
 """A value to send: ``bytes`` are sent unchanged, ``str`` as UTF-8, and anything else as JSON."""
+Delay: TypeAlias = float | timedelta | datetime
+"""When queues may first deliver a record: after a number of seconds or a ``timedelta``, or at a ``datetime``."""
 
-_to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":")).encode
+MAX_DELAY_S = 10 * 366 * 86_400
+"""The longest delay that a node accepts."""
+
+
+def _json_default(value: object) -> str:
+    """Return the JSON string for a date, time, UUID or decimal. A decimal would lose digits as a JSON number."""
+    from decimal import Decimal  # noqa: PLC0415 - most programs need neither, and the CLI's start-up time matters
+    from uuid import UUID  # noqa: PLC0415
+
+    if isinstance(value, date | time_of_day):
+        return value.isoformat()
+    if isinstance(value, UUID | Decimal):
+        return str(value)
+    if isinstance(value, Message):
+        raise TypeError("a Message is not a value: pass it to send_batch() in a list")
+    raise TypeError(f"an object of type {type(value).__name__} is not JSON serializable: convert it, or send bytes")
+
+
+_to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_default).encode
 _WRITE: Mapping[type, Callable[[Any], str]] = {str: encode_basestring, int: str}
 """Fast JSON encoders for common types.
 
@@ -68,6 +100,8 @@ class Message:
     """The partition. By default it is chosen by the key, or round-robin if there is no key."""
     timestamp_ms: int | None = None
     """The timestamp in milliseconds since the Unix epoch. By default the node sets it."""
+    delay: Delay | None = None
+    """The time before which queues do not deliver the record."""
 
     def line(self) -> bytes:
         """Encode the record as one line of a typed batch. Raises ``TypeError`` if the value cannot be encoded as JSON."""
@@ -79,13 +113,57 @@ class Message:
         fields = text_or_base64("value", as_bytes(self.value))
         if self.key is not None and (key := key_bytes(self.key)):
             fields |= text_or_base64("key", key)
-        if self.headers:
-            fields["headers"] = dict(self.headers)
+        if self.headers or self.delay is not None:
+            fields["headers"] = _checked_headers(self.headers or {}) | _delay_header(self.delay)
         if self.partition is not None:
-            fields["partition"] = self.partition
+            fields["partition"] = _checked_integer("partition", self.partition)
         if self.timestamp_ms is not None:
-            fields["timestamp_ms"] = self.timestamp_ms
+            fields["timestamp_ms"] = _checked_integer("timestamp_ms", self.timestamp_ms)
         return fields
+
+
+def _checked_integer(name: str, value: object) -> int:
+    if isinstance(value, bool) or not isinstance(value, int):
+        raise TypeError(f"{name} must be an int, not {type(value).__name__}")
+    return value
+
+
+def _checked_headers(headers: Any) -> dict[str, str]:
+    try:
+        checked = dict(headers)
+    except (TypeError, ValueError):
+        raise TypeError(f"headers must be a mapping from str to str, not {type(headers).__name__}") from None
+    for name, value in checked.items():
+        if not (isinstance(name, str) and isinstance(value, str)):
+            raise TypeError(f"header names and values must be str, but {name!r} has a value of type {type(value).__name__}")
+    return checked
+
+
+def _delay_header(delay: Delay | None) -> dict[str, str]:
+    if delay is None:
+        return {}
+    if isinstance(delay, datetime):
+        if delay.utcoffset() is None:
+            raise ValueError("a time without a time zone is ambiguous: use datetime.now(UTC)")
+        return {"ayder-deliver-at": delay.astimezone(UTC).isoformat(timespec="milliseconds")}
+    seconds = seconds_of("delay", delay)
+    if not 0 <= seconds <= MAX_DELAY_S:
+        raise ValueError(f"delay must be between 0 seconds and ten years, not {delay!r}")
+    return {"ayder-deliver-after-ms": str(round(seconds * 1000))}
+
+
+def seconds_of(name: str, duration: float | timedelta) -> float:
+    """Return the argument ``name`` in seconds. Raises ``TypeError`` if it is neither a number nor a ``timedelta``."""
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not hasattr(duration, "__float__"):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
+    return float(duration)
+
+
+def milliseconds_of(name: str, duration: float | timedelta | None) -> int | None:
+    """Convert an optional duration to at least one millisecond. Raises like ``seconds_of``."""
+    return None if duration is None else max(1, round(seconds_of(name, duration) * 1000))
 
 
 def as_bytes(data: Data) -> bytes:
@@ -143,9 +221,9 @@ def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
     headers = _cut(frame, at, header_at, header_ends, 0)
     at += header_ends[-1] - header_at
     values = _cut(frame, at, value_at, value_ends, gap)
-    for index, (time, key, value, packed) in enumerate(zip(times, keys, values, headers, strict=True)):
+    for index, (time_ms, key, value, packed) in enumerate(zip(times, keys, values, headers, strict=True)):
         named = dict(_headers(packed)) if packed else {}
-        yield factory(topic, partition, base + index, log_time if time < 0 else time, key, value, named)
+        yield factory(topic, partition, base + index, log_time if time_ms < 0 else time_ms, key, value, named)
 
 
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:

@@ -17,6 +17,7 @@ from urllib.parse import urlencode
 from ayder.client.errors import AyderError, NotFound, OutcomeUnknown, Unavailable, error_class
 from ayder.client.nodes import Nodes
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
+from ayder.client.records import seconds_of
 
 __all__ = ["Call", "RetryPolicy", "json_of"]
 
@@ -90,7 +91,7 @@ class RetryPolicy:
 
     def execute(self, call: Call[T]) -> Plan[T]:
         """Send a request, retrying until a response is conclusive or time runs out. Raises ``AyderError``."""
-        deadline = self.now() + (self._timeout if call.timeout is None else call.timeout) + call.wait_s
+        deadline = self.now() + (self._timeout if call.timeout is None else seconds_of("timeout", call.timeout)) + call.wait_s
         unknown = False
         untrusted: set[str] = set()
         problem: AyderError = Unavailable("the timeout expired before the request could be sent")
@@ -123,7 +124,7 @@ class RetryPolicy:
                     raise self._final_error(call, problem, unknown=True) from error
                 continue
             if reply.status < 300 or reply.status == 304:
-                self._nodes.succeeded(node)
+                self._nodes.succeeded(node, reply.headers.get("ayder-leader", ""), self.now())
                 try:
                     return call.result(reply)
                 except (ValueError, TypeError, LookupError) as error:  # the response probably came from a proxy
@@ -153,7 +154,7 @@ class RetryPolicy:
                 return (yield from self.execute(call))
             except Unavailable as error:
                 logger.warning("%s %s failed and will be retried: %s", call.method, call.path, error)
-                yield Pause(RETRY_INTERVAL_S)
+                yield Pause(RETRY_INTERVAL_S, is_idle=True)
 
     def execute_when_topic_exists(self, call: Call[T]) -> Plan[T]:
         """Send a request, retrying until its topic exists, because a consumer may start before the first record is produced."""
@@ -167,7 +168,7 @@ class RetryPolicy:
                 if not has_logged:
                     logger.warning("%s (waiting for its first record)", error.message)
                 has_logged = True
-                yield Pause(RETRY_INTERVAL_S)
+                yield Pause(RETRY_INTERVAL_S, is_idle=True)
 
     def _exchange(self, call: Call[Any], node: str, left: float) -> Exchange:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}

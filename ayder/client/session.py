@@ -3,17 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
+from typing import Protocol
 from urllib.parse import quote
+from weakref import WeakValueDictionary
 
-from ayder.client.plans import Backend, ResourceBase, W
+from ayder.client.errors import AyderError
+from ayder.client.plans import Backend, Plan, ResourceBase, W
 from ayder.client.retry_policy import RetryPolicy
 
 __all__ = ["Resource", "Session", "path_segment"]
 
 _NAMES = ("topic", "name", "namespace", "group")
 """The attributes that identify a resource in its ``repr``, in the order of the constructor's arguments."""
+
+
+class Buffer(Protocol):
+    """Unsent data, which is flushed when the client is closed."""
+
+    def close(self) -> Plan[None]: ...
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,6 +35,19 @@ class Session:
     """Returns a new random idempotency key."""
     now: Callable[[], datetime]
     """The wall clock, used to resolve relative start times."""
+    buffers: WeakValueDictionary[int, Buffer] = field(default_factory=WeakValueDictionary)
+
+    def flush(self) -> Plan[None]:
+        """Flush the buffers of all producers, and then raise the first failure, if any."""
+        failure = None
+        for reference in self.buffers.valuerefs():  # a copy, because other threads may add buffers
+            if (buffer := reference()) is not None:
+                try:
+                    yield from buffer.close()
+                except AyderError as error:
+                    failure = failure or error
+        if failure is not None:
+            raise failure
 
 
 class Resource(ResourceBase[W]):
@@ -45,6 +67,8 @@ class Resource(ResourceBase[W]):
 
 def path_segment(name: str) -> str:
     """Percent-encode a name as one path segment. Raises ``ValueError`` if the name is empty."""
+    if not isinstance(name, str | bytes):
+        raise TypeError(f"a topic, group or namespace name must be a str, not {type(name).__name__}")
     if not name:
         raise ValueError("a topic, group or namespace name must not be empty")
     return quote(name, safe="")

@@ -9,8 +9,8 @@ from typing import Any
 from ayder.client.batches import batch_call
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
-from ayder.client.reading import Options, Reader, Start, from_parameter
-from ayder.client.records import Data, Message, Record, as_bytes, key_bytes
+from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
+from ayder.client.records import Data, Delay, Message, Record, as_bytes, key_bytes
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
@@ -49,6 +49,7 @@ class Topic(Resource[W]):
         headers: Mapping[str, str] | None = None,
         partition: int | None = None,
         timestamp_ms: int | None = None,
+        delay: Delay | None = None,
         idempotency_key: str | None = None,
         ack: str | None = None,
         timeout: float | None = None,
@@ -61,6 +62,8 @@ class Topic(Resource[W]):
             headers: The record headers.
             partition: The partition. By default it is chosen by the key, or round-robin if there is no key.
             timestamp_ms: The timestamp in milliseconds since the Unix epoch. By default the node sets it.
+            delay: The seconds or ``timedelta`` after which, or the ``datetime`` at which, queues may deliver the
+                record. Other readers see it immediately.
             idempotency_key: Identifies the write. Pass your own to prevent duplicates across restarts of your
                 program too. Default: a random key.
             ack: Which nodes must have stored the record: ``"leader"``, ``"majority"`` or ``"all"``.
@@ -73,12 +76,12 @@ class Topic(Resource[W]):
             Refused: The node rejected the record.
             Unavailable: The record could not be stored before the timeout.
             OutcomeUnknown: The record may have been stored. Call ``repeat()`` on the exception to retry safely.
-            TypeError: The value cannot be encoded as JSON, or the key is neither ``str`` nor ``bytes``.
+            TypeError: An argument has the wrong type, or the value cannot be encoded as JSON.
         """
         request_key = idempotency_key or self._session.new_key()
         raw_key = None if key is None else key_bytes(key) or None
-        if headers or timestamp_ms is not None or (raw_key and not _fits_in_query(raw_key)):
-            message = Message(value, key, headers, partition, timestamp_ms)
+        if headers or timestamp_ms is not None or delay is not None or (raw_key and not _fits_in_query(raw_key)):
+            message = Message(value, key, headers, partition, timestamp_ms, delay)
             return self._session.policy.execute(
                 batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout)
             )
@@ -107,7 +110,7 @@ class Topic(Resource[W]):
         """Append up to 10,000 records atomically and wait until they are durable.
 
         Args:
-            messages: Plain values, or ``Message`` objects for records with keys, headers or timestamps.
+            messages: Plain values, or ``Message`` objects for records with keys, headers, timestamps or delays.
             partition: The partition for the records that do not specify one.
 
         The other arguments and the exceptions are those of ``send``. To have batches formed automatically, use ``producer``.
@@ -115,13 +118,15 @@ class Topic(Resource[W]):
         Returns:
             One ``Receipt`` for each partition that received records.
         """
+        if isinstance(messages, str | bytes | bytearray | Mapping | Message):
+            raise TypeError(f"send_batch() takes a list of values, not one {type(messages).__name__}: use send(), or a list")
         lines = b"\n".join(one.line() if isinstance(one, Message) else Message(one).line() for one in messages)
         request_key = idempotency_key or self._session.new_key()
         batch = batch_call(self._path, lines, request_key, _receipts, partition=partition, ack=ack, timeout=timeout)
         return self._session.policy.execute(batch)
 
     def producer(self, *, linger: float = 0.0) -> Producer[W]:
-        """Return a ``Producer``, which sends records in batches in the background. Use it in a ``with`` block.
+        """Return a ``Producer``, which sends records in batches in the background.
 
         Args:
             linger: The seconds to wait for more records before a batch is sent.
@@ -150,8 +155,7 @@ class Topic(Resource[W]):
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
             ValueError: ``start`` is a time without a time zone.
         """
-        partitions = [partition] if isinstance(partition, int) else partition
-        options = Options(from_parameter(start, self._session.now()), follow, limit, partitions)
+        options = Options(from_parameter(start, self._session.now()), follow, limit, partition_numbers(partition))
         return Reader(self._session.policy, self.name, Record, options)
 
     @call

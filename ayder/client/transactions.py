@@ -6,9 +6,10 @@ from collections.abc import Awaitable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
+from ayder.client.groups import commit_fields, execute_commits
 from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
 from ayder.client.queues import Job
-from ayder.client.records import Data, Message, Record, as_bytes, text_or_base64
+from ayder.client.records import Data, Delay, Message, Record, as_bytes, milliseconds_of, text_or_base64
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
 
@@ -28,7 +29,8 @@ class Transaction(Resource[W]):
         """The result of each operation, in order. It is available after the block."""
         self._idempotency_key = idempotency_key or session.new_key()
         self._timeout = timeout
-        self._operations: list[Mapping[str, object]] = []
+        self._operations: list[Mapping[str, dict[str, object]]] = []
+        self._is_applied = False
         self._jobs: list[Job[W]] = []
 
     def send(
@@ -39,6 +41,7 @@ class Transaction(Resource[W]):
         key: str | bytes | None = None,
         headers: Mapping[str, str] | None = None,
         partition: int | None = None,
+        delay: Delay | None = None,
         expected_offset: int | None = None,
     ) -> None:
         """Append a record to ``topic``.
@@ -46,7 +49,7 @@ class Transaction(Resource[W]):
         ``expected_offset`` is the offset that the record must get, which ensures that nobody else has written to the
         partition meanwhile. The other arguments are those of ``Topic.send``.
         """
-        record = Message(value, key, headers, partition).fields()
+        record = Message(value, key, headers, partition, delay=delay).fields()
         self._add("produce", topic=topic, **record, expected_offset=expected_offset)
 
     def put(self, namespace: str, key: str, value: Data, *, cas: int | None = None, ttl: float | None = None) -> None:
@@ -54,7 +57,7 @@ class Transaction(Resource[W]):
 
         ``cas`` is the version that it must have (0: it must not exist), and ``ttl`` its lifetime in seconds.
         """
-        ttl_ms = None if ttl is None else max(1, round(ttl * 1000))
+        ttl_ms = milliseconds_of("ttl", ttl)
         named, stored = text_or_base64("key", as_bytes(key)), text_or_base64("value", as_bytes(value))
         self._add("put", namespace=namespace, **named, **stored, cas=cas, ttl_ms=ttl_ms)
 
@@ -68,30 +71,39 @@ class Transaction(Resource[W]):
         ``expected_offset`` is the offset that must currently be committed, or -1 for none. If two consumers read the same
         record, it lets only one of them succeed.
         """
-        where = {"topic": record.topic, "group": group, "partition": record.partition, "next_offset": record.offset + 1}
-        self._add("commit", **where, expected_offset=expected_offset)
+        if not isinstance(group, str):
+            raise TypeError(f"group must be the name of a consumer group, not {type(group).__name__}")
+        self._add("commit", **commit_fields(group, record), expected_offset=expected_offset)
 
     def ack(self, job: Job[W]) -> None:
         """Acknowledge a job. Run the transaction inside the job's own block, which then sends no acknowledgement of its own."""
+        if not isinstance(job, Job):
+            raise TypeError(f"ack() takes a Job from a queue, not {type(job).__name__}; for a consumer group, use commit()")
         self._add("ack", topic=job.record.topic, group=job.queue.group, receipts=[job.receipt])
         self._jobs.append(job)
         job.lacks_block = False
 
     def _add(self, operation: str, **fields: object) -> None:
+        if self._is_applied:
+            raise RuntimeError("this transaction has already been applied: start a new one with client.transaction()")
         self._operations.append({operation: {name: value for name, value in fields.items() if value is not None}})
 
     def _submit(self) -> Plan[None]:
         for job in self._jobs:
             yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
-            body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})
-            self.results = yield from self._session.policy.execute(
-                Call("POST", "/broker/transaction", _results, body=body, timeout=self._timeout)
-            )
+            commits = [one["commit"] for one in self._operations if "commit" in one]
+            self.results = yield from execute_commits(self._session.policy, self._request, commits)
+            self._is_applied = True
         for job in self._jobs:
             job.is_settled = True
 
+    def _request(self) -> Call[Sequence[Mapping[str, Any]]]:
+        body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})
+        return Call("POST", "/broker/transaction", _results, body=body, timeout=self._timeout)
+
     def __enter__(self: Transaction[Blocks]) -> Transaction[Blocks]:
+        self._require_blocking()
         return self
 
     def __exit__(
@@ -101,6 +113,7 @@ class Transaction(Resource[W]):
             self.backend.run(self._submit())
 
     async def __aenter__(self: Transaction[Awaits]) -> Transaction[Awaits]:
+        self._require_async()
         await self.backend.checkpoint()
         return self
 

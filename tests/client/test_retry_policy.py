@@ -196,3 +196,31 @@ def test_a_502_from_a_proxy_is_retried_and_leaves_the_outcome_unknown():
         nodes.run(nodes.policy("a").execute(WRITE))
     with pytest.raises(Unavailable):
         nodes.run(nodes.policy("a").execute(READ))
+
+
+def send_three(nodes: FakeCluster, *given: str) -> str:
+    policy = nodes.policy(*given)
+    for _ in range(3):
+        nodes.run(policy.execute(Call("POST", "/x", str)))
+    return nodes.order
+
+
+def test_a_forwarded_response_leads_to_a_known_leader() -> None:
+    assert send_three(FakeCluster(a=answer(200, ayder_leader="http://b"), b=answer(200))) == "a b b"
+
+
+@pytest.mark.parametrize("leader", ["http://b", "not://an address"])
+def test_a_forwarded_response_does_not_introduce_an_address(leader: str) -> None:
+    assert send_three(FakeCluster(a=answer(200, ayder_leader=leader), b=answer(200)), "a") == "a a a"
+
+
+def test_a_known_leader_that_is_unreachable_is_not_tried_for_every_request() -> None:
+    assert send_three(FakeCluster(a=answer(200, ayder_leader="http://b"), b=DOWN)) == "a b a a"
+
+
+@pytest.mark.parametrize("failure", [DOWN, LOST])
+def test_a_load_balancer_is_enough_when_the_leaders_own_address_does_not_work(failure: Exception) -> None:
+    def balancer(asked):
+        return answer(200, ayder_leader="http://b") if "forward" in parameters(asked) else names("http://b")
+
+    assert send_three(FakeCluster(a=balancer, b=failure), "a").endswith("a a a")
