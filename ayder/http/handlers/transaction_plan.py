@@ -13,7 +13,15 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
 from ayder.http.context import Context, topic_cursors
-from ayder.http.handlers.consume.commit import INT64_MAX, CommitBody, cursor_commits, last_processed, max_expanded, position_of
+from ayder.http.handlers.consume.commit import (
+    INT64_MAX,
+    CommitBody,
+    cursor_commits,
+    last_processed,
+    max_expanded,
+    position_of,
+    require_topic_id,
+)
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, JsonRecord, typed_record
 from ayder.http.handlers.produce.options import idempotency_key_of
 from ayder.http.handlers.produce.submission import choose_partition
@@ -74,6 +82,7 @@ class CommitOperation(msgspec.Struct, forbid_unknown_fields=True, gc=False):
     expected_offset: _OffsetOrNone | msgspec.UnsetType | None = msgspec.UNSET
     cursor: str | None = None
     expected_cursor: str | None = None
+    topic_id: str | None = None
 
 
 class AckOperation(AckBody, kw_only=True):
@@ -256,6 +265,7 @@ class Plan:
 
     def _commit(self, body: CommitOperation) -> None:
         topic = self._topic("consume", body.topic)
+        require_topic_id(self.context, topic, body.topic_id)
         if body.cursor is not None or body.expected_cursor is not None:
             self.operations.append(self._commit_all(body, topic))
             return

@@ -104,6 +104,7 @@ _READ_QUERY: Final = (
     query("encoding", text("b64: return values and keys in base64")),
     query("consistency", text("", choices=("linearizable", "local"))),
     query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
 _READ: Final = OperationSpec(

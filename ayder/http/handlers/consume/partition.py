@@ -27,6 +27,7 @@ from ayder.http.context import Context, linearizable, wants_local
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
 from ayder.http.fan_out.records import PartitionHub
+from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
 from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
 from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
@@ -56,6 +57,7 @@ class ReadOptions:
     b64: bool
     local: bool
     epoch: str
+    topic_id: str = ""
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
@@ -78,6 +80,7 @@ def read_options(raw: bytes) -> ReadOptions:
         b64=query.text("encoding") == "b64",
         local=wants_local(query),
         epoch=query.text("epoch"),
+        topic_id=query.text("topic_id"),
     )
     if offset is not None and query.text("from"):
         raise invalid("from", "cannot be combined with offset")
@@ -126,6 +129,7 @@ def _read_here(
 ) -> Response | Work:
     broker = context.broker
     topic = broker.topic(check_name("topic", raw_topic.decode("utf-8", "replace")))
+    require_topic_id(context, topic, options.topic_id)
     if not _PARTITION.fullmatch(raw_partition):
         raise invalid("partition", "must be a decimal number")
     partition, groups = broker.partition(topic, int(raw_partition)), broker.state.groups
@@ -276,6 +280,7 @@ def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
     headers: Headers = ()
     if content_type != JSON:
         headers = _page_headers(page, reader.committed, skipped)
+        headers += ((b"ayder-topic-id", reader.topic.identity(reader.context.broker.store.cluster_id).encode()),)
         if options.local:
             headers += ((b"ayder-as-of-index", b"%d" % reader.context.broker.applied_index),)
         if epoch:
