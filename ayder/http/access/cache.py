@@ -109,6 +109,8 @@ class AccessCache:
     def add(self, request: Request, memo: HeadMemo, body_limit: int) -> None:
         """Cache the route and the token of a request that has passed all checks."""
         principal, match, path, headers = request.principal, request.route, request.path, request.headers
+        if b"authorization" not in headers:  # a ticket is valid for one URL and a short time, so it is checked every time
+            return
         if not principal.has_token or b"x-force-overload" in headers or needs_inspection(headers):
             return
         action, resource = required_scope(match)

@@ -126,15 +126,21 @@ def event(kind: str, details: Mapping[str, object]) -> bytes:
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(details))
 
 
-def event_stream(feed: Feed[Any], slot: StreamSlot) -> Response:
-    """Return a response that streams ``feed`` and releases ``slot`` when it ends."""
-    return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, slot).run)
+def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"") -> Response:
+    """Return a response that streams ``feed`` and releases ``slot`` when it ends.
+
+    Pass ``start_id`` if the same URL would start at a later position next time. It is sent in a ``start`` event, so that a client
+    that reconnects before its first record misses nothing. Some clients ignore an id in an event without data.
+    """
+    opening = _RETRY + (b"id: %b\n%b" % (start_id, event("start", {})) if start_id else b"")
+    return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, slot, opening).run)
 
 
 class _Subscriber:
     """The send loop of one event stream."""
 
-    def __init__(self, feed: Feed[Any], slot: StreamSlot) -> None:
+    def __init__(self, feed: Feed[Any], slot: StreamSlot, opening: bytes) -> None:
+        self._opening = opening
         self._feed = feed
         self._slot = slot
 
@@ -144,7 +150,7 @@ class _Subscriber:
         offload = send.offload if isinstance(send, OffloadingSender) else None
         feed.join()
         try:
-            await self._send(send, _RETRY)
+            await self._send(send, self._opening)
             while not (reason := feed.end_reason):
                 chunk = await feed.next()
                 if chunk is not None:

@@ -100,6 +100,10 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
         """Return whether there are records between ``position`` and the frontier (the limit for subscribers' reads)."""
 
     @abstractmethod
+    def id_before(self, position: S) -> bytes:
+        """Return the event id that resumes a stream at ``position``."""
+
+    @abstractmethod
     def skip(self, position: S) -> Skip[S] | None:
         """Return the gap that retention has left at ``position``, or ``None`` if there is none."""
 
@@ -179,12 +183,15 @@ class PartitionHub(Hub[int, int]):
     def has_more(self, position: int) -> bool:
         return position < self.frontier
 
+    def id_before(self, position: int) -> bytes:
+        return b"%b%d" % (self._id_prefix, position - 1)
+
     def skip(self, position: int) -> Skip[int] | None:
         """Return the gap at ``position``, if any. Its event id makes a resumed stream begin at the log start."""
         start = self.partition.log_start_offset
         if position >= start:
             return None
-        return Skip(start, b"%b%d" % (self._id_prefix, start - 1), {"from": position, "log_start_offset": start})
+        return Skip(start, self.id_before(start), {"from": position, "log_start_offset": start})
 
     def from_memory(self, start: int, limit_bytes: int) -> Unencoded[int] | None:
         page = self.fetcher.from_memory(self.partition, start, self._records(start), limit_bytes)

@@ -28,6 +28,9 @@ class TopicHub(Hub[tuple[int, ...], TopicPosition]):
     def has_more(self, position: TopicPosition) -> bool:
         return position.is_before(self.frontier)
 
+    def id_before(self, position: TopicPosition) -> bytes:
+        return self._cursors.cursor(position)
+
     def skip(self, position: TopicPosition) -> Skip[TopicPosition] | None:
         """Return the gap in the first partition in which retention deleted unsent records, if any."""
         offsets = position.within(len(self._cursors.partitions))

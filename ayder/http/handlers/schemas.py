@@ -108,7 +108,8 @@ def _schema(context: Context, found: Registered | None, missing: str) -> dict[st
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, missing)
     content, rule = found.content, context.schemas.directory().subjects[found.name].compatibility
     fields = {"name": found.name, "version": found.version, "id": found.id, "type": content.type, "schema": content.text}
-    return {"ok": True, **fields, "message": content.message, "compatibility": rule}
+    confluent_type = "AVRO" if content.type == "avro" else "PROTOBUF"  # without it, Confluent's clients assume Avro
+    return {"ok": True, **fields, "message": content.message, "compatibility": rule, "schemaType": confluent_type}
 
 
 def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:

@@ -16,7 +16,7 @@ import msgspec
 from ayder import __version__
 from ayder.formats.csv_numbers import DECIMALS
 from ayder.http.errors import STATUS
-from ayder.http.handlers import erase, topics, transactions
+from ayder.http.handlers import erase, tickets, topics, transactions
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
@@ -172,6 +172,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/consume/{topic}/{group}/{partition}"): _READ,
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
+    ("POST", "/tickets"): OperationSpec(
+        reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+    ),
     ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
@@ -429,7 +432,7 @@ def _operation(route: Route, entry: OperationSpec, body_schema: Schema | None) -
     if body_schema is not None:
         operation["requestBody"] = {"required": entry.body_required, "content": {_JSON: {"schema": body_schema}}}
     elif entry.raw_bodies:
-        content: Schema = {kind: {} for kind in entry.raw_bodies}
+        content: Schema = {kind: {"schema": {"type": "string", "format": "binary"}} for kind in entry.raw_bodies}
         operation["requestBody"] = {"required": entry.body_required, "content": content}
     return operation
 

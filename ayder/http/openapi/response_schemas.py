@@ -246,11 +246,12 @@ RESPONSES: Final[dict[str, Schema]] = {
         },
         _LOCAL,
     ),
+    "Ticket": _fields({**_OK, "url": text("The stream's URL with the ticket"), "ticket": text(), "expires_at_ms": integer()}),
     "Schema": _fields(
         {
             **_OK, "name": text(), "version": _VERSION, "id": _SCHEMA_ID, "type": text(choices=("avro", "proto")),
             "schema": text("The schema text, as registered"), "message": _nullable(text("Protobuf only: the message type")),
-            "compatibility": _COMPATIBILITY,
+            "compatibility": _COMPATIBILITY, "schemaType": text("`type` for Confluent's clients", choices=("AVRO", "PROTOBUF")),
         },
         _LOCAL,
     ),

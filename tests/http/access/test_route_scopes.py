@@ -37,6 +37,7 @@ SCHEMA = {"type": "avro", "schema": '"int"'}
 COMMIT = {"topic": "t", "group": "g", "partition": 0, "offset": 0}
 BODIES = {
     "POST /broker/commit": COMMIT,
+    "POST /tickets": {"url": "/broker/topics/t/records"},
     "POST /broker/transaction": {"operations": [{"put": {"namespace": "n", "key": "k", "value": "v"}}, {"commit": COMMIT}]},
     "POST /broker/groups/{group}/reset": {"topic": "t", "to": "earliest"},
     "PUT /broker/queue/{topic}/{group}": {"dead_letter": "dead"},
@@ -48,6 +49,7 @@ BODIES = {
 }
 UNNAMED = {
     "GET /broker/topics", "GET /broker/groups", "GET /broker/groups/{group}", "DELETE /broker/groups/{group}", "GET /kv",
+    "POST /tickets",
     "GET /streams", "GET /streams/{name}", "POST /streams/{name}/pause", "POST /streams/{name}/resume", "DELETE /streams/{name}",
 }  # fmt: skip
 """Requests that name no topic or namespace, so that a token without any scope for them is told the bare action."""

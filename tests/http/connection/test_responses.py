@@ -30,9 +30,11 @@ def test_the_parsed_request_matches_the_bytes_sent() -> None:
     assert seen.received_ns > 0
 
 
-def test_trailers_never_become_headers() -> None:
+@pytest.mark.parametrize("offer", [b"", b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AAMAAABk\r\n"])
+def test_a_chunked_body_is_read_despite_an_upgrade_offer_and_trailers_never_become_headers(offer: bytes) -> None:
     client = Client.open()
-    client.send(b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n1\r\na\r\n0\r\nAuthorization: Bearer x\r\n\r\n")
+    client.send(b"POST / HTTP/1.1\r\nHost: a\r\n%bTransfer-Encoding: chunked\r\n\r\n" % offer)
+    client.send(b"1\r\na\r\n0\r\nAuthorization: Bearer x\r\n\r\n")
     (seen,) = client.application.seen
     assert b"authorization" not in seen.headers
     assert seen.body == b"a"

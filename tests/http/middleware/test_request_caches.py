@@ -92,7 +92,7 @@ class Observed:
     def open(self, request: Request) -> int | Response:
         allowed = self._open(request)
         self.counts["template"] += request.memo is not None
-        self.counts["cached"] += request.header_dict is None  # the full check reads ``headers``
+        self.counts["cached"] += request.header_dict is None and type(allowed) is int  # the full check reads ``headers``
         if isinstance(allowed, Response):
             self.decisions.append(allowed.status)
         else:
@@ -188,7 +188,7 @@ async def test_cached_and_uncached_requests_get_the_same_route_rights_limits_and
     uncached, no_hits = await random_session(seed, NoTemplates(), now)
     for with_caches, without in zip(cached, uncached, strict=True):
         assert with_caches == without
-    assert hits["template"] > 250 and hits["cached"] > 50 and not no_hits.total()
+    assert hits["template"] > 250 and hits["cached"] > 20 and not no_hits.total()
 
 
 # -- cache keys -------------------------------------------------------------------------------------------------

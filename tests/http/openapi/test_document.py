@@ -92,6 +92,7 @@ async def test_responses_match_their_schemas() -> None:
     found, components = operations(doc), doc["components"]["schemas"]
     calls: list[tuple[str, str, str, Any]] = [
         ("POST", "/broker/topics", "/broker/topics", {"name": "t", "partitions": 1}),
+        ("POST", "/tickets", "/tickets", {"url": "/broker/topics/t/records"}),
         ("POST", "/broker/topics/{topic}/produce", "/broker/topics/t/produce?timing=1&receipt=1", b"1"),
         ("POST", "/broker/topics/{topic}/produce-ndjson", "/broker/topics/t/produce-ndjson", b"2\n3"),
         ("GET", "/broker/consume/{topic}/{group}/{partition}", "/broker/consume/t/g/0", b""),

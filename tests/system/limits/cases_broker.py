@@ -161,3 +161,8 @@ def add_learner(api, priority):
         api.ok("POST", "/ha/membership/remove", {"node_id": "learner"})
 
     return Request("/ha/membership/add", body, verify=remove)
+
+
+@case("POST /tickets", length=Range(4096, 40), ttl_ms=Range(3_600_000, 1000))
+def ticket(api, length, ttl_ms):
+    return Request("/tickets", {"url": "/kv/app?watch=1&prefix=".ljust(length, "p"), "ttl_ms": ttl_ms})

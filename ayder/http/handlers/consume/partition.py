@@ -203,7 +203,8 @@ async def _tail(reader: _Reader, resumed: int | None) -> Response:
             offset=start, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
         )  # fmt: skip
     hub = PartitionHub(context.broker, context.fetcher, partition)
-    return tail_response(context, hub, start, reader.options.max_bytes, b64=reader.options.b64)
+    start_from = reader.options.start if resumed is None else ""
+    return tail_response(context, hub, start, reader.options.max_bytes, b64=reader.options.b64, start_from=start_from)
 
 
 # -- start offset -------------------------------------------------------------------------------------------------

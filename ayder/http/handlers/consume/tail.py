@@ -24,7 +24,7 @@ from ayder.model.records import topic_of
 __all__ = ["resume_offset", "tail_response"]
 
 MAX_PIECE_BYTES: Final = 64 << 10
-_EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18})")
+_EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 
 
 def resume_offset(request: Request) -> tuple[int, str] | None:
@@ -41,13 +41,15 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
     return int(found[2]) + 1, (found[1] or b"").decode()
 
 
-def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool) -> Response:
+def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "") -> Response:
     """Return a response that streams records from ``start``, in chunks limited by ``limit_bytes``.
 
-    Raise ``AyderError`` (overloaded) if too many streams are open.
+    ``start_from`` is the ``from`` parameter, if it determined ``start``. Raise ``AyderError`` (overloaded) if too
+    many streams are open.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
-    return event_stream(feed, context.stream_limiter.acquire())
+    is_relative = start_from.startswith(("latest", "tail:"))
+    return event_stream(feed, context.stream_limiter.acquire(), hub.id_before(start) if is_relative else b"")
 
 
 class _Records(Feed[S], Generic[S]):

@@ -146,7 +146,8 @@ async def _fetch(reader: _Reader) -> Response:
 async def _tail(reader: _Reader) -> Response:
     context, options = reader.context, reader.options
     hub = TopicHub(context.broker, context.fetcher, reader.cursors)
-    return tail_response(context, hub, await _start(reader), options.max_bytes, b64=options.b64)
+    start_from = options.start if reader.start is None else ""
+    return tail_response(context, hub, await _start(reader), options.max_bytes, b64=options.b64, start_from=start_from)
 
 
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:

@@ -21,6 +21,7 @@ from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import DIGEST_BYTES, encode_headers
 
 __all__ = [
+    "CLOUDEVENTS_BATCH",
     "ProduceHead",
     "ProduceOptions",
     "by_partition",
@@ -34,6 +35,7 @@ __all__ = [
     "record_headers",
 ]
 
+CLOUDEVENTS_BATCH = b"application/cloudevents-batch+json"
 _UNSET = frozenset({b'""', b"undefined", b"null", b"None"})
 """Strings that clients send for an unset variable. As idempotency keys, they would make distinct requests look like retries."""
 _HEADER_PREFIX = b"ayder-header-"
@@ -134,7 +136,7 @@ class ProduceHead(msgspec.Struct, frozen=True, gc=False):
     options: ProduceOptions
     idempotency_key: bytes
     headers: bytes
-    """The encoded record headers of a single-record request."""
+    """The encoded record headers that the request gives to its record, or to every record of its batch."""
 
 
 class _RecordHeaders(msgspec.Struct, frozen=True):
@@ -146,11 +148,12 @@ class _RecordHeaders(msgspec.Struct, frozen=True):
     others: dict[bytes, int]
 
 
-def _locate_record_headers(context: Context, memo: HeadMemo) -> _RecordHeaders:
+def _locate_record_headers(context: Context, request: Request, memo: HeadMemo) -> _RecordHeaders:
     groups = memo.groups
     found = {
         name: at for name, at in groups.items() if name.startswith(_HEADER_PREFIX) or name in (b"traceparent", b"tracestate")
     }
+    found |= {name: groups[name] for name in _cloudevent_names(request.headers)}  # the memo is specific to a Content-Type
     if list(found) == [b"traceparent"] and context.config.topics.max_headers_per_record > 0:
         return _RecordHeaders(groups.get(b"idempotency-key", 0), groups[b"traceparent"], {})
     return _RecordHeaders(groups.get(b"idempotency-key", 0), 0, found)
@@ -166,7 +169,7 @@ def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead
     else:
         groups: _RecordHeaders | None = memo.record_headers
         if groups is None:
-            groups = memo.record_headers = _locate_record_headers(context, memo)
+            groups = memo.record_headers = _locate_record_headers(context, request, memo)
         if idempotency_key or groups.idempotency_key:
             idempotency_key = idempotency_key_of(context, idempotency_key or request.captures[groups.idempotency_key], {})
         if groups.traceparent:
@@ -186,7 +189,7 @@ def _captured(request: Request, groups: dict[bytes, int]) -> dict[bytes, bytes]:
 
 
 def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
-    """Parse the head of a batch, whose request headers do not become record headers. Raises ``AyderError``."""
+    """Parse the head of a batch. Its trace context describes the request, so the records do not get it. Raises ``AyderError``."""
     options = produce_options(context, request.query)
     idempotency_key = idempotency_key_of(context, options.idempotency_key or request.header(b"idempotency-key") or b"", {})
     if options.delivery:
@@ -196,11 +199,15 @@ def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHea
             "applies to single records only; in a batch of typed records, give each record the header "
             f'"{name}":"{value.decode()}"',
         )
-    return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, b"")
+    given = {name: value for name, value in request.headers.items() if name.startswith((_HEADER_PREFIX, b"ce-"))}
+    if request.headers.get(b"content-type", b"").lower().startswith(CLOUDEVENTS_BATCH):
+        given[b"content-type"] = b"application/cloudevents+json"
+    headers = encode_headers(record_headers(context, given)) if given else b""
+    return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, headers)
 
 
 def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple[str, bytes], ...]:
-    """Return the record headers given by the request's ``Ayder-Header-NAME`` and trace context headers.
+    """Return the record headers given by the request's ``Ayder-Header-NAME``, CloudEvents and trace context headers.
 
     Raises ``AyderError`` (invalid_request) if they exceed the limits.
     """
@@ -209,8 +216,18 @@ def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple
         for name, value in headers.items()
         if name.startswith(_HEADER_PREFIX)
     ]
+    found += [
+        (name.decode("latin-1"), headers[name]) for name in _cloudevent_names(headers) if _HEADER_PREFIX + name not in headers
+    ]
     own = checked_headers(found, context.config.topics.max_headers_per_record) if found else ()
     return own if b"traceparent" not in headers else _traced(context, headers, own)
+
+
+def _cloudevent_names(headers: dict[bytes, bytes]) -> list[bytes]:
+    """Return the names of the request headers that belong to a CloudEvent (HTTP protocol binding 1.0, section 3)."""
+    if b"ce-specversion" in headers:
+        return [name for name in headers if name.startswith(b"ce-") or name == b"content-type"]
+    return [b"content-type"] if headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents") else []
 
 
 def _traced(context: Context, headers: dict[bytes, bytes], own: tuple[tuple[str, bytes], ...]) -> tuple[tuple[str, bytes], ...]:

@@ -21,13 +21,14 @@ from ayder.broker.rocket import AppendResult, RocketTopic
 from ayder.broker.state.topics import Topic, partition_for_key, partitions_at_first_use
 from ayder.http.context import Context
 from ayder.http.errors import error_response
+from ayder.http.handlers.produce.batch_defaults import encode_lines
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord
 from ayder.http.handlers.produce.options import ProduceHead, ProduceOptions, by_partition, producer_section
 from ayder.http.handlers.produce.responses import RunResult
 from ayder.http.messages import Deferred, Request, Response
 from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.runs import encode_one, encode_records, encode_run
+from ayder.model.runs import encode_one, encode_records
 
 __all__ = ["store_lines", "store_one", "store_records"]
 
@@ -79,9 +80,9 @@ def store_lines(context: Context, request: Request, topic: Topic, head: ProduceH
     """Store a batch of lines at consecutive offsets. If this raises ``AyderError``, nothing was stored."""
     started_ns = time.monotonic_ns()
     live = _live(context, request, topic, head.options, _BATCH)
-    choices = _choices(context, live, topic, head.idempotency_key, head.options.partition, b"")
-    number = _place(live, topic, choices, head.idempotency_key, head.options.partition, b"")
-    run = encode_run(topic.topic_id, number, lines.count, lines.ends, lines.values, gap=lines.gap)
+    choices = _choices(context, live, topic, head.idempotency_key, head.options.partition, head.options.key)
+    number = _place(live, topic, choices, head.idempotency_key, head.options.partition, head.options.key)
+    run = encode_lines(topic.topic_id, number, lines, head)
     producer = producer_section(head.idempotency_key, request.body)
     taken = context.rocket.append_runs(topic, live, ((number, run),), producer)
     return _held(context, _batch_response(live, taken, _optional_fields(head.options, started_ns)))

@@ -19,8 +19,10 @@ from ayder.formats.csv_numbers import DECIMALS, Decimals
 from ayder.formats.csv_rows import delimiter_of
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
+from ayder.http.handlers.produce.batch_defaults import encode_lines, require_repeatable, with_defaults
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, parse_records, split_lines
 from ayder.http.handlers.produce.options import (
+    CLOUDEVENTS_BATCH,
     ProduceHead,
     by_partition,
     most_extreme_partition,
@@ -36,7 +38,7 @@ from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.runs import encode_one, encode_records, encode_run
+from ayder.model.runs import encode_one, encode_records
 from ayder.model.work_meter import WorkMeter
 
 __all__ = ["ROUTES"]
@@ -109,6 +111,8 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
     require_ready(context)
     content_type = (request.header(b"content-type") or b"").split(b";")[0].strip().lower()
     head = produce_head(context, request, parameters[0])
+    if content_type == CLOUDEVENTS_BATCH:
+        content_type = b"application/json"
     topics = context.config.topics
     if request.body.startswith(_COMPRESSED_MAGIC):
         raise AyderError(
@@ -183,6 +187,7 @@ class _LinesSubmission(Submission):
 
     def __init__(self, context: Context, request: Request, head: ProduceHead, lines: Lines) -> None:
         super().__init__(context, request, head)
+        require_repeatable(context.config, head, lines.count)
         self._lines = lines
 
     def submit(self, topic: Topic) -> Deferred:
@@ -193,13 +198,12 @@ class _LinesSubmission(Submission):
         number = self.first_partition(topic)
         write_ack = LinesAck.start(context, head.options.ack, topic.write_mode, number)
         producer = producer_section(head.idempotency_key, self._request.body)
-        run = encode_run(topic.topic_id, number, lines.count, lines.ends, lines.values, gap=lines.gap, producer=producer)
+        run = encode_lines(topic.topic_id, number, lines, head, producer)
         context.broker.produce_run(topic.partitions[number].uid, run, write_ack)
         return write_ack
 
     def first(self) -> tuple[int | None, bytes]:
-        """Return the requested partition and an empty key, because lines have no record keys."""
-        return self._head.options.partition, b""
+        return self._head.options.partition, self._head.options.key
 
     def values(self) -> Sequence[bytes]:
         return self._lines.each()
@@ -221,7 +225,7 @@ class _TypedSubmission(Submission):
 
     def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
         super().__init__(context, request, head)
-        self._records = records
+        self._records = with_defaults(context.config, head, records)
         self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
 
     def respond_typed(self) -> Answer:

@@ -125,7 +125,7 @@ async def test_start_positions(mock_clock: trio.testing.MockClock) -> None:
         assert resumed.offsets == [2, 3, 4]
 
 
-@pytest.mark.parametrize("raw", [b"x", b"-1", b"1.0", b"1 2", b"99999999999999999999"])
+@pytest.mark.parametrize("raw", [b"x", b"-2", b"1.0", b"1 2", b"99999999999999999999"])
 async def test_an_invalid_last_event_id_is_400(raw: bytes, mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         reply = await t.client.call("GET", "/broker/consume/t/g/0", headers={**EVENT_STREAM, b"last-event-id": raw})

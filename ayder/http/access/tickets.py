@@ -1,0 +1,101 @@
+"""Stream tickets: short-lived credentials that go in a URL, for clients such as a browser's EventSource that cannot send headers.
+
+A ticket is ``u64 expiry | u8[8] token fingerprint | u8[20] signature`` in base64url. The signature covers the other two fields,
+the token's hash, the path and the parameters that select data, so a ticket opens one stream with the rights of the token that
+requested it, and dies with that token.
+
+Tickets are not stored. The signing key is random and lives in the replicated KV store, so every node accepts every ticket, and
+the token hashes in a configuration file are not enough to forge one.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import hmac
+import os
+import re
+import struct
+from base64 import urlsafe_b64decode, urlsafe_b64encode
+from typing import Final
+
+import msgspec
+
+from ayder.http.auth import Principal
+from ayder.http.context import Context
+from ayder.http.messages import Request
+from ayder.http.parsing.params import parse_query, wants_stream
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.kv.commands import encode_put, namespace_prefix
+from ayder.model.commands import KV_PUT
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["create_signing_key", "has_ticket", "issue_ticket", "redeem_ticket", "signing_key"]
+
+_KV_KEY: Final = namespace_prefix("_tickets") + b"key"
+_FIELDS: Final = struct.Struct(">Q8s")
+_SIGNATURE_BYTES: Final = 20
+_TICKET: Final = re.compile(rb"[A-Za-z0-9_-]{48}")
+_UNSIGNED: Final = frozenset(b"ticket cursor from offset since forward redirect".split())
+"""Parameters that a ticket's holder may change. The start position is among them, because ``Last-Event-ID`` can set it anyway."""
+
+
+def signing_key(context: Context) -> bytes | None:
+    """Return the cluster's signing key, or ``None`` if this node does not have it. Raises ``AyderError`` (keys_damaged)."""
+    store = context.kv.store
+    try:
+        entry = store.get(_KV_KEY)
+    except KvDamaged as damage:
+        store.report(damage)
+        entry = None
+    if entry is None and store.damage:
+        raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the key that signs tickets, is being rebuilt; retry")
+    return None if entry is None else entry.value
+
+
+async def create_signing_key(context: Context) -> None:
+    """Store a new signing key, unless there already is one. Raises ``AyderError``."""
+    context.kv.check_capacity()
+    waiter = CommandWaiter(context.broker.clock_ns() + context.config.http.default_produce_timeout_ms * 1_000_000)
+    context.broker.submit(KV_PUT, encode_put(_KV_KEY, os.urandom(32), 0, 0), waiter)
+    try:
+        await waiter.result()
+    except AyderError as error:
+        if error.code is not ErrorCode.CAS_MISMATCH:
+            raise
+
+
+def issue_ticket(key: bytes, token_digest: bytes, path: bytes, query: bytes, expires_at_ms: int) -> bytes:
+    """Return a ticket for a stream. Raises ``AyderError`` (invalid_request) if the query is malformed."""
+    fields = _FIELDS.pack(expires_at_ms, _fingerprint(token_digest))
+    selection = sorted(item for item in parse_query(query).items() if item[0] not in _UNSIGNED)
+    signed = msgspec.msgpack.encode((fields, token_digest, path, selection))
+    return urlsafe_b64encode(fields + hmac.digest(key, signed, "sha256")[:_SIGNATURE_BYTES])
+
+
+def has_ticket(request: Request) -> bool:
+    """Return whether a request relies on a ticket. An ``Authorization`` header takes precedence."""
+    return b"ticket=" in request.query and b"ticket" in parse_query(request.query) and b"authorization" not in request.headers
+
+
+def redeem_ticket(context: Context, request: Request, now_ms: int) -> Principal:
+    """Return the principal that issued a request's ticket. Raises ``AyderError`` (unauthorized, keys_damaged)."""
+    if request.method != "GET" or not wants_stream(request.headers.get(b"accept", b"")):
+        raise AyderError(ErrorCode.UNAUTHORIZED, "a ticket only opens an event stream: send GET with 'Accept: text/event-stream'")
+    ticket, key = parse_query(request.query)[b"ticket"], signing_key(context)
+    if key is not None and _TICKET.fullmatch(ticket):
+        expires_at_ms, fingerprint = _FIELDS.unpack_from(urlsafe_b64decode(ticket))
+        for digest, principal in context.authenticator.digests:
+            if _fingerprint(digest) != fingerprint:
+                continue
+            if not hmac.compare_digest(ticket, issue_ticket(key, digest, request.path, request.query, expires_at_ms)):
+                break
+            if now_ms >= expires_at_ms:
+                raise AyderError(ErrorCode.UNAUTHORIZED, "the ticket has expired; request a new one with POST /tickets")
+            context.authenticator.require_local(request.headers)
+            return principal
+    raise AyderError(ErrorCode.UNAUTHORIZED, "the ticket is not valid for this URL, or the token that requested it was removed")
+
+
+def _fingerprint(token_digest: bytes) -> bytes:
+    return hashlib.sha256(token_digest).digest()[:8]

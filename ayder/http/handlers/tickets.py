@@ -1,0 +1,72 @@
+"""Handler for ``POST /tickets``, which exchanges a token for a URL that opens one event stream (``access/tickets.py``)."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+from urllib.parse import quote
+
+import msgspec
+
+from ayder.http.access.route_scopes import require_scope
+from ayder.http.access.tickets import create_signing_key, issue_ticket, signing_key
+from ayder.http.context import Context, require_ready
+from ayder.http.handlers.consume import partition, topic
+from ayder.http.handlers.kv import routes as kv
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Match, Route, Router, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.runtime import clocks
+
+__all__ = ["ROUTES", "TicketBody"]
+
+_STREAMS: Final = Router(route for route in (*partition.ROUTES, *topic.ROUTES, *kv.ROUTES) if route.method == "GET")
+_URL_PUNCTUATION: Final = "%/?&=:@!$()*+,;"
+"""The characters that browsers leave as they are. Others are escaped, so that the signed path is the one that they send."""
+
+
+class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``POST /tickets``."""
+
+    url: Annotated[str, msgspec.Meta(max_length=4096)]
+    ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 300_000
+
+
+_decode_body = msgspec.json.Decoder(TicketBody).decode
+
+
+def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /tickets``."""
+    body = decode_json(_decode_body, request.body)
+    path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")
+    require_scope(request.principal, _stream_at(path, Query(query)))
+    digest = next((digest for digest, owner in context.authenticator.digests if owner is request.principal), None)
+    if digest is None:
+        raise AyderError(ErrorCode.UNAUTHORIZED, "a ticket stands in for a token, so this request needs one")
+
+    async def run() -> Response:
+        while (key := signing_key(context)) is None:
+            require_ready(context)
+            await create_signing_key(context)
+        expires_at_ms = clocks.wall_clock_ms() + body.ttl_ms
+        ticket = issue_ticket(key, digest, path, query, expires_at_ms)
+        url = b"%b?%b%bticket=%b" % (path, query, b"&" if query else b"", ticket)
+        fields = {"ok": True, "url": url.decode(), "ticket": ticket.decode(), "expires_at_ms": expires_at_ms}
+        return json_response(fields, headers=((b"cache-control", b"no-store"),))
+
+    return Work(run)
+
+
+def _stream_at(path: bytes, query: Query) -> Match:
+    """Return the route of an event stream. Raises ``AyderError`` (invalid_request) if the URL names anything else."""
+    match = _STREAMS.match("GET", path) if path.startswith(b"/") and b"//" not in path else ()
+    if query.text("ticket"):
+        raise invalid("url", "already has a ticket; remove the old one")
+    if isinstance(match, Match) and match.parameters and (match.route not in kv.ROUTES or query.flag("watch")):
+        return match
+    raise invalid(
+        "url", "must be the path and query of an event stream, such as /broker/topics/orders/records or /kv/app?watch=1"
+    )
+
+
+ROUTES = (Route("POST", "/tickets", create_ticket, Scope("subscribe"), summary="Get a URL that opens one event stream"),)
