@@ -161,9 +161,11 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
-        reply="BatchReceipt", raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson"),
+        reply="BatchReceipt",
+        # Client generators that do not know NDJSON need application/octet-stream, which is read in the same way.
+        raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
         parameters=(
-            *_PRODUCE_QUERY,
+            *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
             query("format", text("csv: the body is a CSV file, and each row becomes a record")),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
         ),
