@@ -1,6 +1,8 @@
 """Aggregate functions. Each group of records has one accumulator per measure.
 
-Results are exact. Sums keep integers and decimals separate and are not rounded below 100 significant digits; averages have
+Results are exact, except for the ``approx_`` measures (``streams/sketches.py``).
+
+Sums keep integers and decimals separate and are not rounded below 100 significant digits; averages have
 20. ``min`` and ``max`` compare values as filters do, and order numbers before strings. ``first`` and ``last`` order by event
 time, then by arrival. Percentiles use the nearest-rank method. ``null``, missing fields and unusable values are ignored. With
 no values the result is ``null``, or 0 for ``count`` and ``distinct``.
@@ -18,12 +20,13 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Context, Decimal
 from functools import partial
-from sys import getsizeof
 from typing import Any, Final, Protocol, TypeAlias
 
 from msgspec import Struct
 
 from ayder.streams.expressions import MISSING, comparable
+from ayder.streams.measured_values import finite_or_none, held_bytes, number_of
+from ayder.streams.sketches import DistinctSketch, PercentileSketch
 from ayder.streams.spec import Measure
 
 __all__ = [
@@ -37,7 +40,7 @@ __all__ = [
     "number_of",
 ]
 
-TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99"})
+TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99", "approx_p50", "approx_p95", "approx_p99"})
 """Measures (aggregate functions) that skip non-numeric values."""
 
 _EXACT: Final = Context(prec=100, Emax=999_999, Emin=-999_999, traps=[])
@@ -51,9 +54,6 @@ _MAX_INTEGER_SUM: Final = 10**4000
 """Largest sum returned as an ``int``. Python cannot format integers of over 4,300 digits, so larger sums become ``Decimal``."""
 _NUMBER_BYTES: Final = 48
 _ENTRY_BYTES: Final = 100
-_SIZED: Final = (str, int, Decimal)
-"""Types whose values have no size limit."""
-_SHORT_VALUE_BYTES: Final = 48
 
 
 class Accumulator(Protocol):
@@ -104,21 +104,10 @@ def accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
             return Distinct
         case "p50" | "p95" | "p99":
             return partial(Percentile, int(measure.op[1:]))
-
-
-def held_bytes(value: Any) -> int:
-    """Return the extra memory, in bytes, that a long string or number uses compared with a short value."""
-    return max(getsizeof(value) - _SHORT_VALUE_BYTES, 0) if isinstance(value, _SIZED) else 0
-
-
-def number_of(value: Any) -> int | Decimal | None:
-    """Return a value as a number for sums and percentiles, or ``None`` if it is not numeric."""
-    if type(value) is int:
-        return value
-    if type(value) is bool:
-        return None
-    found = comparable(value)
-    return None if found is None or isinstance(found, str) else found
+        case "approx_distinct":
+            return DistinctSketch
+        case "approx_p50" | "approx_p95" | "approx_p99":
+            return partial(PercentileSketch, int(measure.op[-2:]))
 
 
 class _Count(Struct, gc=False):
@@ -185,25 +174,20 @@ class _Sum(Struct, gc=False):
     def load(self, state: Any) -> None:
         self.count, self.integers, self.decimals = state
 
-    def result(self) -> int | Decimal | None:
+    def result(self) -> Any:
         if not self.count:
             return None
         if self.decimals is None:
             return self.integers if -_MAX_INTEGER_SUM < self.integers < _MAX_INTEGER_SUM else Decimal(self.integers)
-        return _finite(_EXACT.add(self.decimals, Decimal(self.integers)))
+        return finite_or_none(_EXACT.add(self.decimals, Decimal(self.integers)))
 
 
 class _Average(_Sum, gc=False):
     """Computes ``avg``."""
 
-    def result(self) -> int | Decimal | None:
+    def result(self) -> Any:
         total = _Sum.result(self)
-        return None if total is None else _finite(_AVERAGE.divide(Decimal(total), Decimal(self.count)))
-
-
-def _finite(number: Decimal) -> Decimal | None:
-    """Return the number, or ``None`` if it is infinite. Some codecs decode infinities, which JSON cannot represent."""
-    return number if number.is_finite() else None
+        return None if total is None else finite_or_none(_AVERAGE.divide(Decimal(total), Decimal(self.count)))
 
 
 class _Extreme(Struct, gc=False):
@@ -264,7 +248,7 @@ class _Minimum(_Extreme, gc=False):
         return bool(one < other)
 
     def result(self) -> Any:
-        return self.text if self.number is None else _finite_or(self.shown)
+        return self.text if self.number is None else finite_or_none(self.shown)
 
 
 class _Maximum(_Extreme, gc=False):
@@ -275,7 +259,7 @@ class _Maximum(_Extreme, gc=False):
         return bool(one > other)
 
     def result(self) -> Any:
-        return _finite_or(self.shown) if self.text is None else self.text
+        return finite_or_none(self.shown) if self.text is None else self.text
 
 
 class _FirstOrLast(Struct, gc=False):
@@ -331,8 +315,12 @@ class Distinct(Struct, gc=False):
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         if value is MISSING or value is None or isinstance(value, dict | list) or value != value:  # NaNs are all distinct
             return 0
-        key = (value,) if type(value) is bool else Decimal(repr(value)) if type(value) is float else value
-        return self._take(key)
+        return self._take(self.key_of(value))
+
+    @staticmethod
+    def key_of(value: Any) -> Any:
+        """Return the form in which a value is kept, so that ``true`` differs from ``1``."""
+        return (value,) if type(value) is bool else Decimal(repr(value)) if type(value) is float else value
 
     def _take(self, key: Any) -> int:
         tables = self.tables
@@ -410,7 +398,12 @@ class Percentile(Struct, gc=False):
             unsorted = self.unsorted = [*unsorted, number]
         if len(unsorted) >= _CHUNK_NUMBERS:
             self._sort(unsorted)
-        return _NUMBER_BYTES + (0 if isinstance(unsorted, array) else held_bytes(number))
+        return _NUMBER_BYTES if isinstance(unsorted, array) else self.size_of(number)
+
+    @staticmethod
+    def size_of(number: Any) -> int:
+        """Return the estimated memory that a kept number uses, in bytes."""
+        return _NUMBER_BYTES + held_bytes(number)
 
     def _sort(self, unsorted: Numbers) -> None:
         """Sort these numbers and store them as a new chunk."""
@@ -452,11 +445,7 @@ class Percentile(Struct, gc=False):
             self._sort(self.unsorted)
         chunks = self.chunks or []
         count = sum(map(len, chunks))
-        return None if not count else _finite_or(_ranked(chunks, (self.percent * count + 99) // 100 - 1))
-
-
-def _finite_or(number: Any) -> Any:
-    return _finite(number) if isinstance(number, Decimal) else number
+        return None if not count else finite_or_none(_ranked(chunks, (self.percent * count + 99) // 100 - 1))
 
 
 def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:

@@ -1,17 +1,42 @@
-"""Detects query features that release 0.1.0 lacks. A continuous query that uses them would fail on a node of that release."""
+"""Detects query features that older releases lack. A continuous query that uses them would fail on a node of such a release."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ["gated_features"]
+from ayder.streams.rules import SECOND
 
+__all__ = ["STREAMS_LEVEL", "features_of_level_2", "gated_features"]
+
+STREAMS_LEVEL: Final = 2
+"""The feature level at which every member can read version 3 of the rules, approximate measures, and state in chunks."""
 _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 _FRAMED_JSON: Final = ("json", "confluent")
 _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
+
+
+def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the keywords in a valid specification that need ``STREAMS_LEVEL``, possibly repeated."""
+    if definition.get("rules", 0) > SECOND:
+        yield f"rules {definition['rules']}"
+    aggregate = definition.get("aggregate", {})
+    yield from aggregate.keys() & {"order_by", "limit"}  # valid only if empty, but older releases reject unknown fields
+    if _compares_fields(definition.get("filter")):
+        yield "value_field"
+    for measure in aggregate.get("measures", ()):
+        if measure["op"].startswith("approx_"):
+            yield measure["op"]
+
+
+def _compares_fields(condition: Any) -> bool:
+    if isinstance(condition, list):
+        return any(map(_compares_fields, condition))
+    return condition is not None and (
+        "value_field" in condition or any(_compares_fields(condition.get(name)) for name in ("any", "all", "not"))
+    )
 
 
 def gated_features(definition: Any) -> Iterator[str]:

@@ -2,7 +2,8 @@
 
 Pass events to ``feed`` in arrival order, then read the result from ``partners`` and ``unmatched``. A pair has equal keys and
 ``|left time - right time| <= size``. The watermark is the lower of the two sides' latest event times, minus the allowed
-lateness. Events more than ``size`` older than the watermark are late and are dropped, as are events without a key. Composite
+lateness. An event is late if it is more than ``size`` older than the watermark, and also than its own partition's latest
+event time minus the allowed lateness. Late events are dropped, as are events without a key. Composite
 keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1`` differs from ``"1"``.
 
 Events are stored in columns and identified by index, so that 100,000 of them are only a few objects for the garbage
@@ -255,6 +256,8 @@ class WindowedJoin:
         self.unpaired: array[int] | None = None
         """Partners that ``pair_pending`` has not paired with the newest event yet, or ``None`` if none remain."""
         self._newest = (LEFT, 0)
+        self._partition_times: tuple[dict[int, int], dict[int, int]] = ({}, {})
+        """Highest event time by side and partition."""
 
     @property
     def watermark_ms(self) -> int:
@@ -269,9 +272,12 @@ class WindowedJoin:
     def feed(self, side: int, key: JoinKey, time_ms: int, position: Position, body: bytes) -> bool:
         """Add an event whose projected JSON is ``body``. Return false if the event is late."""
         own, other = self.sides[side], self.sides[1 - side]
-        if own.newest_ms is None or time_ms >= own.newest_ms:
-            own.newest_ms = time_ms
-        elif other.newest_ms is not None and time_ms < self.watermark_ms - self._size_ms:
+        partition_ms = self._partition_times[side].get(position[0], time_ms)
+        if time_ms >= partition_ms:
+            self._partition_times[side][position[0]] = time_ms
+            if own.newest_ms is None or time_ms > own.newest_ms:
+                own.newest_ms = time_ms
+        elif other.newest_ms is not None and time_ms < min(self.watermark_ms, partition_ms - self._lateness_ms) - self._size_ms:
             self.late[side] += 1
             return False
         table = self._key_numbers[hash(key) % _TABLES]

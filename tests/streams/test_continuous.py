@@ -18,7 +18,7 @@ from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream
 from ayder.streams.continuous.steps import ContinuousMachine, Effects
-from ayder.streams.continuous.watermark import CombinedWatermark
+from ayder.streams.continuous.watermark import CombinedWatermark, PartitionRead
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import WINDOWS_AT_ONCE, QueryMachine
@@ -225,7 +225,7 @@ def test_a_record_with_many_partners_is_paired_over_several_steps(
             else:
                 at, world.facts = taken, pack(world.machine.step_metadata())
                 world.do(effects)
-            world.machine.advance_clock(0, [False, False])
+            world.machine.advance_clock(0, [])
     found = [row for row in world.rows if not row["key"].startswith("end")]
     assert canonical(found) == canonical(joined(read_join(body), everything))
 
@@ -297,32 +297,34 @@ def test_equal_numbers_share_one_table_row() -> None:
             assert list(effects.table) == [key] and {row.key for row in effects.rows} <= {key}
 
 
-def test_watermark_ignores_idle_sources_and_advances_when_all_are_idle() -> None:
+def reads(*, active: Sequence[int] = (), unread: Sequence[int] = ()) -> list[PartitionRead]:
+    return [PartitionRead(source, 0, source in active, source not in unread) for source in (0, 1)]
+
+
+def test_the_watermark_of_rules_2_ignores_idle_sources_and_advances_when_all_are_idle() -> None:
     clock = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
-    clock.advance_clock(1000, [True, True])
-    clock.observe(0, 50)
-    clock.mark_active(0, 1000)
+    clock.observe(0, 0, 50)
+    clock.advance_clock(1000, reads(active=[0]), None)
     assert clock.dump()[2] is None
-    clock.mark_active(0, 1090)
-    clock.advance_clock(1101, [True, True])
+    clock.advance_clock(1090, reads(active=[0]), None)
+    clock.advance_clock(1101, reads(), None)
     assert clock.value == 45  # the other side had nothing for more than 100 ms
-    clock.observe(1, 20)
-    clock.mark_active(1, 1110)
+    clock.observe(1, 0, 20)
+    clock.advance_clock(1110, reads(active=[1]), None)
     assert clock.value == 45  # never decreases
-    clock.advance_clock(1300, [True, True])
+    clock.advance_clock(1300, reads(), None)
     assert clock.value == 50 + (1300 - 1110 - 100) - 5
     again = CombinedWatermark(2, lateness_ms=5, idle_ms=100)
     again.load(unpack(pack(clock.dump())))
-    again.advance_clock(1300, [True, True])
+    again.advance_clock(1300, reads(), None)
     assert again.value == clock.value
 
 
 def test_a_source_with_unread_records_is_not_idle() -> None:
     clock = CombinedWatermark(2, lateness_ms=0, idle_ms=100)
-    clock.observe(0, 50)
-    clock.mark_active(0, 1000)
-    clock.mark_active(1, 1000)
-    clock.advance_clock(9000, [True, False])
+    clock.observe(0, 0, 50)
+    clock.advance_clock(1000, reads(active=[0, 1]), None)
+    clock.advance_clock(9000, reads(unread=[1]), None)
     assert clock.value is None
 
 

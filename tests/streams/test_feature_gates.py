@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from ayder.streams.feature_gates import gated_features
+from ayder.streams.feature_gates import features_of_level_2, gated_features
 from tests.streams.stream_requests import produce, put
 from tests.support.in_process import running
 
@@ -45,3 +45,23 @@ async def test_new_features_are_rejected_until_every_member_supports_them(monkey
         assert (await put(client, "s", OLD))["created"]
         monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=3)})
         assert (await put(client, "t", by_day))["created"]
+
+
+def test_a_comparison_of_two_fields_needs_feature_level_2() -> None:
+    nested = {"filter": [{"not": {"any": [{"field": "a", "op": "eq", "value_field": "b"}]}}]}
+    assert (list(features_of_level_2(OLD)), list(features_of_level_2(OLD | nested))) == ([], ["value_field"])
+
+
+@pytest.mark.parametrize(
+    "part", [{"rules": 3}, {"rules": 2, "aggregate": {"measures": [{"op": "approx_distinct", "field": "a"}]}}]
+)
+async def test_features_unknown_to_release_0_2_0_raise_the_feature_level(monkeypatch: pytest.MonkeyPatch, part: Any) -> None:
+    levels = {"n2": 1}
+    async with running() as client:
+        await produce(client, "t", {"a": 1})
+        monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
+        refused = await put(client, "s", OLD | part, ok=400)
+        assert (refused["error"], refused["nodes"], client.node.broker.state.level) == ("not_supported", ["n2"], 0)
+        levels["n2"] = 2
+        assert (await put(client, "s", OLD | part))["created"]
+        assert client.node.broker.state.level == 2

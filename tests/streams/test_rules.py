@@ -33,7 +33,7 @@ async def test_a_record_without_the_key_field_has_no_row_in_the_table() -> None:
         await put(client, "s", LATEST)
         status = await until_read(client, "s")
         assert {key: row["n"] for key, row in (await table(client, "latest")).items()} == {"all": 1, "null": 3, '""': 5}
-        assert (status["without_key"], status["rows_out"], status["rules"]) == (3, 6, 2)
+        assert (status["without_key"], status["rows_out"], status["rules"]) == (3, 6, 3)
         assert sorted(row["n"] for row in await records(client, "out")) == [1, 2, 3, 4, 5, 6]
 
 
@@ -89,10 +89,13 @@ async def test_a_query_uses_the_old_rules_while_an_older_member_may_run_it(monke
     """The older member would reject the unknown field and fail the query."""
     async with running() as client:
         await produce(client, "t", {"user": "a"})
-        for version, rules in ((2, 1), (0, 2), (3, 2)):
+        for version, rules in ((2, 1), (0, 2), (3, 2), (4, 3)):
             older = SimpleNamespace(newest_version=version)
             monkeypatch.setattr(type(client.node), "peer_status", lambda _node, older=older: {"n2": older})
-            await put(client, f"s{version}", LATEST)
+            levels = {"n2": version - 2 if version else None}
+            monkeypatch.setattr(client.node.levels, "_member_levels", lambda levels=levels: levels)
+            assert ("warnings" in await put(client, f"s{version}", LATEST)) == (rules < 3)
+            assert client.node.broker.state.level == (2 if rules == 3 else 0)
             stored = json.loads(client.node.broker.state.streams.by_name[f"s{version}"].spec)
             assert stored.get("rules", 1) == rules and ("rules" in stored) == (rules > 1)
 

@@ -17,6 +17,7 @@ async function listView({ page, signal }) {
     [
       { title: "Query", kind: "wide", of: ({ stream }) => h("a", { href: `#/streams/${encodeURIComponent(stream)}` }, stream) },
       { title: "State", of: ({ state }) => badge(state) },
+      { title: "Problem", kind: "wide", of: ({ problem }) => problem ?? "" },
       { title: "Lag", kind: "number", of: ({ lag }) => count(lag), by: ({ lag }) => lag },
     ],
     { key: (input) => input.stream, empty: "No continuous queries yet. Choose New query to create one." },
@@ -97,7 +98,9 @@ function progress(info) {
         .filter(([kind]) => info[kind])
         .map(([kind, name]) => [name, count(info[kind])]),
     ]),
-    info.reason && h("div.notice.failed", {}, h("strong", {}, "Query failed: "), info.reason),
+    info.state === "failed" && h("div.notice.failed", {}, h("strong", {}, "Query failed: "), info.reason),
+    info.dropping &&
+      h("div.notice.forbidden", {}, h("strong", {}, "Query is dropping records: "), "they are missing from its results."),
     info.waits_for && h("div.notice.forbidden", {}, h("strong", {}, "Query is waiting: "), info.waits_for),
   ];
 }

@@ -12,6 +12,7 @@ tracked.
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterable, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final
@@ -29,11 +30,13 @@ from ayder.kv.state_machine import KvEntry, KvStateMachine
 from ayder.model.commands import KV_DELETE, KV_PUT, ErasingStep
 from ayder.model.erasure import Erasure, digest_of
 from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.streams.continuous.group_state import FIRST_CHUNK, owners_of
 from ayder.streams.continuous.join import ContinuousJoin, keys_of_event
 from ayder.streams.continuous.plan import decode_spec
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped, key_paths, table_of
 from ayder.streams.continuous.steps import MAX_STEP_CHANGES
 from ayder.streams.json_rows import stored_text_of, text_of
+from ayder.streams.scheduler import SLICE_S
 from ayder.streams.state_codec import pack, unpack
 
 __all__ = ["StateEraser", "StepRejected", "state_pages"]
@@ -132,18 +135,22 @@ class StateEraser:
                 await trio.lowlevel.checkpoint()
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
-        mark = mark_key(self.stream.incarnation)
+        mark, owners = mark_key(self.stream.incarnation), set[int]()
         for entries in state_pages(self.store, state_prefix(self.stream.incarnation)):
+            pause_at = time.perf_counter() + SLICE_S
             for entry in entries:
                 if entry.key == mark:
                     continue
-                values, *other_fields, accumulated = unpack(entry.value)
-                if erased.matches_any(values):
+                stored = unpack(entry.value)
+                clean = _clean_group if _number(entry.key) < FIRST_CHUNK else _clean_chunk
+                kept = clean(stored, ops, erased, owners)
+                if kept is None:
                     await self._add((KV_DELETE, encode_delete(entry.key, ANY_VERSION)))
-                    continue
-                kept = tuple([_without(op, state, erased) for op, state in zip(ops, accumulated, strict=True)])
-                if kept != accumulated:
-                    await self._add((KV_PUT, encode_put(entry.key, pack((values, *other_fields, kept)), ANY_VERSION, 0)))
+                elif kept != stored:
+                    await self._add((KV_PUT, encode_put(entry.key, pack(kept), ANY_VERSION, 0)))
+                if time.perf_counter() > pause_at:
+                    await trio.lowlevel.checkpoint()
+                    pause_at = time.perf_counter() + SLICE_S
             await trio.lowlevel.checkpoint()
 
     async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
@@ -217,10 +224,26 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
     return erased.matches_any((*row.group.values(), *row.key_parts))
 
 
+def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
+    """Return a group's entry without erased values, or ``None`` to delete it. Add a kept group's chunk owners to ``owners``."""
+    values, start_ms, end_ms, last_ms, count, accumulated, *rest = entry
+    if erased.matches_any(values):
+        return None
+    owners.update(owners_of(entry))
+    kept = tuple([_without(op, state, erased) for op, state in zip(ops, accumulated, strict=True)])
+    return (values, start_ms, end_ms, last_ms, count, kept, *rest)
+
+
+def _clean_chunk(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
+    """Return a chunk without erased values, or ``None`` if its group is gone. All groups must have been cleaned before."""
+    owner, index, values = entry
+    return (owner, index, _without(ops[index], values, erased)) if owner in owners else None
+
+
 def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
     """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
-        case "distinct":
+        case "distinct" | "approx_distinct" if type(state) is tuple:  # a sketch that has become bytes holds no values
             return tuple([one for one in state if type(one) is tuple or not erased.matches_value(one)])
         case "first" | "last":
             return (None, None) if erased.matches_value(state[1]) else state

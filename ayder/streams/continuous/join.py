@@ -17,7 +17,7 @@ from __future__ import annotations
 
 import heapq
 from bisect import bisect_left, bisect_right, insort
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
 from typing import Any, Final
 
@@ -31,16 +31,16 @@ from ayder.streams.continuous.steps import (
     Counters,
     Effects,
     OutRow,
+    StateLimits,
     StepRows,
-    StepTooLarge,
     key_of,
     table_key_of,
 )
-from ayder.streams.continuous.watermark import CombinedWatermark
+from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.event_time import EARLY_1970, time_of
 from ayder.streams.expressions import projection
 from ayder.streams.json_rows import encode_or_null, join_key_fields, join_row, stored_text_of
-from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
+from ayder.streams.machine import ERASED, Batch
 from ayder.streams.state_codec import pack, unpack
 from ayder.streams.windowed_join import LEFT, JoinKey, join_key, key_parts
 
@@ -100,7 +100,7 @@ class ContinuousJoin:
 
     takes_keys = True
 
-    def __init__(self, spec: StreamJoin, left: Codec, right: Codec) -> None:
+    def __init__(self, spec: StreamJoin, left: Codec, right: Codec, limits: StateLimits | None = None) -> None:
         self.stopped_by: str | None = None
         self.counters = Counters()
         self.max_changes = MAX_STEP_CHANGES
@@ -118,7 +118,10 @@ class ContinuousJoin:
         self._missing = b"null" if emit.missing_as == "null" else b"{}"
         self._outer = (kind in ("left", "full"), kind in ("right", "full"))
         """For each side, whether unmatched events are emitted."""
-        self._watermark = CombinedWatermark(2, window.allowed_lateness_ms, spec.idle_ms)
+        self.watermark = input_watermark(rules, 2, window.allowed_lateness_ms, spec.idle_ms)
+        self._horizon_ms: int | None = None
+        """The watermark at which the last event that may be emitted as unmatched expires."""
+        self._limits = limits or StateLimits()
         self._size_ms = window.size_ms
         self._by_key: tuple[dict[JoinKey, list[_Event]], dict[JoinKey, list[_Event]]] = ({}, {})
         """Buffered events by side and join key, sorted by event time."""
@@ -139,14 +142,12 @@ class ContinuousJoin:
 
     @property
     def watermark_ms(self) -> int | None:
-        return self._watermark.value
+        return self.watermark.value
 
     # -- records and time -------------------------------------------------------------------------------------------
-    def mark_active(self, source: int, now_ms: int) -> None:
-        self._watermark.mark_active(source, now_ms)
-
-    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        self._watermark.advance_clock(now_ms, at_end)
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
+        self.counters.date_drops(now_ms)
+        self.watermark.advance_clock(now_ms, reads, self._horizon_ms)
         self._pair_newest(bool)
         self._drop_expired()
 
@@ -187,19 +188,19 @@ class ContinuousJoin:
                     self.in_early_1970 += 1
                 body = b"{}" if project is None else encode_or_null(project(found))
                 record_key = b"" if batch.keys is None else batch.keys[index]
-                self._take(side, key, time_ms, batch.first_offset + index, body, record_key)
+                event = _Event(self._created + 1, side, key, time_ms, batch.first_offset + index, body, record_key)
+                self._take(event, batch.partition)
         counters.records_in += taken
         self._drop_expired()
         return taken
 
-    def _take(self, side: int, key: JoinKey, time_ms: int, offset: int, body: bytes, record_key: bytes) -> None:
-        watermark_ms = self._watermark.value
-        if watermark_ms is not None and time_ms < watermark_ms - self._size_ms:
+    def _take(self, event: _Event, partition: int) -> None:
+        watermark_ms = self.watermark.value
+        if watermark_ms is not None and event.time_ms < watermark_ms - self._size_ms:
             self.counters.late += 1
             return
-        self._watermark.observe(side, time_ms)
-        self._created += 1
-        event = self._newest = _Event(self._created, side, key, time_ms, offset, body, record_key)
+        self.watermark.observe(event.side, partition, event.time_ms)
+        self._created, self._newest = event.number, event
         self._keep(event)
         self._changed[event.number] = event
         self._unpaired, self._paired = self._partners(event)[::-1], 0
@@ -209,6 +210,9 @@ class ContinuousJoin:
         insort(self._by_key[event.side].setdefault(event.key, []), event, key=_order)
         heapq.heappush(self._by_time, (event.time_ms, event.number, event))
         self._held_bytes += event.held_bytes
+        if self._outer[event.side]:
+            expires_ms = event.time_ms + 2 * self._size_ms + 1
+            self._horizon_ms = expires_ms if self._horizon_ms is None else max(self._horizon_ms, expires_ms)
 
     # -- pairs ------------------------------------------------------------------------------------------------------
     def _partners(self, event: _Event) -> list[_Event]:
@@ -242,7 +246,7 @@ class ContinuousJoin:
 
     def _drop_expired(self) -> None:
         """Evict events that can no longer match, until the step is full."""
-        watermark_ms = self._watermark.value
+        watermark_ms = self.watermark.value
         if watermark_ms is None or self._unpaired:
             return
         events, oldest_ms = self._by_time, watermark_ms - 2 * self._size_ms
@@ -288,16 +292,13 @@ class ContinuousJoin:
             effects.state[number] = None
         self._changed, self._dropped = {}, []
         self.counters.rows_out += len(effects.rows) if self._to_topic else len(effects.table)
-        if self._held_bytes > MEMORY_BYTES:
-            raise StepTooLarge(
-                f"the {len(self._by_time)} records waiting for a match exceed the memory limit of {MEMORY_BYTES} bytes; "
-                "use a smaller window or select fewer fields"
-            )
+        waiting = f"{len(self._by_time)} records waiting for a match"
+        self._limits.check_memory(self._held_bytes, waiting, "use a smaller window or select fewer fields")
         return effects
 
     def step_metadata(self) -> Any:
         paired = (self._paired,) if self._unpaired else ()
-        return (attrs.astuple(self.counters), self._watermark.dump(), self._created, *paired)
+        return (self.counters.dump(self._rules), self.watermark.dump(), self._created, *paired)
 
     def load(self, number: int, state: bytes) -> None:
         side, key, time_ms, stored, body, matched = unpack(state)
@@ -307,11 +308,17 @@ class ContinuousJoin:
     def resume(self, metadata: Any) -> None:
         counters, watermark, self._created, *paired = metadata
         self.counters = Counters(*counters)
-        self._watermark.load(watermark)
+        self.watermark.load(watermark)
         if paired:
             self._newest = next(event for _, number, event in self._by_time if number == self._created)
             self._paired = paired[0]
             self._unpaired = self._partners(self._newest)[self._paired :][::-1]
+
+    def release(self) -> Iterator[None]:
+        while self._by_time:
+            event = self._by_time.pop()[2]
+            self._by_key[event.side].pop(event.key, None)
+            yield
 
     def step_metadata_without(self, numbers: Collection[int]) -> Any:
         """Return the step metadata as it will be once the events with these numbers are deleted.

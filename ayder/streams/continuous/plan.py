@@ -19,7 +19,7 @@ from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of
-from ayder.streams.continuous.steps import ContinuousMachine
+from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
 from ayder.streams.read_options import read_options
 from ayder.streams.rules import FIRST
 from ayder.streams.spec import Source
@@ -42,13 +42,13 @@ def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
     return read_stream({"rules": FIRST, **_decode(text)})
 
 
-async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas) -> ContinuousMachine:
+async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas, limits: StateLimits | None = None) -> ContinuousMachine:
     """Build an operator with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
     if isinstance(spec, StreamQuery):
-        return ContinuousQuery(spec, await build_codec(spec.source.decode, "source.decode", schemas, options))
+        return ContinuousQuery(spec, await build_codec(spec.source.decode, "source.decode", schemas, options), limits)
     left = await build_codec(spec.left.decode, "left.decode", schemas, options)
-    return ContinuousJoin(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options))
+    return ContinuousJoin(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options), limits)
 
 
 @attrs.define(slots=True, eq=False)

@@ -6,62 +6,52 @@
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
 
-Each step stores the state of the groups that it changed, keyed by group number. Invariants: the state of a closed window is
-deleted in the step that emits it, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
+Each step stores the groups that it changed (``group_state.py``). Invariants: the groups of a closed window are deleted in
+the step that emits them, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
 """
 
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Any, Final
-
-import attrs
 
 from ayder.formats.lenient_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
+from ayder.streams.continuous.group_state import GroupState, chunked_accumulator_factory
 from ayder.streams.continuous.spec import StreamQuery, is_grouped, key_paths, table_of
 from ayder.streams.continuous.steps import (
     MAX_STEP_CHANGES,
     Counters,
     Effects,
     OutRow,
+    StateLimits,
     StepRows,
     StepTooLarge,
     key_of,
     table_key_of,
     truncate_key,
 )
-from ayder.streams.continuous.watermark import CombinedWatermark
+from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.elements import elements_of
 from ayder.streams.event_time import EARLY_1970, time_of
 from ayder.streams.expressions import MISSING, getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
-from ayder.streams.grouping import Group, Grouping
+from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.rules import FIRST
-from ayder.streams.state_codec import pack, unpack
 
 __all__ = ["ContinuousQuery"]
 
-_MAX_GROUP_BYTES: Final = 1 << 20
+_GROWTH_PER_CHANGE: Final = 4096
+"""A step ends when the groups have grown by this many bytes of memory for each change that it may contain."""
 _MAX_STEP_GROUP_BYTES: Final = 4 << 20
 """Size limit of a step, in bytes. It applies separately to the growth of long values in groups and to closed windows' rows."""
 _NULL: Final = "null"
 """A string value that would look the same as JSON null in a row key, and is therefore quoted in table keys."""
-_OPEN_GROUP_BYTES: Final = 700
-"""Estimated fixed memory per open group, in bytes. Twice the size of its encoded state is added for the accumulators."""
-
-
-def _check_memory(state_bytes: int, groups: int) -> None:
-    if state_bytes * 2 + groups * _OPEN_GROUP_BYTES > MEMORY_BYTES:
-        raise StepTooLarge(
-            f"the {groups} open groups exceed the memory limit of {MEMORY_BYTES} bytes; group by fewer values or use "
-            "shorter windows"
-        )
 
 
 class ContinuousQuery:
@@ -69,7 +59,7 @@ class ContinuousQuery:
 
     takes_keys = False
 
-    def __init__(self, spec: StreamQuery, codec: Codec) -> None:
+    def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
         self.stopped_by: str | None = None
         self.counters = Counters()
         self.max_changes = MAX_STEP_CHANGES
@@ -84,13 +74,20 @@ class ContinuousQuery:
         self._rules = spec.rules
         self._group_names = field_names(spec.aggregate.group_by, spec.rules)
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
-        self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True) if is_grouped(spec) else None
+        self._is_grouped = is_grouped(spec)
+        self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=chunked_accumulator_factory)
+        self._limits = limits or StateLimits()
+        self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._elements = elements_of(spec.aggregate, window, spec.rules)
         self._time_of = None
         if window is not None and window.time_field is not None:
             self._time_of = time_of(window.time_field, window.time_unit, spec.rules, window.time_zone)
         self._windowed = window is not None and window.type != "all"
-        self._watermark = CombinedWatermark(1, (window.allowed_lateness_ms or 0) if window is not None else 0, spec.idle_ms)
+        self._has_sessions = window is not None and window.type == "session"
+        lateness_ms = 0 if window is None else window.allowed_lateness_ms or 0
+        self.watermark = input_watermark(spec.rules, 1, lateness_ms, spec.idle_ms)
+        self._last_end_ms: int | None = None
+        """The latest end of any stored window."""
         self._to_topic = spec.into.topic is not None
         self._to_table = table_of(spec) is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=self._to_table)
@@ -99,30 +96,24 @@ class ContinuousQuery:
         """Groups whose windows have closed and that have not been emitted yet."""
         self._has_backlog = False
         """Whether the last step was too large to emit all closed groups. They are emitted before more records are read."""
-        self._shown_bytes_before = 0
-        """Value of ``Grouping.shown_bytes`` at the start of this step."""
-        self._state_sizes: dict[int, int] = {}
-        """Size in bytes of each open group's encoded state, by group number."""
-        self._state_bytes = 0
-        """Sum of ``_state_sizes``."""
+        self._shown_bytes_before = self._memory_bytes_before = 0
+        """Values of ``Grouping.shown_bytes`` and ``Grouping.memory_bytes`` at the start of this step."""
         self._table_keys: dict[int, bytes] = {}
-        """Table key of each group, by group number. The key changes when a session is extended to an earlier start."""
+        """Table key of each session, by group number. The key changes when a session is extended to an earlier start."""
 
     @property
     def watermark_ms(self) -> int | None:
-        return self._watermark.value if self._windowed else None
+        return self.watermark.value if self._windowed else None
 
     # -- records and time -------------------------------------------------------------------------------------------
-    def mark_active(self, source: int, now_ms: int) -> None:
-        self._watermark.mark_active(source, now_ms)
-
-    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
+        self.counters.date_drops(now_ms)
         if self._windowed:
-            self._watermark.advance_clock(now_ms, at_end)
+            self.watermark.advance_clock(now_ms, reads, self._last_end_ms if self._to_topic else None)
             self._take_closed()
 
     def feed(self, batch: Batch) -> int:
-        decode, accepts, counters, grouping = self.codecs[0].decode, self._accepts, self.counters, self._grouping
+        decode, accepts, counters = self.codecs[0].decode, self._accepts, self.counters
         taken, slice_ended, elements = 0, batch.slice_ended, self._elements
         for index, value in enumerate(batch.values):
             if taken and slice_ended():
@@ -144,22 +135,27 @@ class ContinuousQuery:
             if type(found) is not dict:
                 counters.undecodable += 1
             elif fits:
-                if grouping is None:
+                if not self._is_grouped:
                     self._emit(batch, index, found)
                 else:
                     for one in grouped:
-                        self._group(grouping, one, batch.times[index])
+                        self._group(one, batch.partition, batch.times[index])
         counters.records_in += taken
         if self._windowed:
             self._take_closed()
         return taken
 
     def _is_full(self) -> bool:
-        if self._grouping is None:
+        if not self._is_grouped:
             return self._rows.is_full(self.max_changes)
-        if self._has_backlog or self._grouping.shown_bytes - self._shown_bytes_before >= _MAX_STEP_GROUP_BYTES:
-            return True
-        return len(self._grouping.changed) >= self.max_changes or len(self._closed) >= self.max_changes
+        grouping = self._grouping
+        return (
+            self._has_backlog
+            or len(grouping.changed) >= self.max_changes
+            or len(self._closed) >= self.max_changes
+            or grouping.shown_bytes - self._shown_bytes_before >= _MAX_STEP_GROUP_BYTES
+            or grouping.memory_bytes - self._memory_bytes_before >= self.max_changes * _GROWTH_PER_CHANGE
+        )
 
     def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
         if self._project is None and self._is_json:
@@ -176,7 +172,7 @@ class ContinuousQuery:
                 table_key = table_key_of(key, self._rules)
         self._rows.add(OutRow(key, value, batch.partition, table_key))
 
-    def _group(self, grouping: Grouping, found: dict[str, Any], timestamp_ms: int) -> None:
+    def _group(self, found: dict[str, Any], partition: int, timestamp_ms: int) -> None:
         time_ms = timestamp_ms if self._time_of is None else self._time_of(found, timestamp_ms)
         if time_ms is None:
             self.counters.without_time += 1
@@ -184,67 +180,88 @@ class ContinuousQuery:
         if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
             self.in_early_1970 += 1
         if not self._windowed:
-            grouping.feed(found, time_ms, None)
+            self._grouping.feed(found, time_ms, None)
         else:
-            if not grouping.feed(found, time_ms, self._watermark.value):
+            if not self._grouping.feed(found, time_ms, self.watermark.value):
                 self.counters.late += 1
-            self._watermark.observe(0, time_ms)
+            self.watermark.observe(0, partition, time_ms)
 
     def _take_closed(self) -> None:
         """Move a limited number of closed groups from the grouping to ``_closed``."""
-        assert self._grouping is not None
-        if self._watermark.value is not None:
-            self._closed += self._grouping.advance_watermark(self._watermark.value, at_most=WINDOWS_AT_ONCE)
+        if self.watermark.value is not None:
+            self._closed += self._grouping.advance_watermark(self.watermark.value, at_most=WINDOWS_AT_ONCE)
 
     # -- steps ------------------------------------------------------------------------------------------------------
     @property
     def has_effects(self) -> bool:
         grouping = self._grouping
-        if grouping is None:
-            return len(self._rows) > 0
-        return bool(self._closed or grouping.changed or grouping.absorbed)
+        return bool(len(self._rows) or self._closed or grouping.changed or grouping.absorbed or self._state.garbage)
 
     @property
     def waits_for_time(self) -> bool:
-        return self._windowed and self._grouping is not None and bool(self._closed or self._grouping.groups)
+        return self._windowed and bool(self._closed or self._grouping.groups)
 
     def take(self) -> Effects:
-        effects = self._rows.take() if self._grouping is None else self._take_groups(self._grouping)
+        effects = self._take_groups() if self._is_grouped else self._rows.take()
         self.counters.rows_out += len(effects.rows) if self._to_topic else len(effects.table)
         return effects
 
-    def _take_groups(self, grouping: Grouping) -> Effects:
-        effects = Effects()
-        for number in grouping.absorbed:
+    def _take_groups(self) -> Effects:
+        effects, grouping, state = Effects(), self._grouping, self._state
+        for number, into in grouping.absorbed.items():
             if number in self._table_keys:
-                effects.table[self._table_keys[number]] = None
-            self._forget(number, effects)
+                effects.table[self._table_keys.pop(number)] = None
+            state.absorb(number, into)
+            state.delete(number, effects.state)
         grouping.absorbed.clear()
+        self._shown_bytes_before, self._memory_bytes_before = grouping.shown_bytes, grouping.memory_bytes
+        self._emit_closed(effects)
         # One large value can be part of a thousand groups, so sizes are checked while the step is built.
-        row_bytes = saved_bytes = 0
-        self._has_backlog, self._shown_bytes_before = False, grouping.shown_bytes
+        max_memory_bytes = state.memory_bytes + MEMORY_BYTES
+        for group in grouping.changed.values():
+            state.save(group, effects.state)
+            if state.memory_bytes > max_memory_bytes:
+                raise StepTooLarge(f"one record adds more than {MEMORY_BYTES} bytes to the groups; use fewer windows or measures")
+            self._extend_horizon(group)
+            self._show(group, effects, final=not self._windowed)
+        if grouping.changed and not self._closed:  # closed groups are about to free their memory
+            self._check_limits()
+        grouping.changed.clear()
+        state.collect_garbage(self.max_changes, effects.state)
+        if self._windowed:
+            self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
+        return effects
+
+    def _emit_closed(self, effects: Effects) -> None:
+        """Emit and delete as many closed groups as fit in the step."""
+        changed, row_bytes = self._grouping.changed, 0
+        self._has_backlog = False
         for _ in range(min(len(self._closed), self.max_changes)):
             # Leaving a changed group for later would not make the step smaller, as its state would have to be saved.
-            if row_bytes >= _MAX_STEP_GROUP_BYTES and self._closed[0].number not in grouping.changed:
+            if row_bytes >= _MAX_STEP_GROUP_BYTES and self._closed[0].number not in changed:
                 self._has_backlog = True
                 break
             group = self._closed.popleft()
-            grouping.changed.pop(group.number, None)
+            changed.pop(group.number, None)
             row_bytes += self._show(group, effects, final=True)
             self._table_keys.pop(group.number, None)
-            self._forget(group.number, effects)
+            self._state.delete(group.number, effects.state)
             if row_bytes > MEMORY_BYTES:
                 break
-        for group in grouping.changed.values():
-            saved_bytes += self._save(group, effects)
-            _check_memory(saved_bytes, grouping.groups)
-            self._show(group, effects, final=not self._windowed)
-        grouping.changed.clear()
-        if self._windowed:
-            self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
-        closed_bytes = sum(self._state_sizes.get(group.number, 0) for group in self._closed) if self._has_backlog else 0
-        _check_memory(self._state_bytes - closed_bytes, grouping.groups)
-        return effects
+
+    def _extend_horizon(self, group: Group) -> None:
+        if group.end_ms is not None and (self._last_end_ms is None or group.end_ms > self._last_end_ms):
+            self._last_end_ms = group.end_ms
+
+    def _check_limits(self) -> None:
+        groups, limits = self._grouping.groups, self._limits
+        if groups > limits.max_groups:
+            raise StepTooLarge(
+                f"the query has more than {limits.max_groups} open groups; raise streams.max_groups and resume the query, or "
+                "use shorter windows or fewer group values"
+            )
+        advice = "use shorter windows, fewer group values, or approx_distinct and approximate percentiles"
+        limits.check_memory(self._state.memory_bytes, f"open groups ({groups})", advice)
 
     def _show(self, group: Group, effects: Effects, *, final: bool) -> int:
         """Write a group's row to the table and, if ``final`` is true, to the topic. Return the row's size in bytes."""
@@ -259,7 +276,8 @@ class ContinuousQuery:
             if before is not None and before != key and effects.table.get(before) is None:
                 effects.table[before] = None
             effects.table[key] = row
-            self._table_keys[group.number] = key
+            if self._has_sessions:
+                self._table_keys[group.number] = key
         return len(row)
 
     def _key_parts(self, group: Group) -> list[str]:
@@ -278,44 +296,27 @@ class ContinuousQuery:
             text = f"{text}@{group.start_ms}" if text else str(group.start_ms)
         return truncate_key(text.encode())
 
-    def _save(self, group: Group, effects: Effects) -> int:
-        """Add a group's state to the step and return its size in bytes."""
-        state = pack(group.dump())
-        if len(state) > _MAX_GROUP_BYTES:
-            raise StepTooLarge(
-                f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}; use shorter "
-                "windows, or fewer distinct and percentile measures"
-            )
-        effects.state[group.number] = state
-        self._state_bytes += len(state) - self._state_sizes.get(group.number, 0)
-        self._state_sizes[group.number] = len(state)
-        return len(state)
-
-    def _forget(self, number: int, effects: Effects) -> None:
-        """Delete the state of a group that is no longer open."""
-        if number in self._state_sizes:
-            self._table_keys.pop(number, None)
-            self._state_bytes -= self._state_sizes.pop(number)
-            effects.state[number] = None
-
     def step_metadata(self) -> Any:
-        grouping = self._grouping
-        return (attrs.astuple(self.counters), self._watermark.dump(), (0, 0) if grouping is None else grouping.counts)
+        return (self.counters.dump(self._rules), self.watermark.dump(), self._grouping.counts)
 
     def load(self, number: int, state: bytes) -> None:
-        assert self._grouping is not None
-        group = self._grouping.restore(number, unpack(state))
-        self._state_sizes[number] = len(state)
-        self._state_bytes += len(state)
-        if self._to_table:
-            self._table_keys[number] = self._table_key(group)
+        group = self._state.load(number, state)
+        if group is not None:
+            self._extend_horizon(group)
+            if self._to_table and self._has_sessions:
+                self._table_keys[number] = self._table_key(group)
 
     def resume(self, metadata: Any) -> None:
         counters, watermark, counts = metadata
         self.counters = Counters(*counters)
-        self._watermark.load(watermark)
-        if self._grouping is not None:
-            self._grouping.restore_counts(counts)
-            self._shown_bytes_before = self._grouping.shown_bytes
+        self.watermark.load(watermark)
+        self._state.finish_loading()
+        self._grouping.restore_counts(counts)
+        self._shown_bytes_before, self._memory_bytes_before = self._grouping.shown_bytes, self._grouping.memory_bytes
         if self._windowed:
             self._take_closed()
+
+    def release(self) -> Iterator[None]:
+        while self._closed:
+            yield from release_group(self._closed.pop())
+        yield from self._state.release()

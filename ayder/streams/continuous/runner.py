@@ -11,7 +11,7 @@ size; an error ends this task with ``StreamFailed`` (permanent) or ``StreamInter
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Final
 
 import attrs
@@ -20,6 +20,7 @@ import trio
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
 from ayder.broker.erasure_streams import mark_key, pending_erasures, state_prefix
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
@@ -34,6 +35,7 @@ from ayder.model.runs import encode_records
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.erasure import StateEraser, StepRejected, state_pages
+from ayder.streams.continuous.group_state import GroupTooLarge
 from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of
@@ -43,12 +45,15 @@ from ayder.streams.continuous.steps import (
     ContinuousMachine,
     Effects,
     OutRow,
+    StateLimits,
     StepTooLarge,
     truncate_key,
 )
+from ayder.streams.continuous.watermark import PartitionRead
+from ayder.streams.feature_gates import STREAMS_LEVEL
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
-from ayder.streams.scheduler import execute, node_scheduler
+from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
 
 __all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
@@ -98,17 +103,14 @@ async def read_round(
         reader = PartitionReader(fetcher, one.partition, end, with_keys=machine.takes_keys)
         cursors.append(Cursor(one.source, one.number, reader, one.next_offset, max(end, one.next_offset), budget))
     machine.stopped_by = None
+    machine.watermark.track((one.source, one.number) for one in inputs)
     await execute(machine, Merge(cursors), node_scheduler(), trio.current_time() + seconds, machine.codecs)
-    at_end = [True] * (max(one.source for one in inputs) + 1)
-    now = now_ms()
+    reads = []
     for one, cursor in zip(inputs, cursors, strict=True):
-        if cursor.next_offset > one.next_offset:
-            one.next_offset = cursor.next_offset
-            machine.mark_active(one.source, now)
-        if one.next_offset < one.partition.next_offset:
-            at_end[one.source] = False
-    machine.advance_clock(now, at_end)
-    return all(at_end)
+        reads.append(PartitionRead(one.source, one.number, cursor.next_offset > one.next_offset, not cursor.has_more))
+        one.next_offset = max(one.next_offset, cursor.next_offset)
+    machine.advance_clock(now_ms(), reads)
+    return all(one.next_offset >= one.partition.next_offset for one in inputs)
 
 
 @attrs.frozen(eq=False)
@@ -131,12 +133,15 @@ class StreamRunner:
     kv: KvApi
     schemas: Schemas
     row_check: RowCheck
+    levels: FeatureLevels
+    limits: StateLimits
     now_ms: Callable[[], int]
     stream: Stream
     on_step: Callable[[int], None]
     """Called after each applied step with the number of records that the step consumed."""
     trouble: str = ""
     """Why the current step is blocked, or an empty string if it is not."""
+    _machine: ContinuousMachine | None = None
     _seq: int = 0
     """Sequence number of the last applied step."""
     _records_before: int = 0
@@ -159,6 +164,8 @@ class StreamRunner:
                     await self._run_round(parts)
                 except EntryTooLarge as error:
                     parts = await self._begin_with_smaller_steps(parts.machine.max_changes, error)
+                except GroupTooLarge as error:
+                    parts = await self._begin_with_chunks(error)
         except (SpecRefused, StepTooLarge) as error:
             raise StreamFailed(str(error)) from error
         except KvDamaged as damage:
@@ -167,6 +174,12 @@ class StreamRunner:
             if error.code in _PERMANENT:
                 raise StreamFailed(error.message) from error
             raise StreamInterrupted(error.message) from error
+
+    async def release(self) -> None:
+        """Free the operator's state in time slices, because freeing a million groups at once would block the event loop."""
+        machine, self._machine = self._machine, None
+        if machine is not None:
+            await drain(machine.release(), node_scheduler())
 
     # -- start ------------------------------------------------------------------------------------------------------
     async def _apply_erasures(self) -> None:
@@ -181,7 +194,9 @@ class StreamRunner:
         """Build the query and load the state saved by earlier steps."""
         stream = self.stream
         spec = decode_spec(stream.spec)
-        machine = await build_machine(spec, self.schemas)
+        await self.release()
+        limits = attrs.evolve(self.limits, allows_chunks=self.broker.state.level >= STREAMS_LEVEL)
+        machine = self._machine = await build_machine(spec, self.schemas, limits)
         self._seq = seq = stream.seq
         parts = _Parts(spec, machine, inputs_of(self.broker, spec), output_of(self.broker, spec), table_of(spec))
         if stream.facts:
@@ -203,6 +218,16 @@ class StreamRunner:
         parts.machine.max_changes = max(1, max_changes // 4)
         return parts
 
+    async def _begin_with_chunks(self, error: GroupTooLarge) -> _Parts:
+        """Raise the feature level and rebuild the query, after a group outgrew the format that older releases can read."""
+        try:
+            commands = self.levels.require(STREAMS_LEVEL)
+        except AyderError:
+            raise StreamFailed(str(error)) from error
+        for command in commands:
+            await self.broker.execute(command)
+        return await self._begin()
+
     def _restore_offsets(self, inputs: list[Input]) -> None:
         """Position the inputs at the offsets of the last step. Partitions added since then start at 0."""
         read = self.stream.next_offsets
@@ -222,14 +247,18 @@ class StreamRunner:
             parts.inputs.extend(attrs.evolve(one, next_offset=0) for one in new)
 
     async def _load(self, machine: ContinuousMachine) -> None:
-        """Load the operator's saved state from the KV store, a page at a time."""
+        """Load the operator's saved state from the KV store, in time slices."""
         incarnation, metadata = self.stream.incarnation, self.stream.facts
         prefix, mark = state_prefix(incarnation), mark_key(incarnation)
-        for entries in state_pages(self.kv.store, prefix):
-            for entry in entries:
-                if entry.key != mark:
-                    machine.load(int.from_bytes(entry.key[len(prefix) :], "big"), entry.value)
-            await trio.lowlevel.checkpoint()
+
+        def load_entries() -> Iterator[None]:
+            for entries in state_pages(self.kv.store, prefix):
+                for entry in entries:
+                    if entry.key != mark:
+                        machine.load(int.from_bytes(entry.key[len(prefix) :], "big"), entry.value)
+                    yield
+
+        await drain(load_entries(), node_scheduler())
         machine.resume(unpack(metadata))
 
     # -- one round --------------------------------------------------------------------------------------------------

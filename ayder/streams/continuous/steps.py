@@ -9,18 +9,19 @@ saved.
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple, Protocol
 
 import attrs
 
 from ayder.schemas.decoding import Codec
-from ayder.streams.machine import Batch
-from ayder.streams.rules import FIRST, Rules
+from ayder.streams.continuous.watermark import InputWatermark, PartitionRead
+from ayder.streams.machine import MEMORY_BYTES, Batch
+from ayder.streams.rules import FIRST, THIRD, Rules
 
 __all__ = [
     "MAX_RECORD_KEY_BYTES", "MAX_STEP_BYTES", "MAX_STEP_CHANGES", "ContinuousMachine", "Counters", "Effects", "OutRow",
-    "StepRows", "StepTooLarge", "key_of", "table_key_of", "truncate_key",
+    "StateLimits", "StepRows", "StepTooLarge", "key_of", "table_key_of", "truncate_key",
 ]  # fmt: skip
 
 MAX_STEP_CHANGES: Final = 250
@@ -42,6 +43,24 @@ _DIGEST_BYTES: Final = 16
 
 class StepTooLarge(Exception):
     """One record causes more changes than fit in a step, or the state exceeds the operator's memory limit."""
+
+
+@attrs.frozen
+class StateLimits:
+    """Limits of an operator's state. The defaults apply to dry runs."""
+
+    max_groups: int = 1_000_000
+    max_memory_bytes: int = MEMORY_BYTES
+    allows_chunks: bool = True
+    """Whether every member can read the chunks of ``group_state.py``."""
+
+    def check_memory(self, memory_bytes: int, holder: str, advice: str) -> None:
+        """Raise ``StepTooLarge`` if ``memory_bytes`` exceeds the limit."""
+        if memory_bytes > self.max_memory_bytes:
+            raise StepTooLarge(
+                f"the {holder} exceed the memory limit of {self.max_memory_bytes} bytes; raise streams.max_memory_bytes and "
+                f"resume the query, or {advice}"
+            )
 
 
 class OutRow(NamedTuple):
@@ -81,6 +100,28 @@ class Counters:
     late: int = 0
     without_time: int = 0
     without_key: int = 0
+    dropped_at_ms: int = 0
+    """Wall-clock time at which a record was last dropped, or 0 if unknown."""
+    _dated: int = attrs.field(init=False, eq=False)
+    """Value of ``dropped`` at ``dropped_at_ms``."""
+
+    def __attrs_post_init__(self) -> None:
+        self._dated = self.dropped
+
+    @property
+    def dropped(self) -> int:
+        """Number of records that were left out of the output for any reason but the filter."""
+        return self.undecodable + self.late + self.without_time + self.without_key
+
+    def date_drops(self, now_ms: int) -> None:
+        """Set ``dropped_at_ms`` if records were dropped since the last call."""
+        if self.dropped > self._dated:
+            self._dated, self.dropped_at_ms = self.dropped, now_ms
+
+    def dump(self, rules: Rules) -> tuple[int, ...]:
+        """Return the constructor's arguments. Older releases, which may run a query with older rules, expect exactly six."""
+        counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
+        return (*counts, self.dropped_at_ms) if rules >= THIRD else counts
 
 
 class StepRows:
@@ -117,6 +158,7 @@ class ContinuousMachine(Protocol):
 
     stopped_by: str | None
     counters: Counters
+    watermark: InputWatermark
     codecs: Sequence[Codec]
     """One codec per source."""
     max_changes: int
@@ -130,12 +172,8 @@ class ContinuousMachine(Protocol):
         """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
         ...
 
-    def mark_active(self, source: int, now_ms: int) -> None:
-        """Record that a source delivered records at this wall-clock time."""
-        ...
-
-    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
+        """Advance the wall clock after a round of reading, which ``reads`` describes for each input partition."""
         ...
 
     @property
@@ -162,11 +200,15 @@ class ContinuousMachine(Protocol):
         ...
 
     def load(self, number: int, state: bytes) -> None:
-        """Restore one saved group or join event, identified by ``number``. Call this for each of them before ``resume``."""
+        """Restore one entry of the saved state. Call this for each of them, in the order of their numbers, before ``resume``."""
         ...
 
     def resume(self, metadata: Any) -> None:
         """Restore the counters and watermark from the ``step_metadata`` of the last committed step."""
+        ...
+
+    def release(self) -> Iterator[None]:
+        """Free the state incrementally, yielding where the caller may pause. The operator must not be used afterwards."""
         ...
 
 

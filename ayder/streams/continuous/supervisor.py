@@ -10,13 +10,14 @@ from __future__ import annotations
 import logging
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
-from typing import Any, Final
+from typing import Final
 
 import attrs
 import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.erasure_streams import pending_erasures
+from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.kv.api import KvApi
@@ -28,10 +29,10 @@ from ayder.model.errors import AyderError
 from ayder.model.fence import FAILED, RUNNING
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.value_check import SchemaCheck
+from ayder.streams.continuous.health import Progress, StreamHealth, progress_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.runner import StreamFailed, StreamInterrupted, StreamRunner
-from ayder.streams.continuous.steps import Counters
-from ayder.streams.state_codec import unpack
+from ayder.streams.continuous.steps import StateLimits
 
 __all__ = ["Progress", "StreamSupervisor", "progress_of"]
 
@@ -43,22 +44,6 @@ _MAX_BACKOFF_S: Final = 5.0
 _KEYS_DELETED_AT_ONCE: Final = 500
 _PAUSE_BETWEEN_DELETES_S: Final = 0.01
 _STOP_TIMEOUT_S: Final = 5.0
-
-
-@attrs.frozen
-class Progress:
-    """A continuous query's counters and watermark as of its last step."""
-
-    counters: Counters
-    watermark_ms: int | None
-
-
-def progress_of(stream: Stream) -> Progress:
-    """Return a query's progress from the replicated state, which is the same on every node."""
-    if not stream.facts:
-        return Progress(Counters(), None)
-    metadata: Any = unpack(stream.facts)
-    return Progress(Counters(*metadata[0]), metadata[1][2])
 
 
 @attrs.define(slots=True, eq=False)
@@ -87,7 +72,11 @@ class StreamSupervisor:
     kv: KvApi
     schemas: SchemaRegistry
     now_ms: Callable[[], int]
+    levels: FeatureLevels
+    available_bytes: int
+    """Memory available to the node."""
     row_check: RowCheck = attrs.field(init=False)
+    health: StreamHealth = attrs.field(init=False)
     steps: int = 0
     """Number of query steps (atomic updates) applied since the process started, for metrics."""
     records: int = 0
@@ -109,6 +98,11 @@ class StreamSupervisor:
         """Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests."""
         return RowCheck(self.broker, SchemaCheck(self.schemas))
 
+    @health.default
+    def _own_health(self) -> StreamHealth:
+        state = self.broker.state
+        return StreamHealth(lambda: state.streams, self.now_ms)  # installing a snapshot replaces the table
+
     @property
     def running(self) -> int:
         """Number of queries running on this node."""
@@ -118,7 +112,8 @@ class StreamSupervisor:
         """Register the gauges, which are read at each scrape."""
         state = self.broker.state
         supply("ayder_streams", lambda: len(state.streams.by_name))
-        supply("ayder_streams_failed", lambda: sum(one.state == FAILED for one in state.streams.by_name.values()))
+        supply("ayder_streams_failed", self.health.failed)
+        supply("ayder_streams_dropping", self.health.dropping)
         supply("ayder_streams_running", lambda: self.running)
 
     def trouble(self, stream: Stream) -> str:
@@ -155,6 +150,7 @@ class StreamSupervisor:
         async with trio.open_nursery() as nursery:
             while True:
                 self._reconcile(nursery)
+                self.health.refresh()
                 await self._sweep()
                 with trio.move_on_at(next_wake(trio.current_time(), _INTERVAL_S)):
                     await self._poked.wait()
@@ -186,12 +182,15 @@ class StreamSupervisor:
             return False  # skip the query until the KV store is repaired
 
     def _runner_of(self, stream: Stream) -> StreamRunner:
+        settings = self.broker.config.streams
         return StreamRunner(
             broker=self.broker,
             fetcher=self.fetcher,
             kv=self.kv,
             schemas=self.schemas,
             row_check=self.row_check,
+            levels=self.levels,
+            limits=StateLimits(settings.max_groups, min(settings.max_memory_bytes, self.available_bytes // 2)),
             now_ms=self.now_ms,
             stream=stream,
             on_step=self._count_step,
@@ -214,6 +213,7 @@ class StreamSupervisor:
         self._task_ended.set()
         self._task_ended = trio.Event()
         self.poke()
+        await task.runner.release()
 
     def _count_step(self, records: int) -> None:
         self.steps += 1

@@ -1,9 +1,8 @@
-"""The watermark of a continuous query over several sources, some of which may be idle.
+"""The watermark of a continuous query: the event time that all its inputs have reached, minus the allowed lateness.
 
-The watermark is the minimum of the sources' latest event times, minus the allowed lateness. A source that has been read to
-the end and has had no records for ``idle_ms`` is idle, and is ignored so that it does not hold back the others. When all
-sources are idle, event time advances with the wall clock (the latest event time, plus the time since, minus ``idle_ms``), so
-that the last windows close too. A record that arrives after ``idle_ms`` of silence may therefore be late.
+An input that has been read to the end and has had no records for ``idle_ms`` is idle, and no longer holds back the others.
+When all inputs are idle, event time advances with the wall clock (the latest event time, plus the time since, minus
+``idle_ms``), so that the last windows close too. An ``idle_ms`` of 0 disables idleness.
 
 Invariant: the watermark never decreases. See Akidau et al., "Watermarks in Stream Processing Systems" (VLDB 2021), section
 3.3.
@@ -11,16 +10,198 @@ Invariant: the watermark never decreases. See Akidau et al., "Watermarks in Stre
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
+import heapq
+import math
+from collections import deque
+from collections.abc import Iterable, Sequence
+from typing import Any, Final, NamedTuple, Protocol
+
+import attrs
+import msgspec
 
 from ayder.streams.event_time import Watermark
+from ayder.streams.rules import THIRD, Rules
 
-__all__ = ["CombinedWatermark"]
+__all__ = ["CombinedWatermark", "InputWatermark", "PartitionRead", "PartitionWatermarks", "SourcePartition", "input_watermark"]
+
+_SAMPLES_PER_TIMEOUT: Final = 32
+
+SourcePartition = tuple[int, int]
+"""A source's index and a partition number."""
+_decode_newest: Final = msgspec.msgpack.Decoder(list[tuple[SourcePartition, int]]).decode
+
+
+class PartitionRead(NamedTuple):
+    """The outcome of one round of reading for one input partition."""
+
+    source: int
+    partition: int
+    had_records: bool
+    at_end: bool
+
+
+class InputWatermark(Protocol):
+    """Combines the event times of a query's inputs, in milliseconds."""
+
+    @property
+    def value(self) -> int | None:
+        """The watermark, or ``None`` until every input has had a record or is idle."""
+        ...
+
+    def track(self, partitions: Iterable[SourcePartition]) -> None:
+        """Set the input partitions, before any of their records is observed."""
+        ...
+
+    def observe(self, source: int, partition: int, time_ms: int) -> None:
+        """Update the watermark with a record's event time."""
+        ...
+
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
+        """Advance the wall clock. ``horizon_ms`` is the watermark at which all pending rows are due, if there are any."""
+        ...
+
+    def dump(self) -> Any:
+        """Return the state as a tuple that ``state_codec`` can encode. Its third element is ``value``."""
+        ...
+
+    def load(self, state: Any) -> None:
+        """Restore a state returned by ``dump``."""
+        ...
+
+
+def input_watermark(rules: Rules, sources: int, lateness_ms: int, idle_ms: int) -> InputWatermark:
+    """Return the watermark that this version of the rules prescribes."""
+    if rules < THIRD:
+        return CombinedWatermark(sources, lateness_ms, idle_ms)
+    watermark = PartitionWatermarks(lateness_ms, idle_ms)
+    watermark.track((source, 0) for source in range(sources))
+    return watermark
+
+
+@attrs.define(slots=True, eq=False)
+class _Partition:
+    """The progress of one input partition."""
+
+    newest_ms: float = -math.inf
+    """Highest event time."""
+    assumed_ms: float = -math.inf
+    """The event time that the partition is assumed to have reached while it is idle."""
+    had_event: bool = True
+    """Whether an event time was observed in this round. Initially true, which starts the idle timeout."""
+    active_at_ms: int = 0
+    """Wall-clock time of the last such round."""
+
+    @property
+    def reached_ms(self) -> float:
+        return max(self.newest_ms, self.assumed_ms)
+
+
+class PartitionWatermarks:
+    """Tracks event time per partition, so that records that are in order within their partition are not late.
+
+    Only records with an event time count as activity; otherwise a partition whose records are all filtered out would hold
+    back the watermark forever. An idle partition is not ignored outright, but assumed to have reached the latest event time
+    of ``idle_ms`` ago. A producer that resumes after a pause, with one request per partition, therefore loses nothing. The
+    timeouts start again after ``load``, because producers may have been unable to write while the query was down.
+    """
+
+    def __init__(self, lateness_ms: int, idle_ms: int) -> None:
+        self._combined = Watermark(lateness_ms)
+        self._lateness_ms = lateness_ms
+        self._idle_ms = idle_ms
+        self._partitions: dict[SourcePartition, _Partition] = {}
+        self._slowest: list[tuple[float, SourcePartition]] = []
+        """Heap of the partitions by ``reached_ms``. Entries other than the first may be too low."""
+        self._history: deque[tuple[int, int]] = deque()
+        """Wall-clock times within the last ``idle_ms``, each with the highest event time of all partitions by then."""
+        self._settled_ms: float = -math.inf
+        """Highest event time that has left ``_history``."""
+        self._last_event_at_ms = 0
+        """Wall-clock time of the last round with an event in any partition."""
+        self._had_event = False
+
+    @property
+    def value(self) -> int | None:
+        return self._combined.value
+
+    def track(self, partitions: Iterable[SourcePartition]) -> None:
+        keys = list(partitions)
+        if keys != list(self._partitions):
+            self._partitions = {key: self._partitions.get(key) or _Partition() for key in keys}
+            self._sort()
+
+    def observe(self, source: int, partition: int, time_ms: int) -> None:
+        key = (source, partition)
+        one = self._partitions[key]
+        one.had_event = self._had_event = True
+        one.newest_ms = max(one.newest_ms, time_ms)
+        if one.assumed_ms > -math.inf:
+            one.assumed_ms = -math.inf
+            self._sort()
+            self._advance()
+        slowest = self._slowest
+        if slowest[0][1] == key:
+            while slowest[0][0] < (reached_ms := self._partitions[slowest[0][1]].reached_ms):
+                heapq.heapreplace(slowest, (reached_ms, slowest[0][1]))
+            self._advance()
+
+    def _sort(self) -> None:
+        self._slowest = sorted([(one.reached_ms, key) for key, one in self._partitions.items()])
+
+    def _advance(self) -> None:
+        if self._slowest and self._slowest[0][0] > -math.inf:
+            self._combined.observe(int(self._slowest[0][0]))
+
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
+        if not self._idle_ms:
+            return
+        if self._had_event:
+            self._had_event, self._last_event_at_ms = False, now_ms
+        idle = []
+        for read in reads:
+            one = self._partitions[read.source, read.partition]
+            if one.had_event:
+                one.had_event, one.active_at_ms = False, now_ms
+            elif read.at_end and now_ms - one.active_at_ms >= self._idle_ms:
+                idle.append(one)
+        newest_ms = max([one.newest_ms for one in self._partitions.values()], default=-math.inf)
+        if newest_ms == -math.inf:
+            return
+        assumed_ms = self._settle(now_ms, int(newest_ms))
+        if len(idle) == len(self._partitions):
+            # Advancing beyond the horizon would emit nothing, and only make more records late.
+            by_clock_ms = newest_ms + now_ms - self._last_event_at_ms - self._idle_ms
+            assumed_ms = max(newest_ms, -math.inf if horizon_ms is None else min(by_clock_ms, horizon_ms + self._lateness_ms))
+        for one in idle:
+            one.assumed_ms = assumed_ms
+        if idle:
+            self._sort()
+            self._advance()
+
+    def _settle(self, now_ms: int, newest_ms: int) -> float:
+        """Record the highest event time, and return what it was ``idle_ms`` ago."""
+        history, interval_ms = self._history, self._idle_ms // _SAMPLES_PER_TIMEOUT + 1
+        if newest_ms > (history[-1][1] if history else self._settled_ms):
+            if history and history[-1][0] // interval_ms >= now_ms // interval_ms:
+                history.pop()
+            history.append((now_ms, newest_ms))
+        while history and now_ms - history[0][0] >= self._idle_ms:
+            self._settled_ms = history.popleft()[1]
+        return self._settled_ms
+
+    def dump(self) -> Any:
+        newest = [(key, one.newest_ms) for key, one in self._partitions.items() if one.newest_ms > -math.inf]
+        # The times are encoded separately, so that reading a query's counters does not decode one for each partition.
+        return (msgspec.msgpack.encode(newest), self._last_event_at_ms, self._combined.value)
+
+    def load(self, state: Any) -> None:
+        newest, self._last_event_at_ms, self._combined.value = state
+        self._partitions |= {key: _Partition(newest_ms) for key, newest_ms in _decode_newest(newest)}
+        self._sort()
 
 
 class CombinedWatermark:
-    """Combines the event times of all sources, in milliseconds. An ``idle_ms`` of 0 disables idleness."""
+    """The watermark of rules 1 and 2, which track one event time per source, whatever the partition."""
 
     __slots__ = ("_combined", "_idle", "_idle_ms", "_last_active_ms", "_newest_ms")
 
@@ -35,23 +216,23 @@ class CombinedWatermark:
 
     @property
     def value(self) -> int | None:
-        """The watermark, or ``None`` until every active source has had a record."""
         return self._combined.value
 
-    def observe(self, source: int, time_ms: int) -> None:
-        """Update the watermark with a record's event time."""
+    def track(self, partitions: Iterable[SourcePartition]) -> None:
+        """Do nothing, because the sources never change."""
+
+    def observe(self, source: int, partition: int, time_ms: int) -> None:
         newest = self._newest_ms[source]
         if newest is None or time_ms > newest:
             self._newest_ms[source] = time_ms
             self._advance()
 
-    def mark_active(self, source: int, now_ms: int) -> None:
-        """Record that the source delivered records, decodable or not, at this wall-clock time."""
-        self._last_active_ms[source] = max(now_ms, self._last_active_ms[source])
-        self._idle[source] = False
-
-    def advance_clock(self, now_ms: int, at_end: Sequence[bool]) -> None:
-        """Advance the wall clock. ``at_end`` says, for each source, whether it has been read to the end."""
+    def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
+        at_end = [True] * len(self._idle)
+        for read in reads:
+            at_end[read.source] &= read.at_end
+            if read.had_records:
+                self._last_active_ms[read.source] = max(now_ms, self._last_active_ms[read.source])
         for source, ended in enumerate(at_end):
             if not self._last_active_ms[source]:
                 self._last_active_ms[source] = now_ms
@@ -68,10 +249,8 @@ class CombinedWatermark:
             self._combined.observe(min(known))
 
     def dump(self) -> Any:
-        """Return the state in a form that ``state_codec`` can encode."""
         return (tuple(self._newest_ms), tuple(self._last_active_ms), self._combined.value)
 
     def load(self, state: Any) -> None:
-        """Restore a state returned by ``dump``."""
         newest_ms, last_active_ms, self._combined.value = state
         self._newest_ms, self._last_active_ms = list(newest_ms), list(last_active_ms)

@@ -18,13 +18,17 @@ from ayder.cli.runner import Action, Options
 
 __all__ = ["ACTIONS"]
 
+_DROPPED = {"late": "late", "undecodable": "undecodable", "without_time": "without a time", "without_key": "without a key"}
+
 
 def _list(options: Options) -> int:
     found = Node(options).json(Call("GET", path_of("streams")))["streams"]
     if options.output == "json":
         print_json(found)
     elif options.long:
-        print_table(("STREAM", "STATE", "LAG"), [(one["stream"], one["state"], amount(one["lag"])) for one in found])
+        columns = 4 if any("problem" in one for one in found) else 3
+        rows = [(one["stream"], one["state"], amount(one["lag"]), one.get("problem", ""))[:columns] for one in found]
+        print_table(("STREAM", "STATE", "LAG", "PROBLEM")[:columns], rows)
     else:
         print("".join(f"{one['stream']}\n" for one in found), end="")
     return DONE
@@ -37,7 +41,8 @@ def _show(options: Options) -> int:
         return DONE
     because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
     print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
-    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {amount(response['late'])} late")
+    dropped = [f"{amount(response[name])} {text}" for name, text in _DROPPED.items() if response[name] or name == "late"]
+    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
     return DONE
 
@@ -45,6 +50,8 @@ def _show(options: Options) -> int:
 def _put(options: Options) -> int:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
     report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
+    for warning in response.get("warnings", ()):
+        say(warning)
     return DONE
 
 
@@ -91,7 +98,7 @@ def _control(verb: str, method: str, *names: str) -> Action:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with state and lag")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with state, lag and any problem")
 
 
 def _name(parser: argparse.ArgumentParser) -> None:

@@ -23,17 +23,18 @@ from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import DeleteStream, PutStream, SetStreamState
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.fence import PAUSED, RUNNING
+from ayder.model.fence import FAILED, PAUSED, RUNNING
 from ayder.model.records import check_name
 from ayder.schemas.errors import SpecRefused
+from ayder.streams.continuous.health import progress_of
 from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of
 from ayder.streams.continuous.runner import SKIP_LOST, STEP_RECORDS, STEP_S, read_round
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
 from ayder.streams.continuous.steps import StepTooLarge
-from ayder.streams.continuous.supervisor import progress_of
-from ayder.streams.feature_gates import gated_features
+from ayder.streams.continuous.watermark import PartitionRead
+from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, gated_features
 from ayder.streams.query_warnings import stream_warnings
-from ayder.streams.rules import FIRST, NEWEST
+from ayder.streams.rules import FIRST, NEWEST, SECOND
 from ayder.streams.scheduler import node_scheduler
 
 __all__ = ["ROUTES"]
@@ -128,27 +129,34 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
             body[name]["decode"]["version"] = found.version
 
 
-def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> None:
+def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> list[str]:
     """Set the definition's ``rules`` field, the version of the rules by which the query interprets records.
 
-    If the query already exists, its version is used, so that the two definitions match; otherwise the newest. Members on
-    release 0.1.0 do not know this field. While such a member could become the leader, new queries use the first version, and
-    features that it does not support are rejected.
+    If the query already exists, its version is used, so that the two definitions match. A new query gets the newest version
+    that every member supports, because any of them could become the leader, and features that a member lacks are rejected.
+    Returns the warnings for the response.
     """
-    older = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
-    if older and (features := sorted(set(gated_features(body)))):
-        raise AyderError(
-            ErrorCode.NOT_SUPPORTED,
-            f"upgrade {', '.join(older)} to this release before using {', '.join(features)} in a continuous query",
-            nodes=older,
-        )
-    rules, existing = body.pop("rules", None), context.broker.state.streams.by_name.get(name)
+    oldest = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
+    older = context.node.levels.members_below(STREAMS_LEVEL)
+    for members, features in ((oldest, set(gated_features(body))), (older, set(features_of_level_2(body)))):
+        if members and features:
+            raise AyderError(
+                ErrorCode.NOT_SUPPORTED,
+                f"upgrade {', '.join(members)} to this release before using {', '.join(sorted(features))} in a continuous query",
+                nodes=members,
+            )
+    rules, existing, warnings = body.pop("rules", None), context.broker.state.streams.by_name.get(name), []
     if rules is None and existing is not None:
         rules = _decode(existing.spec).get("rules", FIRST)
-    elif rules is None:
-        rules = FIRST if older else NEWEST
+    elif rules is None and (oldest or older):
+        rules = FIRST if oldest else SECOND
+        warnings.append(
+            f"the query uses rules {rules}, which have no per-partition watermarks, because {', '.join(older or oldest)} may "
+            "run an older release; recreate it after the upgrade"
+        )
     if rules != FIRST:
-        body["rules"] = rules
+        body["rules"] = rules or NEWEST
+    return warnings
 
 
 async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> Response:
@@ -156,20 +164,24 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     with spec_errors():
         await build_machine(spec, context.schemas)
     _pin_sources(context, spec, body)
-    _pin_rules(context, name, body)
+    warnings = _pin_rules(context, name, body)
     inputs_of(broker, spec)
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
     _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
+    if any(features_of_level_2(body)):
+        for command in context.node.levels.require(STREAMS_LEVEL):
+            await broker.execute(command)
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
-        _require_creatable(context, name, text)
+    _require_creatable(context, name, text)
     output_of(broker, spec)
     result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
     assert isinstance(result, StreamChanged)
     context.streams.poke()
-    return Response(200, _encode({"ok": True, "stream": name, "created": result.changed}))
+    response = {"ok": True, "stream": name, "created": result.changed}
+    return Response(200, _encode(response | ({"warnings": warnings} if warnings else {})))
 
 
 def _require_creatable(context: Context, name: str, text: bytes) -> None:
@@ -182,10 +194,16 @@ def _require_creatable(context: Context, name: str, text: bytes) -> None:
 
 
 async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
-    """Run the query on stored records until a limit is reached. Nothing is written."""
+    """Run the query on stored records until a limit is reached. Nothing is written.
+
+    The clock stands still until all records are read, and then advances by ``idle_ms``, so that every partition is idle.
+    """
     with spec_errors():
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
+    if spec.idle_ms:  # an empty partition would become idle
+        inputs = [one for one in inputs if one.next_offset < one.partition.next_offset]
+    clock_ms = context.streams.now_ms()
     await context.streams.row_check.check_specification(spec)
     deadline = trio.current_time() + spec.max_ms / 1000
     left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
@@ -199,9 +217,11 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
             before = machine.counters.records_in
             max_records = min(left, STEP_RECORDS)
             try:
-                ended = await read_round(
-                    machine, context.fetcher, inputs, context.streams.now_ms, records=max_records, seconds=STEP_S
-                )
+                ended = await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=max_records, seconds=STEP_S)
+                if ended:
+                    machine.advance_clock(
+                        clock_ms + spec.idle_ms, [PartitionRead(one.source, one.number, False, True) for one in inputs]
+                    )
                 effects = machine.take()
             except StepTooLarge as error:
                 raise AyderError(ErrorCode.INVALID_REQUEST, str(error)) from None
@@ -252,11 +272,28 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
         shown = []
         for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
             if _is_authorized(request, one):
-                shown.append({"stream": one.name, "state": one.state, "lag": _lag(context, one)})
+                shown.append(_summary(context, one))
             await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
 
     return read_with_consistency(context, Query(request.query), lambda: Work(read))
+
+
+def _summary(context: Context, stream: Stream) -> dict[str, Any]:
+    """Return a query's entry in the list. ``problem`` is present while the query causes a warning in ``/ready``."""
+    summary = {"stream": stream.name, "state": stream.state, "lag": _lag(context, stream)}
+    if stream.state == FAILED:
+        summary["problem"] = stream.reason
+    elif context.streams.health.is_dropping(stream):
+        counters = progress_of(stream).counters
+        counts = (
+            (counters.late, "late"),
+            (counters.undecodable, "undecodable"),
+            (counters.without_time, "without a time"),
+            (counters.without_key, "without a key"),
+        )
+        summary["problem"] = "dropped records: " + ", ".join(f"{count:,} {kind}" for count, kind in counts if count)
+    return summary
 
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -290,6 +327,7 @@ def _status(context: Context, stream: Stream) -> Response:
                 "late": counters.late,
                 "without_time": counters.without_time,
                 "without_key": counters.without_key,
+                "dropping": context.streams.health.is_dropping(stream),
                 "rules": rules,
                 "definition": definition,
             }

@@ -1,0 +1,273 @@
+"""Stores the open groups of a continuous query, so that a step writes only what changed.
+
+A group is one entry, keyed by its number. ``distinct`` and the exact percentiles keep every value, so once these have
+collected enough new values, the values move from the group's entry into *chunks*: further entries that are written once. A
+chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that were
+merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
+
+Releases before 0.3.0 cannot read chunks, so chunks need feature level 2. Without them, the format is that of those releases.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, insort
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from operator import itemgetter
+from typing import Any, Final
+
+import attrs
+
+from ayder.streams.aggregates import Accumulator, Distinct, Percentile, accumulator_factory
+from ayder.streams.continuous.steps import StateLimits, StepTooLarge
+from ayder.streams.grouping import Group, Grouping
+from ayder.streams.measured_values import finite_or_none, number_of
+from ayder.streams.spec import Measure
+from ayder.streams.state_codec import pack, unpack
+
+__all__ = ["FIRST_CHUNK", "GroupState", "GroupTooLarge", "chunked_accumulator_factory", "owners_of"]
+
+FIRST_CHUNK: Final = 1 << 62
+"""Number of the first chunk. Chunks sort after all groups, so their owners are known when they are loaded."""
+_GROUP_FIELDS: Final = 6
+"""Length of ``Group.dump``. The owners follow, if the group has chunks."""
+_MAX_GROUP_BYTES: Final = 1 << 20
+_MAX_INLINE_VALUES: Final = 64
+_MAX_INLINE_BYTES: Final = 16 << 10
+_CHUNK_VALUES: Final = 1000
+_SORTED_RUN: Final = 1024
+_GROUP_BYTES: Final = 700
+_VALUE_BYTES: Final = 64
+"""Estimated memory per group and per value in a chunk, in bytes. Twice the size of the encoded state is added."""
+_last: Final = itemgetter(-1)
+
+
+class GroupTooLarge(StepTooLarge):
+    """A group's values do not fit in one entry, and the feature level does not allow chunks."""
+
+
+class _ChunkedDistinct(Distinct, gc=False):
+    """A distinct count whose ``dump`` omits the values that are stored in chunks."""
+
+    inline: list[Any] | None = None
+    """The values that are in no chunk, or ``None`` if that is true of all values."""
+
+    def add(self, value: Any, time_ms: int, arrival: int) -> int:
+        grown = Distinct.add(self, value, time_ms, arrival)
+        if grown and self.inline is not None:
+            self.inline.append(self.key_of(value))
+        return grown
+
+    def merge(self, other: Any) -> None:
+        if self.inline is not None or other.inline is not None:
+            self.inline = [*self.dump(), *other.dump()]
+        Distinct.merge(self, other)
+
+    def dump(self) -> Any:
+        return Distinct.dump(self) if self.inline is None else tuple(self.inline)
+
+
+class _ChunkedPercentile(Percentile, gc=False):
+    """A percentile whose ``dump`` omits the values that are stored in chunks.
+
+    Its result is needed after every step, so all numbers are kept in order: the sorted runs in ``chunks`` do not overlap.
+    """
+
+    inline: list[Any] | None = None
+    """The values that are in no chunk, or ``None`` if that is true of all values."""
+
+    def add(self, value: Any, time_ms: int, arrival: int) -> int:
+        number = number_of(value)
+        if number is None:
+            return 0
+        self._insert(number)
+        if self.inline is not None:
+            self.inline.append(number)
+        return self.size_of(number)
+
+    def _insert(self, number: Any) -> None:
+        if not self.chunks:
+            self.chunks = [array("q")]
+        runs = self.chunks
+        at = bisect_left(runs, number, hi=len(runs) - 1, key=_last)
+        try:
+            insort(runs[at], number)
+        except (TypeError, OverflowError):  # a decimal, or more than 64 bits
+            runs[at] = list(runs[at])
+            insort(runs[at], number)
+        if len(run := runs[at]) >= _SORTED_RUN:
+            runs[at : at + 1] = run[: _SORTED_RUN // 2], run[_SORTED_RUN // 2 :]
+
+    def merge(self, other: Any) -> None:
+        if self.inline is not None or other.inline is not None:
+            self.inline = [*self.dump(), *other.dump()]
+        if len(other.chunks or ()) > len(self.chunks or ()):
+            self.chunks, other.chunks = other.chunks, self.chunks
+        self.load(Percentile.dump(other))
+
+    def dump(self) -> Any:
+        return Percentile.dump(self) if self.inline is None else tuple(self.inline)
+
+    def load(self, state: Any) -> None:
+        for number in state:
+            self._insert(number)
+
+    def result(self) -> Any:
+        runs = self.chunks or []
+        rank = (self.percent * sum(map(len, runs)) + 99) // 100 - 1
+        for run in runs:
+            if rank < len(run):
+                return finite_or_none(run[rank])
+            rank -= len(run)
+        return None
+
+
+def chunked_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
+    """Return the constructor of the accumulator that a continuous query uses for a measure."""
+    factory = accumulator_factory(measure)
+    empty = factory()
+    if isinstance(empty, Percentile):
+        return partial(_ChunkedPercentile, empty.percent)
+    return _ChunkedDistinct if isinstance(empty, Distinct) else factory
+
+
+def owners_of(entry: Sequence[Any]) -> Sequence[int]:
+    """Return the owners of the chunks that belong to an unpacked group entry."""
+    return entry[_GROUP_FIELDS] if len(entry) > _GROUP_FIELDS else ()
+
+
+@attrs.define(slots=True, eq=False)
+class _Chunks:
+    """The chunks of one group."""
+
+    owners: list[int]
+    numbers: array[int] = attrs.field(factory=lambda: array("Q"))
+    memory_bytes: int = 0
+
+
+class GroupState:
+    """Writes and loads the entries of a ``Grouping``'s groups, and estimates their memory use.
+
+    ``changes`` is a step's new state by entry number, in which ``None`` deletes an entry.
+    """
+
+    def __init__(self, grouping: Grouping, measures: Sequence[Measure], limits: StateLimits) -> None:
+        self._grouping = grouping
+        self._limits = limits
+        self._chunked = [
+            index for index, one in enumerate(measures) if isinstance(accumulator_factory(one)(), Distinct | Percentile)
+        ]
+        """Indexes of the measures that keep every value."""
+        self.memory_bytes = 0
+        self._sizes: dict[int, int] = {}
+        """Estimated memory of each stored group without its chunks, by group number."""
+        self._chunks: dict[int, _Chunks] = {}
+        """By group number, for the groups that have chunks."""
+        self._loaded_owners: dict[int, Group] = {}
+        self._next_chunk = FIRST_CHUNK
+        self.garbage = array("Q")
+        """Numbers of the chunks that are still stored but belong to no group."""
+
+    def save(self, group: Group, changes: dict[int, bytes | None]) -> None:
+        """Write a changed group. Raises ``StepTooLarge`` if it is too large."""
+        entry = self._entry(group)
+        state = pack(entry)
+        if self._chunked and self._limits.allows_chunks:
+            values = sum([len(entry[_GROUP_FIELDS - 1][index]) for index in self._chunked])
+            if values > _MAX_INLINE_VALUES or (values and len(state) > _MAX_INLINE_BYTES):
+                self._write_chunks(group, changes)
+                state = pack(self._entry(group))
+        if len(state) > _MAX_GROUP_BYTES:
+            size = f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}"
+            if self._chunked and not self._limits.allows_chunks:
+                raise GroupTooLarge(f"{size} while a member runs an older release; upgrade all members, then resume the query")
+            raise StepTooLarge(f"{size}; group by shorter values, or keep fewer long values with min, max, first and last")
+        changes[group.number] = state
+        self._resize(group.number, state)
+
+    def _entry(self, group: Group) -> Any:
+        chunks = self._chunks.get(group.number)
+        return group.dump() if chunks is None else (*group.dump(), tuple(chunks.owners))
+
+    def _resize(self, number: int, state: bytes) -> None:
+        size = _GROUP_BYTES + 2 * len(state)
+        self.memory_bytes += size - self._sizes.get(number, 0)
+        self._sizes[number] = size
+
+    def _write_chunks(self, group: Group, changes: dict[int, bytes | None]) -> None:
+        chunks = self._chunks.setdefault(group.number, _Chunks([group.number]))
+        for index in self._chunked:
+            accumulator: Any = group.accumulators[index]
+            values, accumulator.inline = accumulator.dump(), []
+            for first in range(0, len(values), _CHUNK_VALUES):
+                part = values[first : first + _CHUNK_VALUES]
+                state = changes[self._next_chunk] = pack((chunks.owners[0], index, part))
+                self._count_chunk(chunks, self._next_chunk, len(part), state)
+                self._next_chunk += 1
+
+    def _count_chunk(self, chunks: _Chunks, number: int, values: int, state: bytes) -> None:
+        size = values * _VALUE_BYTES + 2 * len(state)
+        chunks.numbers.append(number)
+        chunks.memory_bytes += size
+        self.memory_bytes += size
+
+    def absorb(self, number: int, into: int) -> None:
+        """Give the chunks of a session to the session that it was merged into."""
+        absorbed = self._chunks.pop(number, None)
+        if absorbed is not None and (kept := self._chunks.setdefault(into, absorbed)) is not absorbed:
+            kept.owners += absorbed.owners
+            kept.numbers += absorbed.numbers
+            kept.memory_bytes += absorbed.memory_bytes
+
+    def delete(self, number: int, changes: dict[int, bytes | None]) -> None:
+        """Delete a group that is no longer open. Its chunks become garbage."""
+        if number in self._sizes:
+            self.memory_bytes -= self._sizes.pop(number)
+            changes[number] = None
+        if (chunks := self._chunks.pop(number, None)) is not None:
+            self.memory_bytes -= chunks.memory_bytes
+            self.garbage += chunks.numbers
+
+    def collect_garbage(self, at_most: int, changes: dict[int, bytes | None]) -> None:
+        """Delete some of the chunks that belong to no group."""
+        changes.update(dict.fromkeys(self.garbage[-at_most:]))
+        del self.garbage[-at_most:]
+
+    def load(self, number: int, state: bytes) -> Group | None:
+        """Restore an entry, and return the group if it is one. Entries must be loaded in the order of their numbers."""
+        entry = unpack(state)
+        if number >= FIRST_CHUNK:
+            self._load_chunk(number, entry, state)
+            return None
+        group = self._grouping.restore(number, entry[:_GROUP_FIELDS])
+        self._resize(number, state)
+        if owners := owners_of(entry):
+            self._chunks[number] = _Chunks(list(owners))
+            self._loaded_owners.update(dict.fromkeys(owners, group))
+            for index in self._chunked:
+                accumulator: Any = group.accumulators[index]
+                accumulator.inline = list(accumulator.dump())
+        return group
+
+    def _load_chunk(self, number: int, entry: Any, state: bytes) -> None:
+        owner, index, values = entry
+        self._next_chunk = number + 1
+        group = self._loaded_owners.get(owner)
+        if group is None:
+            self.garbage.append(number)
+        else:
+            group.accumulators[index].load(values)
+            self._count_chunk(self._chunks[group.number], number, len(values), state)
+
+    def finish_loading(self) -> None:
+        """Call this after the last ``load``."""
+        self._loaded_owners.clear()
+
+    def release(self) -> Iterator[None]:
+        """Free the groups incrementally, yielding where the caller may pause."""
+        for table in (self._loaded_owners, self._sizes, self._chunks):
+            while table:
+                table.popitem()
+                yield
+        yield from self._grouping.release()

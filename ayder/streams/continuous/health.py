@@ -1,0 +1,92 @@
+"""Reports the continuous queries that have failed or are dropping records. Every member derives this from replicated state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from typing import Any, Final
+
+import attrs
+
+from ayder.broker.state.streams import Stream, StreamTable
+from ayder.model.fence import FAILED
+from ayder.streams.continuous.steps import Counters
+from ayder.streams.state_codec import unpack
+
+__all__ = ["DROP_WARNING_MS", "Progress", "StreamHealth", "progress_of"]
+
+DROP_WARNING_MS: Final = 10 * 60_000
+"""How long a query is reported after it last dropped a record."""
+
+
+@attrs.frozen
+class Progress:
+    """A continuous query's counters and watermark as of its last step."""
+
+    counters: Counters
+    watermark_ms: int | None
+
+
+def progress_of(stream: Stream) -> Progress:
+    """Return a query's progress from the replicated state, which is the same on every node."""
+    if not stream.facts:
+        return Progress(Counters(), None)
+    metadata: Any = unpack(stream.facts)
+    return Progress(Counters(*metadata[0]), metadata[1][2])
+
+
+@attrs.frozen
+class _Drops:
+    """The number of records that a query had dropped by step ``seq``, and the wall-clock time of the last one (0 if unknown)."""
+
+    seq: int
+    count: int
+    at_ms: int
+
+
+@attrs.define(slots=True, eq=False)
+class StreamHealth:
+    """Tracks when each query last dropped a record.
+
+    Queries with older rules do not store that time, because older releases could not read it. For those, it is the time at
+    which this node saw their counters rise.
+    """
+
+    streams: Callable[[], StreamTable]
+    now_ms: Callable[[], int]
+    _drops: dict[int, _Drops] = attrs.field(factory=dict)
+    """By incarnation."""
+
+    def refresh(self) -> None:
+        """Read the counters of the queries that have taken a step. Call this regularly."""
+        self._drops = {one.incarnation: self._drops_of(one) for one in self.streams().by_name.values()}
+
+    def _drops_of(self, stream: Stream) -> _Drops:
+        known = self._drops.get(stream.incarnation)
+        if known is not None and known.seq == stream.seq:
+            return known
+        counters = progress_of(stream).counters
+        at_ms = counters.dropped_at_ms
+        if not at_ms and known is not None:
+            at_ms = self.now_ms() if counters.dropped > known.count else known.at_ms
+        drops = self._drops[stream.incarnation] = _Drops(stream.seq, counters.dropped, at_ms)
+        return drops
+
+    def is_dropping(self, stream: Stream) -> bool:
+        """Return whether a query has dropped a record within ``DROP_WARNING_MS``."""
+        at_ms = self._drops_of(stream).at_ms
+        return at_ms > 0 and self.now_ms() - at_ms < DROP_WARNING_MS
+
+    def failed(self) -> int:
+        """Return the number of failed queries."""
+        return sum(one.state == FAILED for one in self.streams().by_name.values())
+
+    def dropping(self) -> int:
+        """Return the number of queries that have recently dropped records."""
+        return sum(map(self.is_dropping, self.streams().by_name.values()))
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the warnings for ``/ready``. They name no query, because that endpoint is public."""
+        recently = f"dropped records in the last {DROP_WARNING_MS // 60_000} minutes"
+        for count, problem in ((self.failed(), "failed"), (self.dropping(), recently)):
+            if count:
+                yield f"{count} continuous {'query' if count == 1 else 'queries'} {problem}; run `ayder stream ls -l` for details"

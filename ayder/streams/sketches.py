@@ -1,0 +1,203 @@
+"""Approximate distinct counts and percentiles, whose memory use does not grow with the number of records.
+
+Both are mergeable: the result depends only on the values, not on their order or on how they were split between sketches.
+Continuous queries store these sketches, so the hash function, the bucket boundaries and the dumped state are stored formats.
+"""
+
+from __future__ import annotations
+
+import math
+from decimal import Context, Decimal
+from hashlib import blake2b
+from typing import Any, Final
+
+import msgspec
+
+from ayder.streams.group_keys import group_key
+from ayder.streams.measured_values import number_of
+
+__all__ = ["DISTINCT_STANDARD_ERROR", "MAX_EXACT_VALUES", "PERCENTILE_ERROR", "DistinctSketch", "PercentileSketch"]
+
+_INDEX_BITS: Final = 12
+_REGISTERS: Final = 1 << _INDEX_BITS
+_RANK_BITS: Final = 64 - _INDEX_BITS
+DISTINCT_STANDARD_ERROR: Final = 1.04 / math.sqrt(_REGISTERS)
+MAX_EXACT_VALUES: Final = 100
+"""Number of distinct values up to which they are kept and counted exactly, so that small groups stay small."""
+_MAX_EXACT_BYTES: Final = 16 << 10
+_EXACT_VALUE_BYTES: Final = 100
+
+PERCENTILE_ERROR: Final = 0.01
+"""Maximum relative error of a percentile: 0.9% from the width of a bucket, and the rest from rounding to four digits."""
+_GAMMA: Final = 1.009 / 0.991
+_LOG10_GAMMA: Final = math.log10(_GAMMA)
+_LOG10_MIDDLE: Final = math.log10(2 / (_GAMMA + 1))
+_BUCKET_OF_ONE: Final = 1 << 28
+"""Offset that makes the bucket numbers of positive values positive. Negative values use the negated number, and zero uses 0."""
+_INFINITE_BUCKET: Final = 2 * _BUCKET_OF_ONE
+_MAX_EXPONENT: Final = 999_999
+_BUCKET_BYTES: Final = 100
+_FOUR_DIGITS: Final = Context(prec=4, Emax=2 * _MAX_EXPONENT, Emin=-2 * _MAX_EXPONENT, traps=[])
+_decode_buckets: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
+
+
+class DistinctSketch(msgspec.Struct, gc=False):
+    """Estimates the number of distinct values with HyperLogLog.
+
+    The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
+    """
+
+    exact: dict[Any, None] | None = None
+    """The values themselves, until they are too many or too long."""
+    exact_bytes: int = 0
+    registers: bytearray | None = None
+
+    def add(self, value: Any, time_ms: int, arrival: int) -> int:
+        key = value if type(value) is bytes else group_key(value)
+        return 0 if key is None or key != key else self._take(key)
+
+    def _take(self, key: Any) -> int:
+        if self.registers is not None:
+            _register(self.registers, _canonical(key))
+            return 0
+        if self.exact is None:
+            self.exact = {}
+        elif key in self.exact:
+            return 0
+        before = self.exact_bytes
+        self.exact[key] = None
+        self.exact_bytes += _EXACT_VALUE_BYTES + len(_canonical(key))
+        if len(self.exact) <= MAX_EXACT_VALUES and self.exact_bytes <= _MAX_EXACT_BYTES:
+            return self.exact_bytes - before
+        self._use_registers(bytearray(_REGISTERS))
+        return _REGISTERS - before
+
+    def _use_registers(self, registers: bytearray) -> None:
+        for key in self.exact or ():
+            _register(registers, _canonical(key))
+        self.registers, self.exact, self.exact_bytes = registers, None, 0
+
+    def merge(self, other: DistinctSketch) -> None:
+        if other.registers is None:
+            for key in other.exact or ():
+                self._take(key)
+        elif self.registers is None:
+            self._use_registers(other.registers)
+        else:
+            self.registers = bytearray(map(max, self.registers, other.registers))
+
+    def dump(self) -> Any:
+        return tuple(self.exact or ()) if self.registers is None else bytes(self.registers)
+
+    def load(self, state: Any) -> None:
+        if isinstance(state, bytes):
+            self.registers = bytearray(state)
+        else:
+            for key in state:
+                self._take(key)
+
+    def result(self) -> int:
+        if self.registers is None:
+            return len(self.exact or ())
+        empty = self.registers.count(0)
+        total, left, rank = _REGISTERS * _sigma(empty / _REGISTERS), _REGISTERS - empty, 0
+        while left:
+            rank += 1
+            count = self.registers.count(rank)
+            total += math.ldexp(count, -rank)
+            left -= count
+        return round(_REGISTERS**2 / (2 * math.log(2) * total))
+
+
+def _canonical(key: Any) -> bytes:
+    """Encode a value so that equal values, such as ``1`` and ``1.0``, give the same bytes in every process."""
+    if type(key) is str:
+        return b"s" + key.encode("utf-8", "surrogatepass")
+    if type(key) is bytes:
+        return b"b" + key
+    if type(key) is tuple:
+        return b"t" if key[0] else b"f"
+    number = Decimal(key)
+    if not number or not number.is_finite():
+        return b"n%f" % float(number or 0)
+    digits = f"{number:e}".partition("e")[0].replace(".", "").rstrip("0")
+    return f"n{digits}e{number.adjusted()}".encode()
+
+
+def _register(registers: bytearray, encoded: bytes) -> None:
+    hashed = int.from_bytes(blake2b(encoded, digest_size=8).digest(), "big")
+    index, rank = hashed % _REGISTERS, _RANK_BITS + 1 - (hashed >> _INDEX_BITS).bit_length()
+    registers[index] = max(registers[index], rank)
+
+
+def _sigma(fraction: float) -> float:
+    """Return the estimator's correction for this fraction of empty registers, which must be below 1."""
+    total, weight = fraction, 1.0
+    while True:
+        fraction *= fraction
+        before, total, weight = total, total + fraction * weight, 2 * weight
+        if total == before:
+            return total
+
+
+class PercentileSketch(msgspec.Struct, gc=False):
+    """Estimates a nearest-rank percentile by counting numbers in buckets of equal relative width, 128 per power of ten.
+
+    See Masson et al., "DDSketch" (VLDB 2019).
+    """
+
+    percent: int
+    buckets: dict[int, int] = {}
+
+    def add(self, value: Any, time_ms: int, arrival: int) -> int:
+        number = number_of(value)
+        if number is None:
+            return 0
+        bucket = _bucket_of(number)
+        count = self.buckets[bucket] = self.buckets.get(bucket, 0) + 1
+        return _BUCKET_BYTES if count == 1 else 0
+
+    def merge(self, other: PercentileSketch) -> None:
+        for bucket, count in other.buckets.items():
+            self.buckets[bucket] = self.buckets.get(bucket, 0) + count
+
+    def dump(self) -> Any:
+        return msgspec.msgpack.encode(self.buckets)
+
+    def load(self, state: Any) -> None:
+        self.buckets = _decode_buckets(state)
+
+    def result(self) -> int | Decimal | None:
+        rank = (self.percent * sum(self.buckets.values()) + 99) // 100
+        for bucket in sorted(self.buckets):
+            rank -= self.buckets[bucket]
+            if rank <= 0:
+                return _value_of(bucket)
+        return None
+
+
+def _bucket_of(number: int | Decimal) -> int:
+    if not number:
+        return 0
+    if isinstance(number, int):
+        log10 = math.log10(abs(number))
+    elif number.is_infinite() or number.adjusted() > _MAX_EXPONENT:
+        return _INFINITE_BUCKET if number > 0 else -_INFINITE_BUCKET
+    elif number.adjusted() < -_MAX_EXPONENT:
+        return 0
+    else:  # the exponent is split off because it may be outside the range of a float
+        digits, _, exponent = f"{number.copy_abs():.15e}".partition("e")
+        log10 = math.log10(float(digits)) + int(exponent)
+    bucket = _BUCKET_OF_ONE + math.ceil(log10 / _LOG10_GAMMA)
+    return bucket if number > 0 else -bucket
+
+
+def _value_of(bucket: int) -> int | Decimal | None:
+    """Return the number that represents a bucket, or ``None`` for infinity, which JSON cannot represent."""
+    if not bucket:
+        return 0
+    if abs(bucket) == _INFINITE_BUCKET:
+        return None
+    exponent, fraction = divmod((abs(bucket) - _BUCKET_OF_ONE) * _LOG10_GAMMA + _LOG10_MIDDLE, 1)
+    number = _FOUR_DIGITS.create_decimal(f"{math.copysign(10**fraction, bucket)}e{int(exponent)}")
+    return int(number) if 3 <= exponent < 20 else number  # write 12340 instead of 1.234E+4
