@@ -172,18 +172,17 @@ class GroupState:
     def save(self, group: Group, changes: dict[int, bytes | None]) -> None:
         """Write a changed group. Raises ``StepTooLarge`` if it is too large."""
         entry = self._entry(group)
-        state = pack(entry)
+        state = changes[group.number] = pack(entry)
         if self._chunked and self._limits.allows_chunks:
             values = sum([len(entry[_GROUP_FIELDS - 1][index]) for index in self._chunked])
             if values > _MAX_INLINE_VALUES or (values and len(state) > _MAX_INLINE_BYTES):
                 self._write_chunks(group, changes)
-                state = pack(self._entry(group))
+                state = changes[group.number] = pack(self._entry(group))
         if len(state) > _MAX_GROUP_BYTES:
             size = f"the state of one group needs {len(state)} bytes, but the limit is {_MAX_GROUP_BYTES}"
             if self._chunked and not self._limits.allows_chunks:
                 raise GroupTooLarge(f"{size} while a member runs an older release; upgrade all members, then resume the query")
             raise StepTooLarge(f"{size}; group by shorter values, or keep fewer long values with min, max, first and last")
-        changes[group.number] = state
         self._resize(group.number, state)
 
     def _entry(self, group: Group) -> Any:
@@ -235,7 +234,7 @@ class GroupState:
         del self.garbage[-at_most:]
 
     def load(self, number: int, state: bytes) -> Group | None:
-        """Restore an entry, and return the group if it is one. Entries must be loaded in the order of their numbers."""
+        """Restore an entry, and return the group if it is one. A group must be loaded before its chunks."""
         entry = unpack(state)
         if number >= FIRST_CHUNK:
             self._load_chunk(number, entry, state)
@@ -252,7 +251,7 @@ class GroupState:
 
     def _load_chunk(self, number: int, entry: Any, state: bytes) -> None:
         owner, index, values = entry
-        self._next_chunk = number + 1
+        self._next_chunk = max(self._next_chunk, number + 1)
         group = self._loaded_owners.get(owner)
         if group is None:
             self.garbage.append(number)
