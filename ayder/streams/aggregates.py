@@ -17,7 +17,7 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from decimal import Context, Decimal
 from functools import partial
 from typing import Any, Final, Protocol, TypeAlias
@@ -383,7 +383,7 @@ class Percentile(Struct, gc=False):
     percent: int
     unsorted: Numbers | None = None
     """Recent numbers that do not fill a chunk yet."""
-    chunks: list[Numbers] | None = None
+    chunks: list[Any] | None = None
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         number = value if type(value) is int else number_of(value)
@@ -408,7 +408,7 @@ class Percentile(Struct, gc=False):
     def _sort(self, unsorted: Numbers) -> None:
         """Sort these numbers and store them as a new chunk."""
         ordered = sorted(unsorted)
-        chunk = array("q", ordered) if isinstance(unsorted, array) else ordered
+        chunk = array("q", ordered) if isinstance(unsorted, array) else tuple(ordered)  # the collector skips tuples
         if self.chunks is None:
             self.chunks = []
         self.chunks.append(chunk)
@@ -441,14 +441,23 @@ class Percentile(Struct, gc=False):
                 self._sort(part)
 
     def result(self) -> Any:
+        steps = self.compute()
+        try:
+            while True:
+                next(steps)
+        except StopIteration as end:
+            return end.value
+
+    def compute(self) -> Generator[None, None, Any]:
+        """Return the result, yielding where the caller may pause."""
         if self.unsorted is not None:
             self._sort(self.unsorted)
         chunks = self.chunks or []
         count = sum(map(len, chunks))
-        return None if not count else finite_or_none(_ranked(chunks, (self.percent * count + 99) // 100 - 1))
+        return None if not count else finite_or_none((yield from _ranked(chunks, (self.percent * count + 99) // 100 - 1)))
 
 
-def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:
+def _ranked(chunks: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:
     """Return the value at index ``rank`` in the sorted order of all chunks together. Uses quickselect, without merging them."""
     low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
     while True:
@@ -458,8 +467,10 @@ def _ranked(chunks: Sequence[Numbers], rank: int) -> Any:
             if first < last
         )
         pivot = _weighted_median(middles)
+        yield
         below = [bisect_left(chunk, pivot, first, last) for chunk, first, last in zip(chunks, low, high, strict=True)]
         upto = [bisect_right(chunk, pivot, first, last) for chunk, first, last in zip(chunks, below, high, strict=True)]
+        yield
         if rank < sum(below):
             high = below
         elif rank < sum(upto):

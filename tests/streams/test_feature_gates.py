@@ -64,4 +64,5 @@ async def test_features_unknown_to_release_0_2_0_raise_the_feature_level(monkeyp
         assert (refused["error"], refused["nodes"], client.node.broker.state.level) == ("not_supported", ["n2"], 0)
         levels["n2"] = 2
         assert (await put(client, "s", OLD | part))["created"]
-        assert client.node.broker.state.level == 2
+        state = client.node.broker.state
+        assert state.level == 2 and state.catalogue.key_limits.policy, "release 0.2.0 stops at that command after a downgrade"

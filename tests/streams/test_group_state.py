@@ -152,8 +152,10 @@ async def test_erasure_removes_a_value_from_chunks_and_the_chunks_of_an_erased_g
             await produce_keyed(client, "t", ANN, value)
         await put(client, "s", QUERY | INTO | {"aggregate": {"group_by": ["k"], "measures": measures}})
         await until_read(client, "s")
+        await client.post("/streams/s/pause")  # a running query would delete leftover chunks itself
         await erased(client, await erase(client, "t"))
         assert holding(tmp_path, ANN.encode(), WHERE.encode()) == []
+        await client.post("/streams/s/resume")
         await produce(client, "t", *visits([0]))
         await until_read(client, "s")
         assert {key: (row["d"], row["a"]) for key, row in (await table(client, "out")).items()} == {"k=a": (200, 0)}

@@ -11,7 +11,7 @@ size; an error ends this task with ``StreamFailed`` (permanent) or ``StreamInter
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Final
 
 import attrs
@@ -20,7 +20,6 @@ import trio
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
 from ayder.broker.erasure_streams import mark_key, pending_erasures, state_prefix
-from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
@@ -133,7 +132,8 @@ class StreamRunner:
     kv: KvApi
     schemas: Schemas
     row_check: RowCheck
-    levels: FeatureLevels
+    raise_level: Callable[[], Awaitable[None]]
+    """Raises the feature level to ``STREAMS_LEVEL``."""
     limits: StateLimits
     now_ms: Callable[[], int]
     stream: Stream
@@ -221,11 +221,11 @@ class StreamRunner:
     async def _begin_with_chunks(self, error: GroupTooLarge) -> _Parts:
         """Raise the feature level and rebuild the query, after a group outgrew the format that older releases can read."""
         try:
-            commands = self.levels.require(STREAMS_LEVEL)
-        except AyderError:
-            raise StreamFailed(str(error)) from error
-        for command in commands:
-            await self.broker.execute(command)
+            await self.raise_level()
+        except AyderError as refusal:
+            if refusal.code is ErrorCode.NOT_SUPPORTED:
+                raise StreamFailed(str(error)) from error
+            raise
         return await self._begin()
 
     def _restore_offsets(self, inputs: list[Input]) -> None:

@@ -8,7 +8,7 @@ restarted with exponential backoff. Invariant: an error in a query ends only tha
 from __future__ import annotations
 
 import logging
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -17,7 +17,6 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.erasure_streams import pending_erasures
-from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.streams import Stream
 from ayder.kv.api import KvApi
@@ -72,7 +71,8 @@ class StreamSupervisor:
     kv: KvApi
     schemas: SchemaRegistry
     now_ms: Callable[[], int]
-    levels: FeatureLevels
+    raise_level: Callable[[], Awaitable[None]]
+    """Raises the feature level to ``STREAMS_LEVEL``."""
     available_bytes: int
     """Memory available to the node."""
     row_check: RowCheck = attrs.field(init=False)
@@ -189,7 +189,7 @@ class StreamSupervisor:
             kv=self.kv,
             schemas=self.schemas,
             row_check=self.row_check,
-            levels=self.levels,
+            raise_level=self.raise_level,
             limits=StateLimits(settings.max_groups, min(settings.max_memory_bytes, self.available_bytes // 2)),
             now_ms=self.now_ms,
             stream=stream,

@@ -171,8 +171,7 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
         await context.streams.row_check.check_specification(spec)
     _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
     if any(features_of_level_2(body)):
-        for command in context.node.levels.require(STREAMS_LEVEL):
-            await broker.execute(command)
+        await context.streams.raise_level()
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
     _require_creatable(context, name, text)
