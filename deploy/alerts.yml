@@ -51,7 +51,10 @@ groups:
         annotations: {summary: "rocket topic memory is full on {{ $labels.instance }}"}
       - alert: AyderQueryFailed
         expr: ayder_streams_failed > 0
-        annotations: {summary: "a continuous query has failed; run ayder stream ls"}
+        annotations: {summary: "a continuous query has failed; run ayder stream ls -l"}
+      - alert: AyderQueryDropsRecords
+        expr: ayder_streams_dropping > 0
+        annotations: {summary: "a continuous query is dropping records; run ayder stream ls -l"}
       - alert: AyderConsumersBehind
         expr: ayder_group_lag_records > 1000 and deriv(ayder_group_lag_records[30m]) > 0
         for: 30m

@@ -26,6 +26,12 @@ class FeatureLevels:
         self._broker = broker
         self._member_levels = member_levels
 
+    def members_below(self, level: int) -> list[NodeId]:
+        """Return the members that prevent feature level ``level``, because their release is older or unknown."""
+        if self._broker.state.level >= level:
+            return []
+        return [name for name, known in self._member_levels().items() if known is None or known < level]
+
     def require(self, level: int) -> tuple[RaiseLevel, ...]:
         """Return the commands that must precede a command that needs feature level ``level``.
 

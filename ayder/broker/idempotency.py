@@ -102,6 +102,14 @@ class IdempotencyKeeper:
             with suppress(AyderError):
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)
 
+    async def raise_level(self) -> None:
+        """Raise the feature level to 2 for another feature, unless it is that high already. Raises ``AyderError``.
+
+        The policy raises the level. Release 0.2.0 refuses a log that contains it, but would accept ``RaiseLevel``.
+        """
+        if self._levels.require(IDEMPOTENCY_LEVEL):
+            await self._broker.execute(self._policy)
+
     def kv_window(self, namespace: bytes, is_new: bool) -> Window:
         """Return the idempotency window (how long and how many keys are remembered) for a KV write or transaction.
 

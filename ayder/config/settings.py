@@ -27,6 +27,7 @@ from ayder.config.declaration import (
     setting,
     size,
 )  # fmt: skip
+from ayder.config.streams_settings import StreamsConfig
 from ayder.config.topics_settings import TopicsConfig
 
 __all__ = [
@@ -412,6 +413,7 @@ class Config:
     cluster: ClusterConfig = attrs.Factory(ClusterConfig)
     topics: TopicsConfig = attrs.Factory(TopicsConfig)
     kv: KvConfig = attrs.Factory(KvConfig)
+    streams: StreamsConfig = attrs.Factory(StreamsConfig)
     auth: AuthConfig = attrs.Factory(AuthConfig)
     archive: ArchiveConfig = attrs.Factory(ArchiveConfig)
     logging: LoggingConfig = attrs.Factory(LoggingConfig)
@@ -462,6 +464,7 @@ SECTIONS: dict[str, type[Any]] = {
     "cluster": ClusterConfig,
     "topics": TopicsConfig,
     "kv": KvConfig,
+    "streams": StreamsConfig,
     "auth": AuthConfig,
     "archive": ArchiveConfig,
     "logging": LoggingConfig,

@@ -18,7 +18,7 @@ from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
 from ayder.runtime.process import RESERVED_FILES
 
-__all__ = ["machine_info", "sync_times"]
+__all__ = ["machine_info", "memory_limit", "sync_times"]
 
 _SYNC_SAMPLES: Final = 40
 _SAMPLE_DATA: Final = bytes(4096)
@@ -34,7 +34,7 @@ def machine_info(config: Config) -> dict[str, Any]:
     return {
         "clock_synchronised": platform.clock_is_synchronised(),
         "open_files": {"limit": files, "wanted": config.http.max_connections + RESERVED_FILES},
-        "memory_bytes": {"limit": _memory_limit(), "wanted": _wanted_memory(config)},
+        "memory_bytes": {"limit": memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
         "disk": _disk(config),
         "certificates": list(_certificates(config)),
@@ -64,7 +64,7 @@ def _limit(kind: int, *, hard: bool = False) -> int | None:
     return None if found == resource.RLIM_INFINITY else found
 
 
-def _memory_limit() -> int:
+def memory_limit() -> int:
     """Return the smallest of physical memory, the cgroup limit and the process's data limit, in bytes."""
     available = platform.memory_bytes()
     return min(available, _limit(resource.RLIMIT_DATA) or available)

@@ -137,6 +137,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_schemas": "Schemas in the registry",
     "ayder_schema_versions": "Versions of all schemas",
     "ayder_streams": "Continuous queries",
+    "ayder_streams_dropping": "Continuous queries that dropped records in the last 10 minutes",
     "ayder_streams_failed": "Continuous queries that have failed and need operator action",
     "ayder_streams_running": "Continuous queries running on this node; they run only on the leader",
     "ayder_kv_keys": "Keys in the KV store, including expired keys that have not been removed yet",

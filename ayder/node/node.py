@@ -43,6 +43,7 @@ from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.node.conversion import ClusterConversion
 from ayder.node.data_directory import DataDirectory, StartingPoint, open_data_directory, restore_state
 from ayder.node.directory_watch import watch_directory
+from ayder.node.machine import memory_limit
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
 from ayder.node.peer_releases import PeerReleases, versions_at_start
@@ -326,7 +327,6 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
             clock_ms=clock.now_ms,
             new_epoch=partial(secrets.token_hex, 8),
         ),
-        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms),
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
         directory=directory,
@@ -335,7 +335,8 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         clocks=clocks,
         releases=releases,
         levels=levels,
-        idempotency=IdempotencyKeeper(broker, levels, kv, clock.now_ms),
+        idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
+        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit()),
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,
@@ -357,6 +358,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
+    node.warning_sources.append(node.streams.health.warnings)
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
         node.archive, cleaner.archived_index = archive, archive.reach

@@ -102,14 +102,20 @@ class Grouping:
     """The open groups of a query, stored in one table per window."""
 
     def __init__(
-        self, aggregate: Aggregate, window: Window | None, rules: Rules = NEWEST, *, track_changes: bool = False
+        self,
+        aggregate: Aggregate,
+        window: Window | None,
+        rules: Rules = NEWEST,
+        *,
+        track_changes: bool = False,
+        factory: Callable[[Measure], Callable[[], Accumulator]] = accumulator_factory,
     ) -> None:
         """Create an empty set of groups.
 
         With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear.
         """
         self._measures: list[Measure] = list(aggregate.measures)
-        self._makers = [accumulator_factory(measure) for measure in self._measures]
+        self._makers = [factory(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
         self.on_no_number: Callable[[str, Any], None] | None = None
@@ -127,8 +133,8 @@ class Grouping:
         self.tracks_changes = track_changes
         self.changed: dict[int, Group] = {}
         """Groups that received a record, by number."""
-        self.absorbed: list[int] = []
-        """The group numbers of session windows that were merged into another session."""
+        self.absorbed: dict[int, int] = {}
+        """Maps the group number of each session that was merged into another session to the number of that session."""
         self._windows: _Unwindowed | _Aligned | _Sessions
         if window is None or window.type == "all":
             self._windows = _Unwindowed(self)
@@ -389,7 +395,7 @@ class _Sessions:
         self._grouping.groups -= 1
         if self._grouping.tracks_changes:
             self._grouping.changed.pop(other.number, None)
-            self._grouping.absorbed.append(other.number)
+            self._grouping.absorbed[other.number] = session.number
 
     def reinsert(self, key: Key, group: Group) -> None:
         sessions = self._sessions(key)

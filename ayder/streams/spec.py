@@ -45,7 +45,10 @@ Paths = Annotated[list[Path], Meta(max_length=64)]
 TimeZone = Annotated[str, Meta(min_length=1, max_length=64)]
 """An IANA time zone name such as ``Europe/Berlin``."""
 Op = Literal["eq", "ne", "gt", "ge", "lt", "le", "in", "contains", "exists", "missing", "prefix", "since", "before"]
-MeasureOp = Literal["count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99"]
+MeasureOp = Literal[
+    "count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99",
+    "approx_distinct", "approx_p50", "approx_p95", "approx_p99",
+]  # fmt: skip
 Kind = Literal["inner", "left", "right", "full"]
 
 

@@ -32,6 +32,7 @@ DIAGNOSTIC = {
     "history": "history",
     "rocket": "rocket",
     "continuous": "continuous",
+    "continuous_state": "continuous_state",
     "stalls": "stalls",
     "holds": "holds",
 }

@@ -30,7 +30,10 @@ _COMPARE: Final = {
     "=": "eq", "==": "eq", "!=": "ne", "<>": "ne", ">": "gt", ">=": "ge", "<": "lt", "<=": "le",
     "contains": "contains", "prefix": "prefix", "since": "since", "before": "before",
 }  # fmt: skip
-_MEASURES: Final = ("count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99")
+_MEASURES: Final = (
+    "count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99",
+    "approx_distinct", "approx_p50", "approx_p95", "approx_p99",
+)  # fmt: skip
 _COUNT: Final = {"op": "count"}
 _SPANS: Final = {"minute": "1m", "hour": "1h"}
 _CALENDAR: Final = ("day", "week", "month", "all")

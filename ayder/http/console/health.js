@@ -21,7 +21,7 @@ export function health({ reading, lost, nodes }) {
     [
       ...(ready.reasons ?? []).map((reason) => ({ level: "bad", text: `${nodeId} is not ready`, detail: reason })),
       ...nodes.filter(({ state }) => state in STATES).map((node) => nodeProblem(node, nodes)),
-      ...(ready.warnings ?? []).map((warning) => ({ level: "warn", text: "Warning", detail: warning })),
+      ...(ready.warnings ?? []).map(warningProblem),
       ...metricWarnings(reading),
     ],
     nodes,
@@ -51,11 +51,14 @@ function quorumStatus(nodes) {
   return `${prefix} Writes continue${spare ? "" : ", but will stop if another voter fails"}.`;
 }
 
+function warningProblem(warning) {
+  if (!/^\d+ continuous quer/.test(warning)) return { level: "warn", text: "Warning", detail: warning };
+  return { level: "warn", text: warning.split(";")[0], href: "#/streams" };
+}
+
 function metricWarnings(reading) {
-  const value = (name) => reading.value(name) ?? 0;
-  const [failed, filled] = [value("ayder_streams_failed"), value("ayder_kv_fill_ratio")];
+  const filled = reading.value("ayder_kv_fill_ratio") ?? 0;
   return [
-    failed && { level: "warn", text: `${plural(failed, "continuous query", "continuous queries")} failed`, href: "#/streams" },
     filled > FULL && {
       level: "warn",
       text: "The KV store is nearly full",

@@ -380,7 +380,9 @@ RESPONSES: Final[dict[str, Schema]] = {
         "watermark_ms": _nullable(integer()), "warnings": _list(text()),
     }),
     "StreamList": _fields({
-        **_OK, "streams": _list(_fields({"stream": text(), "state": _STREAM_STATE, "lag": integer(minimum=0)})),
+        **_OK, "streams": _list(_fields({"stream": text(), "state": _STREAM_STATE, "lag": integer(minimum=0)}, {
+            "problem": text("Why the stream failed, or which records it dropped if it did so in the last 10 minutes"),
+        })),
     }),
     "Stream": _fields({
         **_OK, "stream": text(), "state": _STREAM_STATE, "reason": _nullable(text("Why the stream failed")),
@@ -395,6 +397,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             name: integer("Total since the stream was created", minimum=0)
             for name in ("records_in", "rows_out", "undecodable", "late", "without_time", "without_key")
         },
+        "dropping": _boolean("Whether the stream dropped records in the last 10 minutes"),
         "rules": integer("Version of the rules for interpreting records", minimum=1), "definition": {"type": "object"},
     }),
     "StreamChanged": _fields({**_OK, "stream": text()}, {

@@ -29,7 +29,14 @@ _CLOCK_MS: Final = 500
 _CERTIFICATE_S: Final = 14 * 86_400
 _MIN_FREE_FRACTION: Final = 0.1
 _SOON_S: Final = 7 * 86_400
-_PAGES: Final = {"disk is full": "full-disk", "clock": "time", "timestamps": "time", "token": "renew", "certificate": "renew"}
+_PAGES: Final = {
+    "disk is full": "full-disk",
+    "clock": "time",
+    "timestamps": "time",
+    "token": "renew",
+    "certificate": "renew",
+    "continuous quer": "stream-processing",
+}
 """Maps a phrase in a node's warning to the manual page that explains it."""
 _SEGMENTS: Final = 4
 """Recommended free disk space, in segments.
@@ -198,6 +205,17 @@ def _node(ready: dict[str, Any]) -> Results:
         yield OK, "the node is ready and has no warnings"
 
 
+def _streams(listing: dict[str, Any]) -> Results:
+    """Name the continuous queries that the node's warnings only count."""
+    for one in listing["streams"]:
+        name = one["stream"]
+        if one["state"] == "failed":
+            text = f"continuous query {name} failed: {one.get('problem', f'see `ayder stream show {name}`')}"
+            yield WARNING, text, f"remove the cause, then run `ayder stream resume {name}`"
+        elif "problem" in one:
+            yield WARNING, f"continuous query {name} {one['problem']}", "correct or filter the records, or allow more lateness"
+
+
 def _release(release: str) -> Results:
     yield OK, f"this node runs {release}"
 
@@ -243,6 +261,7 @@ def _replicas(nodes: list[dict[str, Any]]) -> Results:
 
 _CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
     "node": (_node, ("ready",)),
+    "streams": (_streams, ("streams",)),
     "release": (_release, ("release",)),
     "members": (_members, ("members",)),
     "copies": (_replicas, ("nodes",)),

@@ -26,7 +26,12 @@ from ayder.cli.runner import Options
 
 __all__ = ["add_arguments", "run"]
 
-_ENDPOINTS: Final = {"checkup": "/admin/checkup", "nodes": "/ha/nodes?forward=1", "history": "/metrics/history"}
+_ENDPOINTS: Final = {
+    "checkup": "/admin/checkup",
+    "nodes": "/ha/nodes?forward=1",
+    "history": "/metrics/history",
+    "streams": "/streams?consistency=local",
+}
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -92,7 +97,7 @@ def _inspect_node(options: Options) -> dict[str, Any]:
         for name, path in _ENDPOINTS.items():
             status, body = get(url, path, target.token, timeout_s=timeout_s)
             response = json.loads(body)
-            if status in (401, 403):
+            if status in (401, 403) and name != "streams":  # the list needs the consume scope
                 raise CommandExit(REFUSED, f"{response['message']}; `ayder doctor` needs a token with the admin scope")
             if status == 200:
                 data[name] = response
