@@ -28,6 +28,7 @@ __all__ = [
     "LEASE_BITS",
     "OP_BYTES",
     "QUEUE_HEAD",
+    "RELEASE_LEVEL",
     "QueueOp",
     "QueueOpKind",
     "coalesced",
@@ -52,6 +53,8 @@ LEASE_BITS: Final = 48
 _LEASE_MASK: Final = (1 << LEASE_BITS) - 1
 BACKOFF_MS: Final = -1
 """Special nack delay that selects the queue's configured backoff for the current attempt."""
+RELEASE_LEVEL: Final = 2
+"""Feature level required for ``QueueOpKind.RELEASE``."""
 
 
 class QueueOpKind(enum.IntEnum):
@@ -62,14 +65,16 @@ class QueueOpKind(enum.IntEnum):
     PARK = 2
     """Mark the records as read, but withhold them until log time ``ms`` and until earlier records with their key are finished."""
     SKIP = 3
-    """Skip records that are meant for another group."""
+    """Skip records that were erased or are meant for another group."""
     ACK = 4
     NACK = 5
-    """Release the records for redelivery after ``ms`` milliseconds."""
+    """Redeliver the records after ``ms`` milliseconds. With partition ordering, also end the leases of all later records."""
     EXTEND = 6
     """Make the records' lease expire ``ms`` milliseconds from now."""
     DEAD_LETTER = 7
     """Remove records after their last attempt. Their dead letters are appended in the same log entry."""
+    RELEASE = 8
+    """Make the records available at once, without counting the attempt. With partition ordering, all later records too."""
 
 
 class QueueOp(NamedTuple):

@@ -18,8 +18,8 @@ _GRACE_PERIOD_MS: Final = 30_000
 class PartitionAssignor:
     """Spreads partitions evenly over a queue's active workers.
 
-    A partition moves only to restore the balance or because its owner is inactive. It is taken from an active worker only
-    once that worker holds no leases on it.
+    A partition moves only to restore the balance or because its owner is inactive. It moves only once its owner holds no
+    leases on it, because a worker that is busy with a long job renews its lease but does not poll.
     """
 
     def __init__(self, owners: Mapping[int, str], now_ms: int) -> None:
@@ -31,6 +31,11 @@ class PartitionAssignor:
     def mark_active(self, worker: str, until_ms: int) -> None:
         """Record that ``worker`` counts as active until at least ``until_ms``."""
         self._active_until[worker] = max(self._active_until.get(worker, 0), until_ms)
+
+    def forget(self, worker: str) -> None:
+        """Record that ``worker`` has left."""
+        self._active_until.pop(worker, None)
+        self._moving = {number: to for number, to in self._moving.items() if to != worker}
 
     def next_change_ms(self) -> int | None:
         """Return the log time at which the next worker becomes inactive unless it sends another request."""
@@ -53,7 +58,8 @@ class PartitionAssignor:
             held.get(owner, unassigned).append(number)
         fair_share, remainder = divmod(len(owners), len(held))
         own = len(held[worker])
-        claimed = [number for number in unassigned if number not in self._moving][: max(0, fair_share + (remainder > 0) - own)]
+        free = [number for number in unassigned if number not in self._moving and not busy(number)]
+        claimed = free[: max(0, fair_share + (remainder > 0) - own)]
         own += len(claimed) + sum(to == worker for to in self._moving.values())
         while own < fair_share:
             donor = max(held, key=lambda name: len(self._kept(held[name])))

@@ -7,13 +7,14 @@ the next leader rebuilds it from the replicated state.
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from typing import Final
 
 import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
-from ayder.broker.queues.dispatcher import CacheMiss, Dispatcher
+from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import (
     NackPlan,
     NackResult,
@@ -22,16 +23,18 @@ from ayder.broker.queues.last_attempts import (
     nack,
     plan_nack,
     split_by_last_attempt,
+    submit_and_wait,
 )
-from ayder.broker.queues.leased_batch import LeasedBatch, ReceiveOptions, Settlement, empty_batch
-from ayder.broker.queues.op_batcher import OpWaiter
+from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
+from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter
+from ayder.broker.queues.page_source import CacheMiss
 from ayder.broker.queues.prefetcher import Prefetcher
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
-from ayder.model.commands import QUEUES_LEVEL, ClaimPartitions, PutQueue, QueueSettings
+from ayder.model.commands import QUEUES_LEVEL, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import QueueOp
+from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind
 
 __all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
 
@@ -39,8 +42,8 @@ DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
 _MAX_SCAN_S: Final = 1.0
 """Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
-_LEASE_COMMIT_S: Final = 1.0
-"""Maximum time, in seconds, that a cancelled receive goes on waiting for leases that it has proposed."""
+_ACTIVE_QUEUES: Final = 64
+"""Number of recently used queues that may keep a batch of records in memory outside the caches."""
 _FEW_RECORDS: Final = 100
 _SHORT_READ_BYTES: Final = 256 << 10
 """Byte limit of the first disk read for a small receive. Reading ``max_bytes`` would evict other cached partitions."""
@@ -55,6 +58,9 @@ class QueueCoordinator:
         self._levels = levels
         self._prefetcher = Prefetcher(fetcher)
         self._dispatchers: dict[int, Dispatcher] = {}
+        self._prune_at = 0
+        """The number of dispatchers at which those of deleted queues are next removed."""
+        self._active: dict[Dispatcher, None] = {}
         self._opening = trio.Lock()
         broker.erased.holders.append(self._forget_records)
 
@@ -71,6 +77,7 @@ class QueueCoordinator:
         for dispatcher in self._dispatchers.values():
             dispatcher.close()
         self._dispatchers.clear()
+        self._active.clear()
 
     def find(self, topic: Topic, group: str) -> Queue | None:
         """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""
@@ -107,11 +114,19 @@ class QueueCoordinator:
         """Return the queue's dispatcher, creating it on first use."""
         dispatcher = self._dispatchers.get(queue.queue_id)
         if dispatcher is None or dispatcher.queue is not queue:
-            known = self._broker.state.queues.by_id
-            self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
+            if len(self._dispatchers) >= self._prune_at:
+                known = self._broker.state.queues.by_id
+                self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
+                self._prune_at = 2 * len(self._dispatchers)
             dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
                 self._broker, self._fetcher, self._prefetcher, queue, topic
             )
+        if dispatcher not in self._active:
+            self._active[dispatcher] = None
+            if len(self._active) > _ACTIVE_QUEUES:
+                oldest = next(iter(self._active))
+                del self._active[oldest]
+                oldest.pages.forget()
         return dispatcher
 
     # -- receiving ------------------------------------------------------------------------------------------------
@@ -130,60 +145,73 @@ class QueueCoordinator:
         return batch if batch.count else None
 
     async def receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
-        """Lease records to a worker, waiting up to ``wait_ms`` for some. The batch is empty on timeout. Raises ``AyderError``."""
+        """Lease records to a worker, waiting up to ``wait_ms`` for some. Raises ``AyderError``.
+
+        An empty batch means that no record is due, unless its ``incomplete`` is set. If the call is cancelled, no record stays
+        leased or loses an attempt, and the worker gives up its partitions.
+        """
+        try:
+            return await self._receive(queue, topic, options, wait_ms)
+        except trio.Cancelled:
+            if queue.settings.order == BY_PARTITION:
+                self.dispatcher(queue, topic).ownership.forget(options.worker)
+            raise
+
+    async def _receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
         deadline = trio.current_time() + wait_ms / 1000
+        scan_until = max(deadline, trio.current_time() + _MAX_SCAN_S)
         while True:
             dispatcher = self.dispatcher(queue, topic)
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
                     await self._load_page(dispatcher)
             if dispatcher.exhausted:
-                await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
-            if queue.settings.order == BY_PARTITION:
-                await self._claim(dispatcher, options)
-                batch = await self._poll(dispatcher, options, deadline)
-            else:
-                batch = empty_batch()
-                if wait_ms:
-                    with trio.move_on_at(deadline):
-                        async with dispatcher.select_lock:
-                            batch = await self._poll(dispatcher, options, deadline)
-                if not batch.count and not dispatcher.exhausted and trio.current_time() >= deadline:
-                    # The deadline may have passed while this worker was waiting for the lock.
-                    batch = await self._poll(dispatcher, options, deadline)
-            if batch.count:
-                await self.wait_applied(batch)
-            if dispatcher.exhausted and not batch.leased:
-                continue
-            if batch.leased or trio.current_time() >= deadline or self._broker.shutting_down:
-                return batch
-            if not self._broker.driver.ready:
+                with trio.CancelScope(shield=True):  # or the records would stay leased to no worker; each write has a timeout
+                    await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
+            batch = await self._poll_in_turn(dispatcher, options, deadline, scan_until)
+            if batch is not None:
+                if batch.count:
+                    await self._wait_applied(dispatcher, batch)
+                until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline
+                if batch.leased or trio.current_time() >= until or self._broker.shutting_down:
+                    return batch
+            if not self._broker.driver.ready and not self._broker.shutting_down:
                 raise self._broker.not_ready()
             if topic.topic_id not in self._broker.state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
-    async def _poll(self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float) -> LeasedBatch:
+    async def _poll_in_turn(
+        self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float, scan_until: float
+    ) -> LeasedBatch | None:
+        """Call ``_poll``. Workers that share partitions wait one at a time, so that a new record wakes only one of them."""
+        if dispatcher.queue.settings.order == BY_PARTITION:
+            await dispatcher.ownership.claim(options.worker, options.lease_ms)
+        elif trio.current_time() < deadline:
+            with trio.move_on_at(deadline):
+                async with dispatcher.select_lock:
+                    return await self._poll(dispatcher, options, deadline, scan_until)
+            return None
+        return await self._poll(dispatcher, options, deadline, scan_until)
+
+    async def _poll(
+        self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float, scan_until: float
+    ) -> LeasedBatch | None:
         """Select records for a worker and propose their leases.
 
-        If none are available, wait until some might be and return an empty batch, so that the caller retries.
+        If none are available, wait until some might be and return ``None``, so that the caller looks again. An incomplete scan
+        may continue until ``scan_until``, even after ``deadline``.
         """
-        scan_until = max(deadline, trio.current_time() + _MAX_SCAN_S)
         while True:
-            grown = self._broker.topic_grown(dispatcher.topic.topic_id)
             batch = await self._select(dispatcher, options)
             if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
                 return batch
-            if (dispatcher.cache_miss is not None or dispatcher.skipped) and trio.current_time() < scan_until:
-                await trio.lowlevel.checkpoint()
-                continue
-            if trio.current_time() >= deadline:
+            until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline
+            if trio.current_time() >= until:
                 return batch
-            now_ms = self._broker.driver.clock_ms()
-            due_ms = dispatcher.due_ms(now_ms)
-            soonest = deadline if due_ms is None else min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
-            with trio.move_on_at(soonest):
-                await grown.wait()
-            return batch
+            if batch.incomplete is not Incomplete.SCAN:
+                await dispatcher.sleep_until(until)
+                return None
+            await trio.lowlevel.checkpoint()
 
     async def _select(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
         """Choose records, reading one page from disk if there are none in memory.
@@ -203,10 +231,12 @@ class QueueCoordinator:
 
     async def _acquire(self, dispatcher: Dispatcher, options: ReceiveOptions) -> LeasedBatch:
         await trio.lowlevel.checkpoint_if_cancelled()  # do not lease to a worker that has disconnected or lost its token
-        return empty_batch() if dispatcher.exhausted else dispatcher.acquire(options, self._broker.driver.clock_ms())
+        if dispatcher.exhausted:
+            return empty_batch(Incomplete.SCAN)
+        return dispatcher.acquire(options, self._broker.driver.clock_ms())
 
     async def _load_page(self, dispatcher: Dispatcher) -> None:
-        """Read the page for ``cache_miss`` into ``loaded_page``, even if cancelled.
+        """Read the page for ``cache_miss`` into the dispatcher's page source, even if cancelled.
 
         The caller holds the dispatcher's ``read_lock``.
         """
@@ -216,7 +246,7 @@ class QueueCoordinator:
         try:
             if self._fetcher.from_memory(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes) is None:
                 with trio.CancelScope(shield=True):
-                    dispatcher.loaded_page = await self._read(cache_miss)
+                    dispatcher.pages.loaded = await self._read(cache_miss)
         finally:
             dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read report the same page.
 
@@ -227,8 +257,8 @@ class QueueCoordinator:
                 return page
         return await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes)
 
-    async def wait_applied(self, batch: LeasedBatch) -> None:
-        """Wait until the batch's leases have been applied. Raises ``AyderError``."""
+    async def _wait_applied(self, dispatcher: Dispatcher, batch: LeasedBatch) -> None:
+        """Wait until the batch's leases have been applied, and release them if cancelled. Raises ``AyderError``."""
         done, errors = trio.Event(), list[AyderError]()
 
         def on_done(error: AyderError | None) -> None:
@@ -236,21 +266,56 @@ class QueueCoordinator:
                 errors.append(error)
             done.set()
 
+        def release(_error: AyderError | None = None) -> None:
+            self.release_nowait(dispatcher.queue, dispatcher.topic, batch.ranges)
+
         batch.on_done = on_done
-        # The leases are already proposed. A worker whose token is revoked now still gets them, or they would sit idle.
-        with trio.CancelScope(deadline=trio.current_time() + _LEASE_COMMIT_S, shield=True):
+        try:
             await done.wait()
-        if not done.is_set():
-            await done.wait()
+            await trio.lowlevel.checkpoint_if_cancelled()
+        except BaseException:
+            if done.is_set():
+                release()
+            else:
+                batch.on_done = release
+            raise
         if errors:
             raise errors[0]
 
-    async def _claim(self, dispatcher: Dispatcher, options: ReceiveOptions) -> None:
-        """Assign the worker its share of the partitions."""
-        claims = dispatcher.claims(options, self._broker.driver.clock_ms())
-        if claims:
-            dispatcher.batcher.close()
-            await self._broker.execute(ClaimPartitions(dispatcher.queue.queue_id, tuple(claims), options.worker))
+    # -- releasing records that were not attempted ----------------------------------------------------------------
+    async def release(self, queue: Queue, topic: Topic, ranges: Sequence[Range], worker: str = "") -> NackResult:
+        """Make leased records available again without counting the attempt. Raises ``AyderError``.
+
+        With ``worker``, also give up that worker's partitions, each as soon as the worker holds no lease on it.
+        """
+        dispatcher, found = self.dispatcher(queue, topic), NackResult()
+        if ranges:
+            ops = self._release_ops(ranges)
+            for op, refused in zip(ops, await submit_and_wait(dispatcher, ops), strict=True):
+                assert isinstance(refused, tuple), refused
+                found.waiting += op.count - len(refused)
+                found.refused += [(op.partition, op.lease, one) for one in refused]
+        if worker and queue.settings.order == BY_PARTITION:
+            await dispatcher.ownership.resign(worker)
+        return found
+
+    def release_nowait(self, queue: Queue, topic: Topic, ranges: Sequence[Range]) -> None:
+        """Release records that could not be handed to their worker. If that fails, their leases expire as usual."""
+        if ranges:
+            with suppress(AyderError):
+                self.settle(queue, topic, self._release_ops(ranges), IGNORE_OUTCOME)
+
+    def _release_ops(self, ranges: Sequence[Range]) -> list[QueueOp]:
+        try:
+            if raise_level := self._levels.require(RELEASE_LEVEL):
+                self._broker.proposals.put_first(raise_level)
+            kind = QueueOpKind.RELEASE
+        except AyderError:  # a member may run release 0.2.0, which can only count the attempt
+            kind = QueueOpKind.NACK
+        # Last range first, because with partition ordering each operation also ends the leases of later records.
+        return [
+            QueueOp(kind, partition, first, count, lease, 0) for partition, first, count, lease in sorted(ranges, reverse=True)
+        ]
 
     # -- acknowledging, nacking and extending leases --------------------------------------------------------------
     def settle(self, queue: Queue, topic: Topic, ops: Sequence[QueueOp], waiter: OpWaiter) -> None:

@@ -1,59 +1,49 @@
 """Select the records that a queue's workers receive next.
 
-The dispatcher rotates through the partitions, bounds the number of records scanned per call, and enforces
-``topics.max_in_flight``. Selected records count as leased immediately, before the lease is applied. If the state machine then
-rejects a lease, for example because the group was reset, the dispatch state is rebuilt once no other lease is pending.
+The dispatcher rotates through the partitions, and bounds the number of records scanned per call. A call that may have missed
+a due record says so in ``LeasedBatch.incomplete``. Selected records count as leased immediately, before the lease is applied. If
+the state machine then rejects a lease, for example because the group was reset, the dispatch state is rebuilt once no other lease
+is pending.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.queues.assignor import PartitionAssignor
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
+from ayder.broker.queues.growth import KeysAcrossGrowth
 from ayder.broker.queues.leased_batch import (
     AckAndReceiveWaiter,
+    Incomplete,
     LeasedBatch,
     ReceiveOptions,
     Settlement,
     deliveries,
+    erased_prefix,
     has_headers,
     page_bytes,
     slice_page,
 )
+from ayder.broker.queues.limits import Capacity, exhausted_prefix, prefetchable
 from ayder.broker.queues.op_batcher import OpBatcher, SingleRecordWaiter
+from ayder.broker.queues.ownership import Ownership
+from ayder.broker.queues.page_source import CacheMiss, PageSource
 from ayder.broker.queues.prefetcher import Prefetcher
 from ayder.broker.queues.shared_partition import SharedPartition
-from ayder.broker.record_reader import Fetcher, Page, Slice
+from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.in_flight import InFlightRecords
-from ayder.broker.state.partition import Partition
-from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.broker.state.queues import BY_KEY, BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.errors import AyderError
 from ayder.model.queue_ops import QueueOp, QueueOpKind
-from ayder.model.records import partition_uid
 from ayder.model.runs import HEADERS
 
 __all__ = ["CacheMiss", "Dispatcher"]
 
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
-_MIN_ACTIVE_MS = 1_000
-"""Minimum time for which a worker counts as active after a receive, however short its leases are."""
-_NO_PARTITION = 0xFFFF
-"""A partition number that no topic uses."""
-
-
-class CacheMiss(Exception):
-    """Raised when the page with these bounds must be read from disk first."""
-
-    def __init__(self, partition: Partition, offset: int, count: int, max_bytes: int) -> None:
-        super().__init__(partition, offset, count, max_bytes)
-        self.partition, self.offset, self.count, self.max_bytes = partition, offset, count, max_bytes
 
 
 class Dispatcher:
@@ -70,28 +60,23 @@ class Dispatcher:
         """Held by the worker that is selecting or waiting for records, so that a new record wakes only one worker."""
         self.read_lock = trio.Lock()
         """Held by the worker that is reading records from disk."""
-        self.assignor: PartitionAssignor | None = None
-        """Assigns partitions to workers. Used only if the queue is ordered by partition."""
-        self.skipped = 0
-        """Number of records that the last ``acquire`` call examined but did not lease."""
+        self.pages = PageSource(fetcher, prefetcher)
         self.cache_miss: CacheMiss | None = None
         """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
-        self.loaded_page: Page | None = None
-        """The page that was read for ``cache_miss``. It is kept here because the caches may be too small to hold it."""
         self.exhausted: list[tuple[int, int, int]] = []
-        """Records whose last lease expired and that must be dead-lettered, as (partition, first offset, count)."""
+        """Records to remove without delivery, because they are erased or have no attempts left: (partition, first, count)."""
         self._broker = broker
-        self._fetcher = fetcher
-        self._prefetcher = prefetcher
-        self._partitions: dict[int, SharedPartition | ExclusivePartition] = {}
+        self._shared: dict[int, SharedPartition] = {}
+        self._exclusive: dict[int, ExclusivePartition] = {}
+        self._growth = KeysAcrossGrowth(queue, self._shared)
+        self._capacity = Capacity(queue, broker.config.topics.max_in_flight)
+        self._ownership: Ownership | None = None
+        self._sleepers: set[trio.CancelScope] = set()
+        self._skipped = 0
+        """Number of records that the current ``acquire`` call has examined but not leased."""
         self._pending_leases = 0
         self._stale = False
         self._next = 0
-        self._run: CachedRun | None = None
-        """The cached batch from which records are currently delivered. ``_run_uid`` is the uid of its partition."""
-        self._run_uid = 0
-        self._capacity = 0
-        """Number of records that may be read before the in-flight limit has to be checked again."""
         self.closed = False
         """Whether leadership has changed since this dispatcher was created."""
 
@@ -100,9 +85,33 @@ class Dispatcher:
         """Whether a page must be read from disk and no worker is reading yet."""
         return self.cache_miss is not None and not self.read_lock.locked()
 
+    @property
+    def ownership(self) -> Ownership:
+        """The assignment of partitions to workers. Use it only if the queue is ordered by partition."""
+        if self._ownership is None:
+            self._ownership = Ownership(self._broker, self.queue, self.batcher, self._exclusive_partition, self.wake)
+        return self._ownership
+
+    async def sleep_until(self, deadline: float) -> None:
+        """Wait until a record may have become available, or until Trio's clock reaches ``deadline``."""
+        now_ms = self._broker.driver.clock_ms()
+        times = [one.due_ms() for one in self._shared.values()] + [one.due_ms(now_ms) for one in self._exclusive.values()]
+        if self._ownership is not None:
+            times.append(self._ownership.next_change_ms())
+        due_ms = min((at for at in times if at is not None), default=None)
+        if due_ms is not None:
+            deadline = min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
+        with trio.move_on_at(deadline) as scope:
+            self._sleepers.add(scope)
+            try:
+                await self._broker.topic_grown(self.topic.topic_id).wait()
+            finally:
+                self._sleepers.discard(scope)
+
     def wake(self) -> None:
-        """Wake the worker that is waiting on the topic, because a record may have become available."""
-        self._broker.wake(partition_uid(self.topic.topic_id, _NO_PARTITION))
+        """Wake this queue's waiting workers, because a record may have become available. Other queues are not disturbed."""
+        while self._sleepers:
+            self._sleepers.pop().cancel()
 
     def invalidate(self) -> None:
         """Mark the dispatch state as stale. It is rebuilt from the replicated state once all pending leases have resolved."""
@@ -113,12 +122,15 @@ class Dispatcher:
         """Discard the dispatch state and stop watching the in-flight records."""
         for records in self.queue.in_flight.values():
             records.watcher = None
-        self._partitions.clear()
-        self.assignor = None
+        self._shared.clear()
+        self._exclusive.clear()
 
     def forget_records(self) -> None:
         """Drop cached records after an erasure, so that they are read again before delivery."""
-        self._run = self.loaded_page = None
+        self.pages.forget()
+        for exclusive in self._exclusive.values():
+            exclusive.delayed = (-1, 0)
+        self.wake()
 
     def close(self) -> None:
         """Stop dispatching after a leadership change, and wake the waiting worker so that it notices."""
@@ -133,39 +145,51 @@ class Dispatcher:
         ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
         in the same log entry. Raises ``AyderError`` (queue_full).
         """
-        batch = LeasedBatch(self._batch_resolved)
-        self.skipped = 0
+        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # see ``prefetchable``
+        batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
         earlier, self.cache_miss = self.cache_miss, None
-        if self.closed:
+        if not self._prepare(batch):
             return batch
-        if self._stale:
-            if self._pending_leases:
-                return batch
-            self.reset()
-            self._stale = False
-        partitions = self.topic.partitions
+        count, in_order = len(self.topic.partitions), self.queue.settings.order == BY_PARTITION
+        select = self._from_exclusive if in_order else self._from_shared
         bytes_left, being_read = options.max_bytes, None
-        for shift in range(len(partitions)):
-            number = (self._next + shift) % len(partitions)
-            if batch.count >= options.limit or bytes_left <= 0 or self.skipped >= _MAX_SKIPPED:
+        for shift in range(count):
+            if batch.count >= batch.limit or bytes_left <= 0 or self._skipped >= _MAX_SKIPPED:
                 break
             try:
-                bytes_left = self._from_partition(batch, number, options, bytes_left, now_ms)
+                bytes_left = select(batch, (self._next + shift) % count, options, bytes_left, now_ms)
             except CacheMiss as cache_miss:
                 bytes_left = cache_miss.max_bytes  # the partition may have added records before it reached this page
-                if cache_miss.partition.uid in self._prefetcher.pending:
+                if self.pages.is_being_read(cache_miss):
                     being_read = cache_miss
                 else:
                     self.cache_miss = self.cache_miss or cache_miss
-            except AyderError:
-                if not batch.ops:
-                    raise
-                break
         self.cache_miss = (earlier or self.cache_miss) if batch.count else (self.cache_miss or being_read)
+        if self.cache_miss is not None or self.exhausted or self._skipped >= _MAX_SKIPPED:
+            batch.stopped_early(Incomplete.SCAN)
         if not batch.ops or self._submit(batch, settlement if batch.count else None):
             # Rotate once per command: concurrent workers then share a partition, which is faster.
-            self._next = (self._next + 1) % len(partitions)
+            self._next = (self._next + 1) % count
+        if self._capacity.error is not None and not batch.count and batch.incomplete < Incomplete.COMMIT:
+            raise self._capacity.error
         return batch
+
+    def _prepare(self, batch: LeasedBatch) -> bool:
+        """Bring the dispatch state up to date, and return whether records can be selected now."""
+        self._skipped = 0
+        if self.closed or (self._stale and self._pending_leases):
+            batch.stopped_early(Incomplete.COMMIT)
+            return False
+        in_order = self.queue.settings.order == BY_PARTITION
+        if not in_order:
+            self._ownership = None
+        if self._stale or (self._shared if in_order else self._exclusive):  # or the order has been changed
+            self.reset()
+            self._stale = False
+        self._capacity.measure()
+        if self.queue.growths and self.queue.settings.order == BY_KEY:
+            return all(self._scan(batch, self._shared_partition(number)) for number in range(len(self.topic.partitions)))
+        return True
 
     def next_unread(self, now_ms: int) -> tuple[int, int, CachedRun] | None:
         """Return the next record as (partition, offset, run) if it is unread and in memory, without leasing it.
@@ -174,8 +198,8 @@ class Dispatcher:
         ``acquire``.
         """
         number = self._next
-        shared = self._partitions.get(number)
-        if self.closed or self._stale or self.exhausted or self._capacity < 1 or not isinstance(shared, SharedPartition):
+        shared = self._shared.get(number)
+        if self.closed or self._stale or self.exhausted or self._capacity.leases_left < 1 or shared is None:
             return None
         partition, records, offset = self.topic.partitions[number], shared.records, shared.next_unread
         if (
@@ -186,13 +210,10 @@ class Dispatcher:
             or not records.frontier <= offset < partition.next_offset
         ):
             return None
-        cached = self._run
-        if cached is None or self._run_uid != partition.uid or not cached.base_offset <= offset < cached.end_offset:
-            cached = self._fetcher.run_in_memory(partition, offset)
-            if cached is None or cached.run.flags & HEADERS:
-                return None
-            self._run, self._run_uid = cached, partition.uid
-            self._prefetch(shared, partition, cached)
+        cached = self.pages.run_at(partition, offset)
+        if cached is None or cached.run.flags & HEADERS:
+            return None
+        self.pages.prefetch_after(cached, shared, partition, len(self.topic.partitions))
         return number, offset, cached
 
     def lease_unread(self, lease_ms: int, waiter: SingleRecordWaiter) -> None:
@@ -201,255 +222,211 @@ class Dispatcher:
         ``waiter`` must report the outcome to ``lease_resolved``.
         """
         number = self._next
-        shared = self._partitions[number]
-        assert isinstance(shared, SharedPartition)
+        shared = self._shared[number]
         offset = shared.next_unread
         started_command = self.batcher.lease_next(number, offset, lease_ms, waiter)
         shared.next_unread = offset + 1
-        self._capacity -= 1
+        self._capacity.leases_left -= 1
+        self._capacity.proposed += 1
         self._pending_leases += 1
-        self._read_up_to(offset + 1)
         if started_command:
             self._next = (number + 1) % len(self.topic.partitions)
 
-    def _read_up_to(self, offset: int) -> None:
-        if self._run is not None and offset == self._run.end_offset:
-            self._run = None  # so that an idle queue keeps no records in memory
-
-    def lease_resolved(self, *, granted: bool) -> None:
-        """Record whether a lease proposed by ``lease_unread`` was granted."""
+    def lease_resolved(self, *, granted: bool, count: int = 1) -> None:
+        """Record whether a proposed lease of ``count`` records was granted."""
         self._pending_leases -= 1
-        if not granted:
+        self._capacity.proposed -= count
+        if not granted or self._stale:
             self.invalidate()
-
-    def _from_partition(self, batch: LeasedBatch, number: int, options: ReceiveOptions, bytes_left: int, now_ms: int) -> int:
-        """Add records from one partition to the batch, and return the remaining byte budget.
-
-        Raises ``CacheMiss`` or ``AyderError``.
-        """
-        if self.queue.settings.order != BY_PARTITION:
-            return self._from_shared(batch, number, options, bytes_left, now_ms)
-        if self._is_owner(options.worker, number):
-            return self._from_exclusive(batch, number, options, bytes_left, now_ms)
-        return bytes_left
 
     def _submit(self, batch: LeasedBatch, settlement: Settlement | None) -> bool:
         """Submit the batch's operations, and return whether they started a new command."""
         self._pending_leases += 1
+        self._capacity.proposed += batch.count
         try:
             if settlement is None:
                 return self.batcher.add(batch.ops, batch)
             return self.batcher.add([*settlement.ops, *batch.ops], AckAndReceiveWaiter(settlement, batch))
         except AyderError:
-            self._pending_leases -= 1
-            self._stale = True
+            self.lease_resolved(granted=False, count=batch.count)
             raise
 
     def _batch_resolved(self, batch: LeasedBatch, all_succeeded: bool) -> None:
         """Update the dispatch state after the batch's operations were applied or rejected."""
-        self._pending_leases -= 1
         for leased in batch.leased if batch.may_redeliver else ():
             first, count = leased.page.start_offset, leased.page.count
             leased.attempts = self.queue.in_flight[leased.page.uid].attempts_of(first, count)
-        if not all_succeeded:
-            self.invalidate()
+        for op in batch.ops if self._exclusive else ():
+            if op.partition in self._exclusive:
+                self._exclusive[op.partition].leasing = False
+                self.wake()
+        self.lease_resolved(granted=all_succeeded, count=batch.count)
 
-    def _page(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page:
-        """Return a page of records from memory, or raise ``CacheMiss``."""
-        loaded_page = self.loaded_page
-        if loaded_page is not None and loaded_page.uid == partition.uid:
-            self.loaded_page = None
-            if loaded_page.start_offset == offset:
-                return loaded_page.first(limit, max_bytes)
-        run = self._run
-        if run is not None and self._run_uid == partition.uid and run.base_offset <= offset <= run.end_offset - limit:
-            first = offset - run.base_offset
-            if run.run.weight_until(run.count) <= max_bytes:
-                slices = [Slice(run, first, first + limit)]
-                return Page(partition.uid, offset, offset + limit, partition.log_start_offset, partition.next_offset, slices)
-        if limit == 1:
-            page = self._fetcher.one_from_memory(partition, offset)
-        else:
-            page = self._fetcher.from_memory(partition, offset, limit, max_bytes)
-        if page is None:
-            raise CacheMiss(partition, offset, limit, max_bytes)
-        return page
+    def _redeliver(
+        self, batch: LeasedBatch, number: int, available: tuple[int, int], options: ReceiveOptions, bytes_left: int
+    ) -> tuple[int, int]:
+        """Lease the leading records of an available range, or list them in ``exhausted``. Raises ``CacheMiss``.
 
-    def _prefetch(self, shared: SharedPartition, partition: Partition, cached: CachedRun) -> None:
-        """Prefetch the records that follow the cached batch being delivered, at most once per batch."""
-        end = cached.end_offset
-        if end > shared.prefetched_to:
-            shared.prefetched_to = end
-            if end < partition.next_offset:
-                self._prefetcher.schedule(partition, end, len(self.topic.partitions))
+        Return how many records were taken, which is 0 if the first one needs a batch of its own, and the remaining byte budget.
+        """
+        partition, settings = self.topic.partitions[number], self.queue.settings
+        records, (first, count) = self.queue.in_flight[partition.uid], available
+        if settings.max_attempts and settings.dead_letter in self._broker.state.catalogue.by_name:
+            count, is_exhausted = exhausted_prefix(records, first, count, settings.max_attempts)
+            if is_exhausted:
+                # With partition ordering, the later records were waiting for the first one and get their attempt back.
+                return self._remove(records, number, first, 1 if settings.order == BY_PARTITION else count), bytes_left
+        shareable = prefetchable(records, first, count, settings) if options.prefetch else count
+        if not shareable and batch.count:
+            return 0, bytes_left
+        page = self.pages.page(partition, first, shareable or 1, bytes_left)
+        count, is_erased = erased_prefix(page)
+        if is_erased:
+            return self._remove(records, number, first, count), bytes_left
+        page = slice_page(page, first, count)
+        batch.add(QueueOp(QueueOpKind.LEASE, number, first, count, 0, options.lease_ms), page)
+        batch.may_redeliver = True
+        if not shareable:
+            batch.limit = 1
+        return count, bytes_left - page_bytes(page)
 
-    def _reserve_capacity(self, limit: int) -> int:
-        """Reserve in-flight capacity for up to ``limit`` records, and return the amount. Raises ``AyderError`` (queue_full)."""
-        if self._capacity >= limit:
-            self._capacity -= limit
-            return limit
-        max_in_flight = self._broker.config.topics.max_in_flight
-        proposed = sum(
-            one.next_unread - one.records.frontier for one in self._partitions.values() if isinstance(one, SharedPartition)
-        )
-        capacity = max_in_flight - proposed - sum(records.size for records in self.queue.in_flight.values())
-        if capacity <= 0:
-            raise AyderError(
-                ErrorCode.QUEUE_FULL,
-                f"the queue has reached its limit of {max_in_flight} leased or delayed records (topics.max_in_flight); "
-                "acknowledge some records first",
-                max_in_flight=max_in_flight,
-            )
-        limit = min(capacity, limit)
-        self._capacity = capacity - limit
-        return limit
+    def _remove(self, records: InFlightRecords, number: int, first: int, count: int) -> int:
+        if self.queue.settings.order == BY_PARTITION and first > records.floor:
+            return 0  # records must be finished in order
+        self.exhausted.append((number, first, count))
+        self._skipped += count
+        return count
 
     # -- shared partitions ----------------------------------------------------------------------------------------
+    def _shared_partition(self, number: int) -> SharedPartition:
+        records, shared = self.queue.in_flight[self.topic.partitions[number].uid], self._shared.get(number)
+        if shared is None or shared.records is not records:
+            shared = self._shared[number] = SharedPartition(records, number, self.wake, self._growth)
+        return shared
+
+    def _scan(self, batch: LeasedBatch, shared: SharedPartition) -> bool:
+        """Return whether a partition's initial scan is complete, and continue it if not."""
+        if shared.is_complete:
+            return True
+        shared.scan_more()
+        batch.stopped_early(Incomplete.SCAN)
+        return False
+
     def _from_shared(self, batch: LeasedBatch, number: int, options: ReceiveOptions, bytes_left: int, now_ms: int) -> int:
         """Add records from a shared partition to the batch, redeliveries first, and return the remaining byte budget."""
-        partition = self.topic.partitions[number]
-        records, shared = self.queue.in_flight[partition.uid], self._partitions.get(number)
-        if not isinstance(shared, SharedPartition) or shared.records is not records:
-            shared = self._partitions[number] = SharedPartition(records, number, self.wake)
-        if not shared.is_complete:
-            shared.scan_more()
-            self.skipped += 1
+        partition, shared = self.topic.partitions[number], self._shared_partition(number)
+        if not self._scan(batch, shared):
             return bytes_left
-        while shared.may_have_available(now_ms) and batch.count < options.limit and bytes_left > 0:
-            available = shared.available_range(now_ms, options.limit - batch.count)
+        while shared.may_have_available(now_ms) and self._wants_more(batch, bytes_left):
+            examined, taken = shared.examined, 0
+            available = shared.available_range(now_ms, batch.limit - batch.count)
+            self._skipped += shared.examined - examined
             if available is None:
-                break
-            first, count, is_exhausted = self._uniform_prefix(records, *available)
-            if count < available[1]:
-                shared.put_back(first + count, available[1] - count)
-            if is_exhausted:
-                self.exhausted.append((number, first, count))
                 continue
             try:
-                page = self._page(partition, first, count, bytes_left)
-            except CacheMiss:
-                shared.put_back(first, count)
-                raise
-            if page.count < count:
-                shared.put_back(first + page.count, count - page.count)
-            batch.add(QueueOp(QueueOpKind.LEASE, number, first, page.count, 0, options.lease_ms), page)
-            batch.may_redeliver = True
-            bytes_left -= page_bytes(page)
-        if shared.next_unread < records.frontier:
-            shared.next_unread = records.frontier  # retention removed the earlier records
-        while (
-            batch.count < options.limit
-            and bytes_left > 0
-            and shared.next_unread < partition.next_offset
-            and self.skipped < _MAX_SKIPPED
-        ):
-            limit = self._reserve_capacity(options.limit - batch.count)
-            page = self._page(partition, shared.next_unread, limit, bytes_left)
-            self._run, self._run_uid = page.slices[-1].cached, partition.uid
-            self._prefetch(shared, partition, self._run)
-            self._read_up_to(page.next_offset)
+                taken, bytes_left = self._redeliver(batch, number, available, options, bytes_left)
+            finally:
+                if taken < available[1]:
+                    shared.put_back(available[0] + taken, available[1] - taken)
+            if not taken:
+                break
+        end = self._growth.read_limit(number, partition.next_offset) if shared.records.keyed else partition.next_offset
+        while shared.first_unread() < end and self._wants_more(batch, bytes_left):
+            limit = self._capacity.allowance(shared.records, batch.limit - batch.count)
+            if not limit:
+                break
+            # The page grows with the number of skipped records, so that a small limit does not make the scan slow.
+            page = self.pages.page(
+                partition, shared.next_unread, min(limit + self._skipped, end - shared.next_unread), bytes_left
+            )
+            self.pages.prefetch_after(page.slices[-1].cached, shared, partition, len(self.topic.partitions))
+            before = batch.count
             if shared.records.keyed or has_headers(page):
-                bytes_left -= self._offer(batch, shared, page, options, now_ms)
+                bytes_left -= self._offer(batch, shared, page, limit, options.lease_ms, now_ms)
             else:
+                page = slice_page(page, page.start_offset, min(limit, page.count))
                 batch.add(shared.offer_plain(page.count, options.lease_ms), page)
-                if batch.count < options.limit:
+                if batch.count < batch.limit:
                     bytes_left -= page_bytes(page)
+            self._capacity.leases_left -= batch.count - before
+            if self.queue.growths:
+                batch.stopped_early(Incomplete.SCAN)  # other partitions may have been waiting for these records to be read
         return bytes_left
 
-    def _offer(self, batch: LeasedBatch, shared: SharedPartition, page: Page, options: ReceiveOptions, now_ms: int) -> int:
-        """Lease, park (hold back) or skip each unread record in ``page``, and return the total bytes of those leased."""
+    def _wants_more(self, batch: LeasedBatch, bytes_left: int) -> bool:
+        return batch.count < batch.limit and bytes_left > 0 and self._skipped < _MAX_SKIPPED
+
+    def _offer(self, batch: LeasedBatch, shared: SharedPartition, page: Page, limit: int, lease_ms: int, now_ms: int) -> int:
+        """Lease, park (hold back) or skip unread records until ``limit`` are leased, and return the total bytes of those."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         found = list(deliveries(page, self._broker.state.timestamps.correction_ms))
-        for op in shared.offer(keys, found, now_ms, options.lease_ms, self.queue.group):
+        for op in shared.offer(keys, found, now_ms, lease_ms, self.queue.group, limit):
             if op.kind == QueueOpKind.LEASE:
                 part = slice_page(page, op.first, op.count)
                 batch.add(op, part)
                 size += page_bytes(part)
             else:
                 batch.add(op, None)
-                self.skipped += op.count
+                self._skipped += op.count
         return size
 
-    def _uniform_prefix(self, records: InFlightRecords, first: int, count: int) -> tuple[int, int, bool]:
-        """Return the longest prefix of a range in which all records, or none, have used up their attempts.
-
-        The result is (first offset, count, whether they must be dead-lettered).
-        """
-        settings = self.queue.settings
-        if not settings.max_attempts or settings.dead_letter not in self._broker.state.catalogue.by_name:
-            return first, count, False
-        spent = [attempts >= settings.max_attempts for attempts in records.attempts_of(first, count)]
-        return first, (spent.index(not spent[0]) if (not spent[0]) in spent else count), spent[0]
-
     # -- exclusive partitions -------------------------------------------------------------------------------------
-    def _is_owner(self, worker: str, number: int) -> bool:
-        records = self.queue.in_flight[self.topic.partitions[number].uid]
-        return records.owner == worker and (self.assignor is None or self.assignor.may_read(worker, number))
-
-    def claims(self, options: ReceiveOptions, now_ms: int) -> list[int]:
-        """Return the partitions that must be assigned to the worker before it receives records."""
-        in_flight = self.queue.in_flight
-        owners = {number: in_flight[one.uid].owner for number, one in enumerate(self.topic.partitions)}
-        if self.assignor is None:
-            self.assignor = PartitionAssignor({number: owner for number, owner in owners.items() if owner}, now_ms)
-        self.assignor.mark_active(options.worker, now_ms + max(options.lease_ms, _MIN_ACTIVE_MS))
-        busy: Callable[[int], bool] = lambda number: in_flight[self.topic.partitions[number].uid].busy(now_ms)  # noqa: E731
-        return self.assignor.claims(options.worker, owners, now_ms, busy)
+    def _exclusive_partition(self, number: int) -> ExclusivePartition:
+        records, exclusive = self.queue.in_flight[self.topic.partitions[number].uid], self._exclusive.get(number)
+        if exclusive is None or exclusive.records is not records:
+            exclusive = self._exclusive[number] = ExclusivePartition(records, self.wake)
+        return exclusive
 
     def _from_exclusive(self, batch: LeasedBatch, number: int, options: ReceiveOptions, bytes_left: int, now_ms: int) -> int:
         """Add the next records of an exclusive partition to the batch, and return the remaining byte budget."""
-        partition, records = self.topic.partitions[number], self.queue.in_flight[self.topic.partitions[number].uid]
-        exclusive = self._partitions.get(number)
-        if not isinstance(exclusive, ExclusivePartition) or exclusive.records is not records:
-            exclusive = self._partitions[number] = ExclusivePartition(records, self.wake)
-        limit = options.limit - batch.count
-        if exclusive.leasing or exclusive.blocked_until_ms > now_ms:
+        partition, exclusive = self.topic.partitions[number], self._exclusive_partition(number)
+        if not exclusive.has_due(now_ms, partition.next_offset):
             return bytes_left
-        available = exclusive.available_range(now_ms, limit)
-        if available is not None:
-            if not available[1]:
-                return bytes_left
-            first, count, is_exhausted = self._uniform_prefix(records, *available)
-            if is_exhausted:
-                self.exhausted.append((number, first, count))
-                return bytes_left
-            page = self._page(partition, first, count, bytes_left)
-        elif records.frontier < partition.next_offset:
-            page = self._page(partition, records.frontier, self._reserve_capacity(limit), bytes_left)
-            page = self._until_delayed(batch, exclusive, number, page, now_ms)
-        else:
+        if not self.ownership.may_read(options.worker, number):
+            if not exclusive.is_busy(now_ms):
+                batch.stopped_early(Incomplete.OTHER_WORKER)
             return bytes_left
-        if page.count:
-            batch.add(QueueOp(QueueOpKind.LEASE, number, page.start_offset, page.count, 0, options.lease_ms), page)
-            batch.may_redeliver = batch.may_redeliver or available is not None
+        if exclusive.leasing:
+            batch.stopped_early(Incomplete.COMMIT)
+            return bytes_left
+        before = len(batch.ops)
+        if (available := exclusive.available_range(now_ms, batch.limit - batch.count)) is not None:
+            _, bytes_left = self._redeliver(batch, number, available, options, bytes_left)
+        elif limit := self._capacity.allowance(exclusive.records, batch.limit - batch.count):
+            page = self.pages.page(partition, exclusive.records.frontier, limit + exclusive.lookahead, bytes_left)
+            page = self._until_delayed(batch, exclusive, number, page, limit, now_ms)
+            if page.count:
+                batch.add(QueueOp(QueueOpKind.LEASE, number, page.start_offset, page.count, 0, options.lease_ms), page)
+                self._capacity.leases_left -= page.count
+                bytes_left -= page_bytes(page)
+        if len(batch.ops) > before:
             exclusive.leasing = True
-        return bytes_left - page_bytes(page)
+            batch.stopped_early(Incomplete.COMMIT)
+        return bytes_left
 
-    def _until_delayed(self, batch: LeasedBatch, exclusive: ExclusivePartition, number: int, page: Page, now_ms: int) -> Page:
-        """Return the records of ``page`` that can be delivered now, stopping at a delayed record or one for another group.
+    def _until_delayed(
+        self, batch: LeasedBatch, exclusive: ExclusivePartition, number: int, page: Page, limit: int, now_ms: int
+    ) -> Page:
+        """Return up to ``limit`` records of ``page`` that can be delivered now, stopping at one that is delayed or ineligible.
 
-        Records for other groups at the start of the page are skipped.
+        Ineligible records (erased, or meant for another group) at the start of the page are skipped.
         """
-        if not has_headers(page):
-            return page
         begin = offset = page.start_offset
-        for until_ms, only_for in deliveries(page, self._broker.state.timestamps.correction_ms):
-            is_foreign = bool(only_for) and only_for != self.queue.group
-            if is_foreign and offset == begin:
+        for until_ms, only_for in deliveries(page, self._broker.state.timestamps.correction_ms) if has_headers(page) else ():
+            if only_for and only_for != self.queue.group:
+                if offset > begin:
+                    break
                 begin += 1
-            elif is_foreign or until_ms > now_ms:
-                exclusive.blocked_until_ms = 0 if is_foreign else until_ms
+            elif until_ms > now_ms:
+                exclusive.delayed = offset, until_ms
                 break
             offset += 1
-        if begin > page.start_offset:
-            batch.add(QueueOp(QueueOpKind.SKIP, number, page.start_offset, begin - page.start_offset, 0, 0), None)
-        return slice_page(page, begin, offset - begin)
-
-    # -- waiting --------------------------------------------------------------------------------------------------
-    def due_ms(self, now_ms: int) -> int | None:
-        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
-        times = [one.due_ms() if isinstance(one, SharedPartition) else one.due_ms(now_ms) for one in self._partitions.values()]
-        if self.assignor is not None:
-            times.append(self.assignor.next_change_ms())
-        return min((at for at in times if at is not None), default=None)
+        else:
+            offset = page.next_offset
+        skipped = begin - page.start_offset
+        exclusive.lookahead = min(2 * skipped, _MAX_SKIPPED)
+        if skipped:
+            batch.add(QueueOp(QueueOpKind.SKIP, number, page.start_offset, skipped, 0, 0), None)
+            self._skipped += skipped
+        return slice_page(page, begin, min(limit, offset - begin))

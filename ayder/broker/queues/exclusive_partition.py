@@ -2,60 +2,100 @@
 
 from __future__ import annotations
 
+import sys
 from array import array
+from bisect import bisect_left
 from collections.abc import Callable
+from typing import Final
 
 from ayder.broker.state.in_flight import InFlightRecords
 
 __all__ = ["ExclusivePartition"]
 
+_NEVER: Final = sys.maxsize
+
 
 class ExclusivePartition:
     """Finds the next records of a partition in strict offset order: a waiting record blocks all later ones.
 
-    It scans the in-flight records on every call, which is cheap because they all belong to one worker. Implements
-    ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
+    The leased records always precede the waiting ones. This class remembers where they end, so that a call does not scan them
+    again. Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
     def __init__(self, records: InFlightRecords, on_available: Callable[[], None]) -> None:
         self.records = records
         self.leasing = False
-        """Whether a lease has been proposed but not applied. The next record is unknown until it is."""
-        self.blocked_until_ms = 0
-        """Log time before which the next unread record must not be delivered."""
+        """Whether an operation has been proposed but not applied. The next record is unknown until it is."""
+        self.delayed = (-1, 0)
+        """The offset of an unread record that is known to be delayed, and the log time at which it is due."""
+        self.lookahead = 0
+        """Number of additional records to read next time, so that a long series of skipped records takes few operations."""
+        self._leased_to = 0
+        """Every unfinished record before this offset has a lease that lasts until at least ``_leased_until_ms``."""
+        self._leased_until_ms = _NEVER
         self._on_available = on_available
         records.watcher = self
 
-    def waits(self, _first: int, _count: int, _until_ms: int) -> None:
-        self.leasing = False
+    def waits(self, first: int, _count: int, until_ms: int) -> None:
+        if first < self._leased_to:
+            if self.records.lease_of(first):
+                self._leased_until_ms = min(self._leased_until_ms, until_ms)
+            else:
+                self._leased_to = first
         self._on_available()
 
-    def finished(self, _offsets: array[int], _keys: array[int] | None) -> None: ...
+    def finished(self, _offsets: array[int], _keys: array[int] | None) -> None:
+        if not self.records.leased:  # the partition can now be reassigned, or its next record dead-lettered
+            self._on_available()
+
+    def _first_unleased(self, now_ms: int) -> tuple[int, int] | None:
+        """Return the first unfinished record without an unexpired lease, as (offset, log time when available)."""
+        if self._leased_until_ms <= now_ms:
+            self._leased_to, self._leased_until_ms = 0, _NEVER
+        while (chunk := self.records.chunk_from(self._leased_to)) is not None:
+            for at in range(bisect_left(chunk.offsets, self._leased_to), len(chunk.offsets)):
+                until_ms = chunk.until[at]
+                if until_ms <= now_ms or not chunk.leases[at]:
+                    return chunk.offsets[at], until_ms
+                self._leased_to, self._leased_until_ms = chunk.offsets[at] + 1, min(self._leased_until_ms, until_ms)
+        return None
+
+    def _next_due_ms(self, now_ms: int) -> int:
+        """Return the log time before which the record after the leased ones is not due, or 0 if no delay is known."""
+        unleased = self._first_unleased(now_ms)
+        if unleased is not None:
+            return unleased[1]
+        return self.delayed[1] if self.delayed[0] == self.records.frontier else 0
+
+    def is_busy(self, now_ms: int) -> bool:
+        """Return whether the owner holds, or is about to get, an unexpired lease on the first unfinished record."""
+        self._first_unleased(now_ms)
+        return self.leasing or (self.records.size > 0 and self.records.floor < self._leased_to)
+
+    def has_due(self, now_ms: int, next_offset: int) -> bool:
+        """Return whether the record after the leased ones exists and may be due. ``next_offset`` is the partition's end."""
+        exists = self.records.frontier < next_offset or self._first_unleased(now_ms) is not None
+        return exists and self._next_due_ms(now_ms) <= now_ms
 
     def due_ms(self, now_ms: int) -> int | None:
-        """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
-        times = [min(chunk.until) for chunk in self.records.chunks]
-        if self.blocked_until_ms > now_ms:
-            times.append(self.blocked_until_ms)
-        return min(times, default=None)
+        """Return the log time at which a lease or delay next expires, or ``None`` if none is running."""
+        times = (self._next_due_ms(now_ms), self._leased_until_ms)
+        return min((at for at in times if now_ms < at < _NEVER), default=None)
 
     def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
-        """Return the next records to redeliver as (first offset, count), or ``None`` if every in-flight record is leased.
+        """Return the next records to redeliver as (first offset, count), or ``None`` if delivery continues with unread ones.
 
-        A count of 0 means that a waiting record blocks the rest. After ``None``, delivery continues with unread records.
+        Call this only if ``has_due`` is true. The range includes later records that are still leased, because redelivering
+        the first one ends their leases.
         """
-        for chunk in self.records.chunks:
-            for at, (until_ms, lease) in enumerate(zip(chunk.until, chunk.leases, strict=True)):
-                if until_ms > now_ms:
-                    if lease:
-                        continue
-                    return chunk.offsets[at], 0
-                count = 1
-                while (
-                    count < limit and at + count < len(chunk.offsets) and chunk.offsets[at + count] == chunk.offsets[at] + count
-                ):
-                    if chunk.until[at + count] > now_ms and not chunk.leases[at + count]:
-                        break
-                    count += 1
-                return chunk.offsets[at], count
-        return None
+        unleased = self._first_unleased(now_ms)
+        if unleased is None:
+            return None
+        first, count = unleased[0], 0
+        for number, begin, end in self.records.pieces(first, limit):
+            chunk = self.records.chunks[number]
+            for at in range(begin, end):
+                if chunk.offsets[at] != first + count or (chunk.until[at] > now_ms and not chunk.leases[at]):
+                    return first, count
+                count += 1
+        return first, count

@@ -14,11 +14,11 @@ from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.dead_letters import LeasedRecord, build_dead_letters, leased_records, move_to_dead_letter
 from ayder.broker.queues.dispatcher import Dispatcher
-from ayder.broker.queues.leased_batch import page_bytes
+from ayder.broker.queues.leased_batch import erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.in_flight import Refused
-from ayder.broker.state.queues import Queue
+from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
@@ -109,13 +109,16 @@ async def nack(
     broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, ranges: Sequence[Range], delay_ms: int, reason: str
 ) -> NackResult:
     """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
-    found, redeliver = NackResult(), list[Range]()
+    found, redeliver, moved = NackResult(), list[Range](), list[Range]()
     for one, was_last in list(split_by_last_attempt(broker, dispatcher.queue, ranges)):
         partition, first, count, lease = one
         moved_count = await _dead_letter_range(broker, fetcher, dispatcher, one, reason) if was_last else 0
         found.dead += moved_count
+        if moved_count:
+            moved.append((partition, first, moved_count, lease))
         if moved_count < count:
             redeliver.append((partition, first + moved_count, count - moved_count, lease))
+    redeliver += _ending_later_leases(dispatcher.queue, moved)
     if redeliver:
         ops = [
             QueueOp(QueueOpKind.NACK, partition, first, count, lease, delay_ms) for partition, first, count, lease in redeliver
@@ -127,12 +130,19 @@ async def nack(
     return found
 
 
+def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
+    """Return empty ranges to nack, so that with partition ordering a dead letter ends later leases as any other nack does."""
+    if queue.settings.order != BY_PARTITION:
+        return []
+    return list({partition: (partition, first + count, 0, lease) for partition, first, count, lease in dead}.values())
+
+
 async def _dead_letter_range(
     broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0
 ) -> int:
     """Dead-letter a range in batches, and return how many records were moved. Stops early if the lease is lost.
 
-    ``uncounted`` is the number of recorded attempts that were not deliveries to a worker.
+    Erased records are acknowledged instead. ``uncounted`` is the number of recorded attempts that no worker made.
     """
     partition, first, count, lease = held
     uid = dispatcher.topic.partitions[partition].uid
@@ -143,6 +153,13 @@ async def _dead_letter_range(
         attempts = dispatcher.queue.in_flight[uid].attempts_of(at, page.count)
         if page.start_offset != at or len(attempts) != page.count:
             break
+        same, is_erased = erased_prefix(page)
+        if is_erased:
+            if any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, partition, at, same, lease, 0)])):
+                break
+            at += same
+            continue
+        page, attempts = slice_page(page, at, same), attempts[:same]
         found: list[tuple[LeasedRecord, int]] = [
             (letter, tried - uncounted) for letter, tried in zip(leased_records(page, lease), attempts, strict=True)
         ]
@@ -175,6 +192,7 @@ async def plan_nack(
     if broker.state.queues.refusals(queue.queue_id, found.exhausted):
         # Either a lease was lost, or partition ordering requires these records to be redelivered.
         return NackPlan(tuple(ranges))
+    found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
     target = broker.topic(queue.settings.dead_letter) if found.exhausted else topic
     header_bytes = 0
     for partition, first, count, lease in found.exhausted:
@@ -201,7 +219,7 @@ async def plan_nack(
 
 
 async def dead_letter_exhausted(broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher) -> None:
-    """Dead-letter the records in ``dispatcher.exhausted``. Raises ``AyderError``."""
+    """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
     exhausted, dispatcher.exhausted = dispatcher.exhausted, []
     ops = [QueueOp(QueueOpKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
     try:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import enum
 from collections.abc import Callable, Iterator, Sequence
 from typing import Final, Protocol
 
@@ -10,18 +11,22 @@ import attrs
 from ayder.broker.queues.delays import Delivery, delivery_of
 from ayder.broker.queues.op_batcher import OpWaiter, Outcome
 from ayder.broker.record_reader import Page, Slice
+from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import QueueOp
+from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS
 
 __all__ = [
     "AckAndReceiveWaiter",
+    "Incomplete",
     "LeasedBatch",
     "LeasedRange",
     "ReceiveOptions",
     "Settlement",
     "deliveries",
     "empty_batch",
+    "erased_prefix",
     "has_headers",
     "page_bytes",
     "slice_page",
@@ -29,6 +34,20 @@ __all__ = [
 
 
 _NOT_DELAYED: Final[Delivery] = (0, "")
+_FOR_NO_GROUP: Final[Delivery] = (0, "/")
+"""The delivery constraint of an erased record. No group can have this name, so every queue skips the record."""
+
+
+class Incomplete(enum.IntEnum):
+    """Why a receive may have missed records that are due. If several reasons apply, the highest counts."""
+
+    NO = 0
+    OTHER_WORKER = 1
+    """A partition with due records belongs to a worker that is not processing it."""
+    COMMIT = 2
+    """Proposed operations must be applied before the scan can continue."""
+    SCAN = 3
+    """The scan stopped early, and can continue at once."""
 
 
 @attrs.frozen(slots=True)
@@ -39,6 +58,8 @@ class ReceiveOptions:
     max_bytes: int
     lease_ms: int
     worker: str = ""
+    prefetch: bool = False
+    """Whether the worker processes the records one by one, so that most of them wait in its buffer (see ``prefetchable``)."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -59,15 +80,19 @@ class LeasedBatch:
     The records have already been read, but are not leased until the operations have been applied.
     """
 
-    __slots__ = ("_on_resolved", "_pages", "count", "leased", "may_redeliver", "on_done", "ops")
+    __slots__ = ("_on_resolved", "_pages", "count", "incomplete", "leased", "limit", "may_redeliver", "on_done", "ops")
 
-    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None]) -> None:
+    def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0) -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
         self._on_resolved = on_resolved
         self._pages: dict[int, Page] = {}
         """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
         self.ops: list[QueueOp] = []
         self.count = 0
+        self.limit = limit
+        """The maximum number of records."""
+        self.incomplete = Incomplete.NO
+        """True if the batch is empty although records may be due, so that the worker should ask again."""
         self.may_redeliver = False
         """Whether any of the records was read earlier, and so may be a redelivery."""
         self.leased: list[LeasedRange] = []
@@ -81,6 +106,15 @@ class LeasedBatch:
             self.count += op.count
         self.ops.append(op)
 
+    def stopped_early(self, reason: Incomplete) -> None:
+        """Record that due records may have been missed."""
+        self.incomplete = max(self.incomplete, reason)
+
+    @property
+    def ranges(self) -> list[tuple[int, int, int, int]]:
+        """The leases that were granted, as (partition, first offset, count, lease)."""
+        return [(partition_of(one.page.uid), one.page.start_offset, one.page.count, one.lease) for one in self.leased]
+
     @property
     def slices(self) -> list[Slice]:
         """The records that were chosen, whether or not their leases will be granted."""
@@ -93,10 +127,13 @@ class LeasedBatch:
             if lease:
                 assert isinstance(lease, int), lease
                 self.leased.append(LeasedRange(page, lease))
+            else:
+                self.stopped_early(Incomplete.SCAN)
         self._on_resolved(self, 0 not in outcomes)
         self._notify(None)
 
     def failed(self, error: AyderError) -> None:
+        self.stopped_early(Incomplete.SCAN)
         self._on_resolved(self, False)
         self._notify(error)
 
@@ -135,9 +172,11 @@ class AckAndReceiveWaiter:
         self._batch.failed(error)
 
 
-def empty_batch() -> LeasedBatch:
+def empty_batch(incomplete: Incomplete = Incomplete.NO) -> LeasedBatch:
     """Return a batch with no records that belongs to no dispatcher."""
-    return LeasedBatch(lambda _batch, _all_succeeded: None)
+    batch = LeasedBatch(lambda _batch, _all_succeeded: None)
+    batch.incomplete = incomplete
+    return batch
 
 
 def slice_page(page: Page, first: int, count: int) -> Page:
@@ -171,5 +210,25 @@ def deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
     for piece in page.slices:
         cached = piece.cached
         log_time_ms = cached.timestamp_ms - cached.correction_ms
-        for headers in cached.run.headers(piece.first, piece.last):
-            yield delivery_of(headers, log_time_ms, correction_ms) if headers else _NOT_DELAYED
+        for at, headers in enumerate(cached.run.headers(piece.first, piece.last), piece.first):
+            if _is_erased(piece, at, headers):
+                yield _FOR_NO_GROUP
+            else:
+                yield delivery_of(headers, log_time_ms, correction_ms) if headers else _NOT_DELAYED
+
+
+def erased_prefix(page: Page) -> tuple[int, bool]:
+    """Return how many leading records of ``page`` are all erased or all intact, and whether they are erased."""
+    if not has_headers(page):
+        return page.count, False
+    erased = [
+        _is_erased(piece, at, headers)
+        for piece in page.slices
+        for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first)
+    ]
+    return (erased.index(not erased[0]) if (not erased[0]) in erased else len(erased)), erased[0]
+
+
+def _is_erased(piece: Slice, at: int, headers: bytes) -> bool:
+    """A producer can set the header too, so a record that has a value is never treated as erased."""
+    return headers == ERASED_HEADERS and not piece.cached.run.values(at, at + 1)[0]

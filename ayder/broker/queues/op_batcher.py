@@ -18,7 +18,7 @@ from ayder.model.commands import QUEUE_OPS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import OP_BYTES, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op, set_op_count
 
-__all__ = ["OpBatcher", "OpWaiter", "Outcome", "SingleRecordWaiter"]
+__all__ = ["IGNORE_OUTCOME", "OpBatcher", "OpWaiter", "Outcome", "SingleRecordWaiter"]
 
 Outcome = int | tuple[Refused, ...]
 _LEASE: Final = int(QueueOpKind.LEASE)
@@ -28,13 +28,23 @@ _ACK: Final = int(QueueOpKind.ACK)
 class OpWaiter(Protocol):
     """Receives the outcomes of one request's operations."""
 
-    def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
+    def applied(self, outcomes: Sequence[Outcome], log_index: int, /) -> None:
         """Called when the operations have been applied, with one outcome for each."""
         ...
 
-    def failed(self, error: AyderError) -> None:
+    def failed(self, error: AyderError, /) -> None:
         """Called when no operation was applied or the outcome is unknown. The error code says which."""
         ...
+
+
+class _Ignored:
+    def applied(self, _outcomes: Sequence[Outcome], _log_index: int) -> None: ...
+
+    def failed(self, _error: AyderError) -> None: ...
+
+
+IGNORE_OUTCOME: Final[OpWaiter] = _Ignored()
+"""The waiter for operations whose failure needs no handling."""
 
 
 class SingleRecordWaiter(Protocol):

@@ -15,24 +15,37 @@ from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
-from typing import Final
+from typing import Final, Protocol
 
 from ayder.broker.queues.delays import Delivery
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 
-__all__ = ["SharedPartition", "key_hash"]
+__all__ = ["OtherPartitions", "SharedPartition", "key_hash"]
 
 _SLACK: Final = 1024
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
 """Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
-_NO_DELAY: Final[Delivery] = (0, "")
+_MAX_EXAMINED: Final = 4_000
+"""Number of unavailable records after which a search for due records stops, to continue in the next call."""
 
 
 def key_hash(key: bytes) -> int:
     """Return a nonzero 64-bit hash of ``key``, or 0 for no key. A collision only makes two keys wait for each other."""
     return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1 if key else 0
+
+
+class OtherPartitions(Protocol):
+    """Orders a key's records across the partitions of a queue."""
+
+    def blocks(self, number: int, key: int, offset: int) -> bool:
+        """Return whether a record of partition ``number`` must wait for a record with its key in another partition."""
+        ...
+
+    def advanced(self, number: int, key: int) -> None:
+        """Report that the first record of a key in partition ``number`` is finished."""
+        ...
 
 
 class SharedPartition:
@@ -41,8 +54,13 @@ class SharedPartition:
     Implements ``Watcher``. ``on_available`` is called when a record may become available earlier than expected.
     """
 
-    def __init__(self, records: InFlightRecords, partition: int, on_available: Callable[[], None]) -> None:
+    def __init__(
+        self, records: InFlightRecords, partition: int, on_available: Callable[[], None], others: OtherPartitions | None = None
+    ) -> None:
         self.records = records
+        self.examined = 0
+        """Total number of records that were examined for redelivery but were not available."""
+        self._others = others
         self.next_unread = records.frontier
         """The first offset that has not been offered to any worker."""
         self.prefetched_to = 0
@@ -125,6 +143,8 @@ class SharedPartition:
         """Remove the first record of a key, which may make the key's next record available."""
         if self._heads.get(key) != offset:
             return  # the initial scan has not reached this record yet
+        if self._others is not None:
+            self._others.advanced(self._partition, key)
         following = self._following.pop(offset, None)
         if following is None:
             del self._heads[key]
@@ -132,7 +152,18 @@ class SharedPartition:
         self._heads[key] = following
         if self._tails[key] == following:
             del self._tails[key]
-        self._push(0, following, 1, again=True)
+        self.recheck(following)
+
+    def head_of(self, key: int) -> int | None:
+        """Return the offset of a key's first unfinished record, among those that have been read."""
+        return self._heads.get(key)
+
+    def recheck(self, offset: int) -> None:
+        """Examine a record again, because an earlier record with its key is finished."""
+        self._push(0, offset, 1, again=True)
+
+    def _is_blocked_elsewhere(self, key: int, offset: int) -> bool:
+        return key != 0 and self._others is not None and self._others.blocks(self._partition, key, offset)
 
     # -- in-flight records ----------------------------------------------------------------------------------------
     def due_ms(self) -> int | None:
@@ -147,7 +178,10 @@ class SharedPartition:
         return bool(self._ready) or (bool(self._heap) and self._heap[0][0] <= now_ms)
 
     def available_range(self, now_ms: int, limit: int) -> tuple[int, int] | None:
-        """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``."""
+        """Take consecutive records whose lease, delay or backoff has expired, as (first offset, count), or return ``None``.
+
+        If ``may_have_available`` is still true after ``None``, the search stopped early and continues in the next call.
+        """
         while True:
             self._find_due(now_ms, limit)
             if not self._ready:
@@ -166,12 +200,15 @@ class SharedPartition:
         The limit matters because a million may be due after a long idle period.
         """
         heap, found = self._heap, self._ready[0][1] if self._ready else 0
-        while found < limit and heap and heap[0][0] <= now_ms:
+        stop = self.examined + _MAX_EXAMINED
+        while found < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
             _, first, count, again = heappop(heap)
+            self.examined += 1
             for begin, length, until_ms in self._runs(first, count, now_ms):
-                if not until_ms:
-                    found += self._make_ready(begin, length)
-                elif again:
+                ready = 0 if until_ms else self._make_ready(begin, length)
+                found += ready
+                self.examined += length - ready
+                if until_ms and again:
                     heappush(heap, (until_ms, begin, length, False))
 
     def _make_ready(self, first: int, count: int) -> int:
@@ -181,10 +218,13 @@ class SharedPartition:
             reserved.update(range(first, first + count))
             self._add_ready(first, count)
             return count
-        for offset in range(first, first + count):
-            if offset not in reserved and self._comes_first(offset):
-                reserved.add(offset)
-                self._add_ready(offset, 1)
+        for number, begin, end in self.records.pieces(first, count):
+            chunk = self.records.chunks[number]
+            for at in range(begin, end):
+                offset, key = chunk.offsets[at], 0 if chunk.keys is None else chunk.keys[at]
+                if offset not in reserved and (not key or self._comes_first(key, offset)):
+                    reserved.add(offset)
+                    self._add_ready(offset, 1)
         return len(reserved) - before
 
     def _add_ready(self, first: int, count: int) -> None:
@@ -196,11 +236,8 @@ class SharedPartition:
         """Put back records that were taken with ``available_range`` but not leased."""
         self._ready.appendleft((first, count))
 
-    def _comes_first(self, offset: int) -> bool:
-        if not self.records.keyed:
-            return True
-        key = self.records.key_of(offset)
-        return not key or self._heads.get(key) == offset
+    def _comes_first(self, key: int, offset: int) -> bool:
+        return self._heads.get(key) == offset and not self._is_blocked_elsewhere(key, offset)
 
     def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
         """Yield a range's in-flight records as (first offset, count, log time when available).
@@ -222,25 +259,36 @@ class SharedPartition:
                 yield offsets[first], at - first, until_ms
 
     # -- unread records -------------------------------------------------------------------------------------------
+    def first_unread(self) -> int:
+        """Advance ``next_unread`` past any records that retention has removed, and return it."""
+        self.next_unread = max(self.next_unread, self.records.frontier)
+        return self.next_unread
+
     def offer_plain(self, count: int, lease_ms: int) -> QueueOp:
         """Return an operation that leases the next ``count`` unread records, which need no key ordering and have no headers."""
         first, self.next_unread = self.next_unread, self.next_unread + count
         return QueueOp(QueueOpKind.LEASE, self._partition, first, count, 0, lease_ms)
 
     def offer(
-        self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str
+        self, keys: Sequence[bytes], deliveries: Sequence[Delivery], now_ms: int, lease_ms: int, group: str, limit: int = -1
     ) -> Iterator[QueueOp]:
-        """Yield operations that lease, park (hold back) or skip the next unread records, given their keys and constraints."""
+        """Yield operations that lease, park (hold back) or skip the next unread records, given their keys and constraints.
+
+        The records after the first ``limit`` leased ones stay unread.
+        """
         keyed = self.records.keyed
         open_op: tuple[int, int] | None = None
         hashes = array("Q")
         for key, (until_ms, only_for) in zip(keys, deliveries, strict=True):
+            if not limit:
+                break
             offset = self.next_unread
             number = key_hash(key) if keyed else 0
             if only_for and only_for != group:
                 kind, ms = QueueOpKind.SKIP, 0
-            elif self._enqueue(number, offset) and until_ms <= now_ms:
+            elif self._enqueue(number, offset) and until_ms <= now_ms and not self._is_blocked_elsewhere(number, offset):
                 kind, ms = QueueOpKind.LEASE, lease_ms
+                limit -= 1
             else:
                 kind, ms = QueueOpKind.PARK, until_ms
             if open_op is not None and open_op != (kind, ms):

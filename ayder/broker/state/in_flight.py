@@ -146,9 +146,9 @@ class InFlightRecords:
             found += self.chunks[number].attempts[begin:end]
         return found
 
-    def key_of(self, offset: int) -> int:
-        """Return the key hash of an unfinished record, or 0 if it has no key."""
-        return next((keys[at] for number, at, _ in self.pieces(offset, 1) if (keys := self.chunks[number].keys) is not None), 0)
+    def lease_of(self, offset: int) -> int:
+        """Return the lease that holds a record, even if it has expired, or 0 if there is none."""
+        return next((self.chunks[number].leases[at] for number, at, _ in self.pieces(offset, 1)), 0)
 
     def is_free(self, offset: int, now_ms: int) -> bool:
         """Return whether a record is unfinished and available, with no unexpired lease or delay."""
@@ -345,19 +345,28 @@ class InFlightRecords:
         if self.watcher is not None:
             self.watcher.waits(offset, 1, until_ms)
 
+    def revoke(self, first: int, count: int) -> None:
+        """End the leases in a range without counting the attempt, and make those records available at once."""
+        for number, begin, end in list(self.pieces(first, count)):
+            if any(self.chunks[number].leases[begin:end]):
+                chunk = self._own(number)
+                for at in range(begin, end):
+                    if chunk.leases[at]:
+                        chunk.leases[at], chunk.until[at] = 0, 0
+                        chunk.attempts[at] -= 1
+                        self.leased -= 1
+                if self.watcher is not None:
+                    self.watcher.waits(chunk.offsets[begin], chunk.offsets[end - 1] - chunk.offsets[begin] + 1, 0)
+
     def end_leases(self, from_offset: int) -> None:
-        """Revoke all leases from this offset on without counting the attempt, so that the records are redelivered in order."""
-        for number in range(bisect_left(self._lasts, from_offset), len(self.chunks)):
-            chunk = self.chunks[number]
-            begin = bisect_left(chunk.offsets, from_offset)
-            if chunk.leases[begin:].count(0) == len(chunk.leases) - begin:
-                continue
-            chunk = self._own(number)
-            for at in range(begin, len(chunk.leases)):
-                if chunk.leases[at]:
-                    chunk.leases[at], chunk.until[at] = 0, 0
-                    chunk.attempts[at] -= 1
-                    self.leased -= 1
+        """Revoke all leases from this offset on, so that the records are redelivered in order."""
+        stop, unseen = 0, self.leased
+        for chunk in self.chunks:  # stop after the last lease, which a million waiting records may follow
+            if not unseen:
+                break
+            stop, unseen = chunk.offsets[-1] + 1, unseen - len(chunk.leases) + chunk.leases.count(0)
+        if stop > from_offset:
+            self.revoke(from_offset, stop - from_offset)
 
     def trim(self, log_start: int) -> int:
         """Drop the records before ``log_start``, which retention has removed, and return how many were unfinished or unread."""

@@ -25,7 +25,7 @@ from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
 from ayder.broker.state.in_flight import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
-from ayder.broker.state.topics import TopicCatalogue
+from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
@@ -58,7 +58,7 @@ class OpsApplied(NamedTuple):
     outcomes: list[int | tuple[Refused, ...]]
 
 
-class QueueImage(msgspec.Struct, array_like=True, frozen=True):
+class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=True):
     """A queue as stored in a checkpoint."""
 
     queue_id: int
@@ -68,6 +68,8 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True):
     dead: int
     removed: int
     in_flight: dict[int, InFlightImage]
+    growths: list[list[int]] = []
+    """Written only if not empty. Release 0.2.0 ignores it, which is safe because it affects only the leader's choices."""
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -92,6 +94,8 @@ class Queue:
     """Number of records that retention removed before they were acknowledged."""
     in_flight: dict[int, InFlightRecords] = attrs.field(factory=dict)
     """The in-flight records of every partition, keyed by partition uid."""
+    growths: list[list[int]] = attrs.field(factory=list)
+    """Where the partitions ended each time that more were added. An entry is kept while an earlier record is unfinished."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -101,7 +105,8 @@ class QueueTable:
     by_id: dict[int, Queue] = attrs.field(factory=dict)
     by_name: dict[tuple[int, str], Queue] = attrs.field(factory=dict)
     """Keyed by topic id and group."""
-    of_topic: dict[int, list[Queue]] = attrs.field(factory=dict)
+    of_topic: dict[int, dict[Queue, None]] = attrs.field(factory=dict)
+    """The queues of each topic id, as an ordered set."""
     next_id: int = 1
     last_lease: int = 0
 
@@ -146,11 +151,11 @@ class QueueTable:
     def _add(self, queue: Queue) -> None:
         self.by_id[queue.queue_id] = queue
         self.by_name[queue.topic_id, queue.group] = queue
-        self.of_topic.setdefault(queue.topic_id, []).append(queue)
+        self.of_topic.setdefault(queue.topic_id, {})[queue] = None
 
     def _remove(self, queue: Queue) -> None:
         del self.by_id[queue.queue_id], self.by_name[queue.topic_id, queue.group]
-        self.of_topic[queue.topic_id].remove(queue)
+        del self.of_topic[queue.topic_id][queue]
         if not self.of_topic[queue.topic_id]:
             del self.of_topic[queue.topic_id]
 
@@ -197,6 +202,8 @@ class QueueTable:
         for partition in moved:
             uid = partition_uid(queue.topic_id, partition)
             _commit(queue, uid, queue.in_flight.get(uid), now_ms, groups)
+        while queue.growths and _is_finished_before(queue, queue.growths[0]):
+            del queue.growths[0]
         return OpsApplied(outcomes)
 
     def _lease(self, queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
@@ -265,6 +272,13 @@ class QueueTable:
                 if groups.get(queue.group, uid) is not None:
                     _commit(queue, uid, records, now_ms, groups)
 
+    def before_growth(self, topic: Topic) -> None:
+        """Remember where a topic's partitions end, because adding partitions moves keys between them."""
+        ends = [partition.next_offset for partition in topic.partitions]
+        for queue in self.of_topic.get(topic.topic_id, ()):
+            if not _is_finished_before(queue, ends):
+                queue.growths.append(ends)
+
     def add_partitions(self, partitions: Sequence[Partition], groups: ConsumerGroups) -> None:
         """Extend a topic's queues to its new partitions."""
         for partition in partitions:
@@ -288,7 +302,8 @@ class QueueTable:
         for one in image.queues:
             keyed = one.settings.order == BY_KEY
             in_flight = {uid: InFlightRecords.of(records, keyed=keyed) for uid, records in one.in_flight.items()}
-            table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, in_flight))
+            growths = list(one.growths)
+            table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, in_flight, growths))
         return table
 
 
@@ -303,6 +318,7 @@ class QueuesSnapshot:
             (
                 (one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed),
                 [(uid, (each.frontier, each.leased, each.owner), each.share()) for uid, each in one.in_flight.items()],
+                one.growths[:],
             )
             for one in table.by_id.values()
         ]
@@ -313,11 +329,13 @@ class QueuesSnapshot:
     def pieces(self) -> Iterator[bytes]:
         """Yield the encoded ``QueuesImage`` in pieces of at most one chunk each."""
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
-        for fields, in_flight in self._queues:
-            yield ARRAY.head(7) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
+        for fields, in_flight, growths in self._queues:
+            yield ARRAY.head(8 if growths else 7) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
             for uid, counters, chunks in in_flight:
                 yield _encode(uid) + ARRAY.head(4) + b"".join(map(_encode, counters)) + ARRAY.head(len(chunks))
                 yield from map(_encode_chunk, chunks)
+            if growths:
+                yield _encode(growths)
 
 
 def _encode_chunk(chunk: Chunk) -> bytes:
@@ -333,6 +351,10 @@ def _start_partition(queue: Queue, partition: Partition, groups: ConsumerGroups)
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
     queue.in_flight[partition.uid] = InFlightRecords(first, keyed=queue.settings.order == BY_KEY)
+
+
+def _is_finished_before(queue: Queue, ends: Sequence[int]) -> bool:
+    return all(queue.in_flight[partition_uid(queue.topic_id, number)].floor >= end for number, end in enumerate(ends))
 
 
 def _records_exist(queue: Queue, op: QueueOp, catalogue: TopicCatalogue) -> bool:
@@ -355,7 +377,7 @@ def _park_or_skip(queue: Queue, records: InFlightRecords, op: QueueOp, catalogue
 
 
 def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
-    """Apply an acknowledgement, nack, extension or dead-letter operation, and return the receipts that were rejected."""
+    """Apply an acknowledgement, nack, release, extension or dead-letter operation, and return the receipts that were rejected."""
     in_order = queue.settings.order == BY_PARTITION
     if op.kind == _ACK and not in_order and records.finish_all(op.first, array("Q", (op.lease,)) * op.count):
         return ()
@@ -405,6 +427,10 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
             if delay_ms == BACKOFF_MS:
                 delay_ms = backoff[min(attempt, len(backoff)) - 1] if backoff else 0
             records.release(offset, now_ms + delay_ms)
+        if queue.settings.order == BY_PARTITION:
+            records.end_leases(first + count)
+    elif op.kind == QueueOpKind.RELEASE:
+        records.revoke(first, count)
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)
     else:

@@ -27,6 +27,7 @@ from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced, read_receipts
 from ayder.model.records import partition_of
 
 __all__ = [
+    "INCOMPLETE",
     "InlineAck",
     "Ranges",
     "ReceiveResponse",
@@ -41,6 +42,8 @@ __all__ = [
 
 Ranges = Sequence[tuple[int, int, int, int]]
 """Decoded receipts. Each range holds consecutive records of one lease as (partition, first offset, count, lease)."""
+INCOMPLETE: Final = b',"incomplete":true'
+"""The field of an empty response that tells the worker that records may be due nevertheless."""
 _MAX_UNSORTED_RANGES: Final = 1000
 
 
@@ -78,6 +81,7 @@ class ReceiveResponse(Deferred):
     """The response to a receive request, sent once its leases are applied."""
 
     context: Context
+    queue: Queue
     topic: Topic
     batch: LeasedBatch
     acked: InlineAck | None
@@ -86,6 +90,8 @@ class ReceiveResponse(Deferred):
     def applied(self, error: AyderError | None) -> None:
         """Respond now that the leases are applied or have failed."""
         acked = self.acked
+        if self.abandoned:
+            self.context.queues.release_nowait(self.queue, self.topic, self.batch.ranges)
         if acked is not None:
             error = acked.error  # a successful ack is reported even if the leases failed
         if error is not None:
@@ -95,20 +101,23 @@ class ReceiveResponse(Deferred):
             self.resolve(page_of(self.context, self.topic, self.batch, extra, b64=self.b64))
 
 
-def received(context: Context, topic: Topic, batch: LeasedBatch, acked: InlineAck | None, *, b64: bool) -> Deferred | Work:
+def received(
+    context: Context, queue: Queue, topic: Topic, batch: LeasedBatch, acked: InlineAck | None, *, b64: bool
+) -> Deferred | Work:
     """Return the pending response for records whose leases were just proposed. Large records are encoded in a thread."""
     if not is_slow(batch.slices, b64=b64):
-        answer = ReceiveResponse(context, topic, batch, acked, b64)
+        answer = ReceiveResponse(context, queue, topic, batch, acked, b64)
         batch.on_done = answer.applied
         return answer
     applied = Deferred()
     batch.on_done = lambda error: applied.resolve(_outcome(error if acked is None else acked.error))
 
     async def encode() -> Response:
-        outcome = await response_of(applied)
+        with trio.CancelScope(shield=True):  # ``encoded_page`` releases the records if cancelled; the write has a timeout
+            outcome = await response_of(applied)
         if outcome.error is not None:
             raise outcome.error
-        return await encoded_page(context, topic, batch, b"" if acked is None else acked.extra, b64=b64)
+        return await encoded_page(context, queue, topic, batch, b"" if acked is None else acked.extra, b64=b64)
 
     return Work(encode)
 
@@ -117,7 +126,7 @@ def _outcome(error: AyderError | None) -> Response:
     return Response(200) if error is None else error_response(error)
 
 
-async def encoded_page(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
+async def encoded_page(context: Context, queue: Queue, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
     """Encode leased records with their receipts and attempt numbers. Large records are encoded in a thread."""
     slices = [piece for leased in batch.leased for piece in leased.page.slices]
     if not is_slow(slices, b64=b64):
@@ -129,7 +138,11 @@ async def encoded_page(context: Context, topic: Topic, batch: LeasedBatch, extra
         attempts = _attempts(leased) or [1] * page.count
         endings += [b',"receipt":"%b","attempt":%d},' % pair for pair in zip(receipts, attempts, strict=True)]
     endings[-1] = b'%b],"count":%d%b}' % (endings[-1][:-1], len(endings), extra)
-    body = await join_messages(slices, b'{"messages":[', endings, b64=b64)
+    try:
+        body = await join_messages(slices, b'{"messages":[', endings, b64=b64)
+    except BaseException:
+        context.queues.release_nowait(queue, topic, batch.ranges)
+        raise
     context.metrics.records_out(topic.topic_id, len(endings), len(body))
     return Response(200, body)
 
@@ -146,6 +159,8 @@ def page_of(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *,
     for leased in batch.leased:
         messages.append(with_receipts(leased.page, leased.lease, _attempts(leased), b64=b64))
         total += leased.page.count
+    if batch.incomplete and not total:
+        extra += INCOMPLETE
     response = Response(200, b'{"messages":[%b],"count":%d%b}' % (b",".join(messages), total, extra))
     context.metrics.records_out(topic.topic_id, total, len(response.body))
     return response

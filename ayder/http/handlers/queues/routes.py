@@ -14,7 +14,7 @@ import attrs
 import msgspec
 import trio
 
-from ayder.broker.queues.leased_batch import ReceiveOptions, empty_batch
+from ayder.broker.queues.leased_batch import Incomplete, ReceiveOptions, empty_batch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
@@ -42,7 +42,7 @@ from ayder.model.records import check_name
 
 __all__ = [
     "MAX_DURATION_MS", "MAX_REASON_LENGTH", "ROUTES", "AckBody", "ExtendBody", "Milliseconds", "NackBody",
-    "ReceiveBody", "existing", "target",
+    "ReceiveBody", "ReleaseBody", "existing", "target",
 ]  # fmt: skip
 
 MAX_RECORDS: Final = 10_000
@@ -78,6 +78,13 @@ class NackBody(msgspec.Struct, forbid_unknown_fields=True):
     reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
 
 
+class ReleaseBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a release request. `receipts` are records that were not attempted. `worker` gives up its partitions."""
+
+    receipts: Annotated[list[str], msgspec.Meta(max_length=MAX_RECORDS)] = []
+    worker: str = ""
+
+
 class ExtendBody(msgspec.Struct, forbid_unknown_fields=True):
     """The body of an extend request. The leases will expire `lease_ms` milliseconds from now."""
 
@@ -88,6 +95,7 @@ class ExtendBody(msgspec.Struct, forbid_unknown_fields=True):
 _decode_receive = msgspec.json.Decoder(ReceiveBody).decode
 _decode_ack = msgspec.json.Decoder(AckBody).decode
 _decode_nack = msgspec.json.Decoder(NackBody).decode
+_decode_release = msgspec.json.Decoder(ReleaseBody).decode
 _decode_extend = msgspec.json.Decoder(ExtendBody).decode
 
 
@@ -139,6 +147,7 @@ def _options(raw: bytes) -> _Options:
         max_bytes=query.integer("max_bytes", _DEFAULT_BYTES, least=1, most=_MAX_BYTES) or _DEFAULT_BYTES,
         lease_ms=query.integer("lease_ms", _DEFAULT_LEASE_MS, least=1, most=MAX_DURATION_MS) or _DEFAULT_LEASE_MS,
         worker=check_name("worker", worker) if worker else "",
+        prefetch=query.flag("prefetch"),
     )
     options = _Options(wanted, query.integer("wait_ms", 0) or 0, query.text("encoding") == "b64")
     _cached_options.add(raw, options)
@@ -163,7 +172,7 @@ def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
             return single
         batch = context.queues.receive_nowait(queue, topic, options.wanted)
         if batch is not None:
-            return received(context, topic, batch, None, b64=options.b64)
+            return received(context, queue, topic, batch, None, b64=options.b64)
     return Work(partial(_wait, context, request, topic, group, options, None))
 
 
@@ -196,7 +205,7 @@ def _acknowledge_and_receive(
     except AyderError:
         batch = None
     if batch is not None:
-        return received(context, topic, batch, acked, b64=options.b64)
+        return received(context, queue, topic, batch, acked, b64=options.b64)
     context.queues.settle(queue, topic, acked.ops, acked)
     acked.settled = trio.Event()
     return Work(partial(_wait, context, request, topic, group, options, acked))
@@ -222,8 +231,11 @@ async def _wait(
     except AyderError:
         if acked is None:
             raise
-        batch = empty_batch()
-    return await encoded_page(context, topic, batch, b"" if acked is None else acked.extra, b64=options.b64)
+        batch = empty_batch(Incomplete.SCAN)
+    extra = b"" if acked is None else acked.extra
+    if queue.settings.order == BY_PARTITION:
+        extra += b',"order":"partition"'
+    return await encoded_page(context, queue, topic, batch, extra, b64=options.b64)
 
 
 # -- ack, nack and extend
@@ -285,6 +297,26 @@ async def _nack_last(
     return json_response({"ok": True, "nacked": found.waiting + found.dead, "dead": found.dead, "refused": refused})
 
 
+def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/release``."""
+    require_ready(context)
+    body: ReleaseBody = decode_json(_decode_release, request.body)
+    if not body.receipts and not body.worker:
+        raise AyderError(ErrorCode.MISSING_FIELDS, "receipts: is required unless worker is given", parameter="receipts")
+    worker = check_name("worker", body.worker) if body.worker else ""
+    topic, group = target(context, parameters)
+    ranges = ranges_of(body.receipts, context.queues.find(topic, group)) if body.receipts else ()
+    return Work(partial(_release, context, topic, existing(context, topic, group), ranges, worker))
+
+
+async def _release(context: Context, topic: Topic, queue: Queue, ranges: Ranges, worker: str) -> Response:
+    found = await context.queues.release(queue, topic, ranges, worker)
+    refused = [refusal(partition, lease, *one) for partition, lease, one in found.refused]
+    if not found.waiting and not worker:
+        raise lease_lost_error(refused)
+    return json_response({"ok": True, "released": found.waiting, "refused": refused})
+
+
 def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/queue/{topic}/{group}/extend``."""
     require_ready(context)
@@ -308,7 +340,8 @@ ROUTES = (
         Route("POST", f"{_QUEUE}/{action}", with_large_bodies(handler, decode), _CONSUME, Body.ACTIONS, summary=summary)
         for action, handler, decode, summary in (
             ("ack", ack, _decode_ack, "Acknowledge records"),
-            ("nack", nack, _decode_nack, "Release records for redelivery"),
+            ("nack", nack, _decode_nack, "Report failed attempts, so that the records are redelivered"),
+            ("release", release, _decode_release, "Return records without using an attempt, and give up partitions"),
             ("extend", extend, _decode_extend, "Extend the leases of records"),
         )
     ),

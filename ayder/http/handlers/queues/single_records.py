@@ -12,7 +12,7 @@ from ayder.http.context import Context
 from ayder.http.encoding.large_pages import is_slow
 from ayder.http.errors import error_response
 from ayder.http.handlers.queues.encoding import next_message
-from ayder.http.handlers.queues.responses import Ranges, SettleResponse, refusal
+from ayder.http.handlers.queues.responses import INCOMPLETE, Ranges, SettleResponse, refusal
 from ayder.http.messages import Deferred
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import LEASE_BITS
@@ -90,6 +90,8 @@ class _SingleReceive(Deferred):
 
     def leased(self, lease: int) -> None:
         self.dispatcher.lease_resolved(granted=lease > 0)
+        if lease and self.abandoned:
+            self.context.queues.release_nowait(self.dispatcher.queue, self.topic, [(self.partition, self.offset, 1, lease)])
         self._respond(lease)
 
     def failed(self, error: AyderError) -> None:
@@ -110,6 +112,6 @@ class _SingleReceive(Deferred):
             fields = (self.message, self.offset, self.partition << LEASE_BITS | lease, self.extra)
             body = b'{"messages":[%b,"receipt":"%016x%016x","attempt":1}],"count":1%b}' % fields
         else:
-            body = b'{"messages":[],"count":0%b}' % self.extra
+            body = b'{"messages":[],"count":0%b%b}' % (self.extra, INCOMPLETE)
         self.context.metrics.records_out(self.topic.topic_id, int(lease > 0), len(body))
         self.succeed(body)

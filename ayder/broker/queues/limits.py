@@ -1,0 +1,79 @@
+"""Limits on what a queue delivers: how many records it tracks at once, and how often it attempts each record."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.model.commands import QueueSettings
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["Capacity", "exhausted_prefix", "prefetchable"]
+
+MAX_WAITING: Final = 4_000_000
+"""Number of delayed or blocked records at which a queue stops reading the partitions that hold most of them."""
+
+
+class Capacity:
+    """Decides how many unread records a queue may lease. Redeliveries need no capacity, so a full queue can always empty.
+
+    Leased and waiting records have separate limits, because records that are not due must not keep due ones from workers.
+    """
+
+    def __init__(self, queue: Queue, max_in_flight: int) -> None:
+        self.proposed = 0
+        """Number of records whose leases have been proposed but not applied."""
+        self.error: AyderError | None = None
+        """Why unread records were withheld since the last ``measure`` call, if any were."""
+        self.leases_left = 0
+        self._queue = queue
+        self._max_in_flight = max_in_flight
+        self._partition_share: int | None = None
+        """While too many records are waiting, the number that a partition may hold and still be read."""
+
+    def measure(self) -> None:
+        """Recount the queue's records. Call this before selecting records for a request."""
+        leased = size = 0
+        for records in self._queue.in_flight.values():
+            leased += records.leased
+            size += records.size
+        self.error = None
+        self.leases_left = self._max_in_flight - leased - self.proposed
+        self._partition_share = MAX_WAITING // len(self._queue.in_flight) if size - leased >= MAX_WAITING else None
+
+    def allowance(self, records: InFlightRecords, limit: int) -> int:
+        """Return how many unread records of a partition may be leased, up to ``limit``. If none may, set ``error``."""
+        if self.leases_left <= 0:
+            problem = f"{self._max_in_flight} leased records (topics.max_in_flight); acknowledge some records first"
+        elif self._partition_share is not None and records.size - records.leased >= self._partition_share:
+            problem = f"{MAX_WAITING} records that wait for a delay, a retry or an earlier record with the same key"
+        else:
+            return min(limit, self.leases_left)
+        self.error = self.error or AyderError(
+            ErrorCode.QUEUE_FULL, f"the queue has reached its limit of {problem}", max_in_flight=self._max_in_flight
+        )
+        return 0
+
+
+def exhausted_prefix(records: InFlightRecords, first: int, count: int, max_attempts: int) -> tuple[int, bool]:
+    """Return how many leading records of a range have all, or have all not, used up their attempts, and which is the case."""
+    spent = [attempts >= max_attempts for attempts in records.attempts_of(first, count)]
+    return (spent.index(not spent[0]) if (not spent[0]) in spent else count), spent[0]
+
+
+def prefetchable(records: InFlightRecords, first: int, count: int, settings: QueueSettings) -> int:
+    """Return how many leading records of a range may be delivered in a batch to a worker that processes them one by one.
+
+    If such a worker dies, every record of its batch loses an attempt, although the worker had started only one. A record is
+    therefore delivered alone on its last attempt and after an expired lease. Reassigning a partition erases the trace of an
+    expired lease, so with partition ordering this applies after any failed attempt.
+    """
+    in_order, found = settings.order == BY_PARTITION, 0
+    for number, begin, end in records.pieces(first, count):
+        chunk = records.chunks[number]
+        for attempts, lease in zip(chunk.attempts[begin:end], chunk.leases[begin:end], strict=True):
+            if lease or (in_order and attempts) or 0 < settings.max_attempts <= attempts + 1:
+                return found
+            found += 1
+    return found

@@ -1,0 +1,99 @@
+"""Which worker may read each partition of a queue that is ordered by partition, and the commands that change this."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues.assignor import PartitionAssignor
+from ayder.broker.queues.exclusive_partition import ExclusivePartition
+from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpBatcher
+from ayder.broker.state.queues import Queue
+from ayder.model.commands import ClaimPartitions
+from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.model.records import partition_of
+
+__all__ = ["Ownership"]
+
+_MIN_ACTIVE_MS: Final = 1_000
+"""Minimum time for which a worker counts as active after a receive, however short its leases are."""
+
+
+class Ownership:
+    """Assigns a queue's partitions to workers. A partition never changes its owner while that owner holds a lease on it.
+
+    ``partition`` returns the dispatch state for a partition number, and ``wake`` wakes the waiting workers.
+    """
+
+    def __init__(
+        self,
+        broker: Broker,
+        queue: Queue,
+        batcher: OpBatcher,
+        partition: Callable[[int], ExclusivePartition],
+        wake: Callable[[], None],
+    ) -> None:
+        self._broker = broker
+        self._queue = queue
+        self._batcher = batcher
+        self._partition = partition
+        self._wake = wake
+        self._assigning: dict[int, str] = {}
+        """The next owner of each partition whose assignment has been proposed but not applied."""
+        self._assignor = PartitionAssignor({n: owner for n, owner in self._owners().items() if owner}, broker.driver.clock_ms())
+
+    def _owners(self) -> dict[int, str]:
+        return {partition_of(uid): records.owner for uid, records in self._queue.in_flight.items()} | self._assigning
+
+    def _is_busy(self, number: int) -> bool:
+        return number in self._assigning or self._partition(number).is_busy(self._broker.driver.clock_ms())
+
+    def may_read(self, worker: str, number: int) -> bool:
+        """Return whether ``worker`` may receive records from a partition now."""
+        is_owner = self._partition(number).records.owner == worker
+        return is_owner and number not in self._assigning and self._assignor.may_read(worker, number)
+
+    def next_change_ms(self) -> int | None:
+        """Return the log time at which the next worker becomes inactive unless it sends another request."""
+        return self._assignor.next_change_ms()
+
+    async def claim(self, worker: str, lease_ms: int) -> None:
+        """Count ``worker`` as active and assign it its share of the partitions. Raises ``AyderError``."""
+        now_ms = self._broker.driver.clock_ms()
+        self._assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
+        await self._assign(self._assignor.claims(worker, self._owners(), now_ms, self._is_busy), worker)
+
+    def forget(self, worker: str) -> None:
+        """Count ``worker`` as inactive, so that others take its partitions as soon as it holds no leases on them."""
+        self._assignor.forget(worker)
+        self._wake()
+
+    async def resign(self, worker: str) -> None:
+        """Like ``forget``, but also record the change in the log, for the next leader. Raises ``AyderError``."""
+        self.forget(worker)
+        await self._assign([n for n, owner in self._owners().items() if owner == worker and not self._is_busy(n)], "")
+
+    async def _assign(self, numbers: Sequence[int], worker: str) -> None:
+        if not numbers:
+            return
+        # An assignment ends the old owner's leases without counting the attempt. The first record was really attempted, though,
+        # and may be what crashes the workers, so it is nacked beforehand.
+        expired = [
+            QueueOp(QueueOpKind.NACK, number, records.floor, 1, lease, 0)
+            for number in numbers
+            if (lease := (records := self._partition(number).records).lease_of(records.floor))
+        ]
+        if expired:
+            self._batcher.add(expired, IGNORE_OUTCOME)
+        self._batcher.close()
+        self._assigning.update(dict.fromkeys(numbers, worker))
+        try:
+            with trio.CancelScope(shield=True):  # the partitions must stay blocked until the command is applied or times out
+                await self._broker.execute(ClaimPartitions(self._queue.queue_id, tuple(numbers), worker))
+        finally:
+            for number in numbers:
+                del self._assigning[number]
+            self._wake()

@@ -1,0 +1,77 @@
+"""Find a queue's records in memory, or say which ones must be read from disk."""
+
+from __future__ import annotations
+
+from ayder.broker.queues.prefetcher import Prefetcher
+from ayder.broker.queues.shared_partition import SharedPartition
+from ayder.broker.record_reader import Fetcher, Page, Slice
+from ayder.broker.run_cache import CachedRun
+from ayder.broker.state.partition import Partition
+
+__all__ = ["CacheMiss", "PageSource"]
+
+
+class CacheMiss(Exception):
+    """Raised when the page with these bounds must be read from disk first."""
+
+    def __init__(self, partition: Partition, offset: int, count: int, max_bytes: int) -> None:
+        super().__init__(partition, offset, count, max_bytes)
+        self.partition, self.offset, self.count, self.max_bytes = partition, offset, count, max_bytes
+
+
+class PageSource:
+    """Supplies one queue with pages of records, without waiting for the disk."""
+
+    def __init__(self, fetcher: Fetcher, prefetcher: Prefetcher) -> None:
+        self.loaded: Page | None = None
+        """The page that was read after a ``CacheMiss``. It is kept here because the caches may be too small to hold it."""
+        self._fetcher = fetcher
+        self._prefetcher = prefetcher
+        self._run: CachedRun | None = None
+        """The cached batch from which records were last delivered. ``_run_uid`` is the uid of its partition."""
+        self._run_uid = 0
+
+    def forget(self) -> None:
+        """Drop the references to records, which are then looked up again."""
+        self._run = self.loaded = None
+
+    def is_being_read(self, cache_miss: CacheMiss) -> bool:
+        """Return whether a prefetch of the missing page's partition is in progress."""
+        return cache_miss.partition.uid in self._prefetcher.pending
+
+    def run_at(self, partition: Partition, offset: int) -> CachedRun | None:
+        """Return the cached batch that contains a record, or ``None`` if it is not in memory."""
+        run = self._run
+        if run is not None and self._run_uid == partition.uid and run.base_offset <= offset < run.end_offset:
+            return run
+        return self._fetcher.run_in_memory(partition, offset)
+
+    def page(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page:
+        """Return a page of records from memory, or raise ``CacheMiss``."""
+        loaded = self.loaded
+        if loaded is not None and loaded.uid == partition.uid:
+            self.loaded = None
+            if loaded.start_offset == offset:
+                return loaded.first(limit, max_bytes)
+        run = self._run
+        if run is not None and self._run_uid == partition.uid and run.base_offset <= offset <= run.end_offset - limit:
+            first = offset - run.base_offset
+            if run.run.weight_until(run.count) <= max_bytes:
+                slices = [Slice(run, first, first + limit)]
+                return Page(partition.uid, offset, offset + limit, partition.log_start_offset, partition.next_offset, slices)
+        if limit == 1:
+            page = self._fetcher.one_from_memory(partition, offset)
+        else:
+            page = self._fetcher.from_memory(partition, offset, limit, max_bytes)
+        if page is None:
+            raise CacheMiss(partition, offset, limit, max_bytes)
+        return page
+
+    def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition, partitions: int) -> None:
+        """Remember the batch that is being delivered, and prefetch the records after it, at most once per batch."""
+        self._run, self._run_uid = cached, partition.uid
+        end = cached.end_offset
+        if end > shared.prefetched_to:
+            shared.prefetched_to = end
+            if end < partition.next_offset:
+                self._prefetcher.schedule(partition, end, partitions)
