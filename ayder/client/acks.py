@@ -125,7 +125,8 @@ class AckBuffer:
     def _report_refused(self, jobs: Sequence[FinishedJob], refused: Messages) -> None:
         lost = {one["receipt"]: one for one in refused if one["reason"] != "finished" or one["receipt"] not in self._interrupted}
         if lost:
-            text = "the lease was lost, so another worker may process the record too"
+            reasons = ", ".join(sorted({one["reason"] for one in lost.values()}))
+            text = f"the lease was lost ({reasons}), so another worker may process the record too"
             error = Conflict(text, code="lease_lost", details={"refused": list(lost.values())})
             self._report([job for job in jobs if job.receipt in lost], error)
 

@@ -6,15 +6,17 @@ import base64
 import logging
 import math
 import warnings
-from collections import deque
+import weakref
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Generic
 
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
 from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError
-from ayder.client.plans import Pages, Plan, Reply, W, Wait, call, pages
+from ayder.client.job_batch import JobBatch, close_abandoned
+from ayder.client.plans import Pages, Pause, Plan, Reply, W, Wait, call, pages
 from ayder.client.records import Record, as_bytes
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
@@ -23,7 +25,10 @@ __all__ = ["Job", "Queue", "Worker"]
 
 WAIT_S = 10.0
 """Duration, in seconds, of a long poll for records."""
+INCOMPLETE_PAUSE_S = 0.05
+"""Pause, in seconds, before a receive request is repeated because the node could not tell yet whether records are due."""
 MAX_REASON_LENGTH = 1000
+MAX_RETRY_DELAY = timedelta(days=366)
 
 logger = logging.getLogger("ayder.client")
 
@@ -41,11 +46,14 @@ class Queue(Resource[W]):
     def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> Pages[Job[W]]:
         """Iterate over jobs. Process each in a ``with job:`` block, which acknowledges it durably on exit.
 
+        When the loop ends, the records that it has not reached are returned without using an attempt, and the worker gives up
+        its partitions. After a ``break`` in async code, that happens when the client next receives jobs or is closed.
+
         Args:
             lease: The lease duration (visibility timeout) in seconds. If this worker dies, the record is
                 redelivered when its lease expires.
             follow: Whether to wait for more work, and for the topic if it does not exist yet. If false, the
-                iteration ends when no record is available.
+                iteration ends when no record is due.
             batch: The maximum number of records to receive in one request. Raise it for short jobs.
             worker: A unique name that is stable across restarts, for queues ordered by partition.
                 Default: a random name.
@@ -53,7 +61,7 @@ class Queue(Resource[W]):
         Raises:
             NotFound: The topic does not exist and ``follow`` is false.
         """
-        return _Jobs(self._session, self, lease, batch, worker or self._session.new_key(), follow=follow)
+        return _Jobs(self._session, self, lease, batch, worker, follow=follow)
 
     def worker(self) -> Worker[W]:
         """Return a ``Worker``, which batches acknowledgements for higher throughput. Use it in a ``with`` block."""
@@ -81,7 +89,9 @@ class Queue(Resource[W]):
             Conflict: The order cannot be changed while records are in flight or delayed.
             NotFound: The topic does not exist.
         """
-        backoff_ms = None if backoff is None else [round(seconds * 1000) for seconds in backoff]
+        if isinstance(backoff, int | float | str | timedelta):
+            raise TypeError(f"backoff must be a list of delays, such as [1, 10, 60], not {type(backoff).__name__}")
+        backoff_ms = None if backoff is None else [round(_seconds("each backoff", delay) * 1000) for delay in backoff]
         settings = {"order": order, "max_attempts": max_attempts, "dead_letter": dead_letter, "backoff_ms": backoff_ms}
         body = as_bytes({name: value for name, value in settings.items() if value is not None})
         return self._session.policy.execute(Call("PUT", self.path, lambda _reply: None, body=body))
@@ -108,6 +118,7 @@ class Job(BackgroundContext[W]):
         receipt: str,
         attempt: int,
         acks: AckBuffer | None = None,
+        batch: JobBatch | None = None,
     ) -> None:
         super().__init__(session)
         self.queue: Queue[W] = queue
@@ -127,6 +138,9 @@ class Job(BackgroundContext[W]):
         self._renew_at = 0.0
         self._acks = acks
         """The buffered acknowledgements of the ``Worker`` that received this job, if any."""
+        self._batch = batch
+        """The records that wait behind this job."""
+        self._is_in_transaction = False
 
     def __repr__(self) -> str:
         return f"Job({self.record}, attempt={self.attempt})"
@@ -166,7 +180,11 @@ class Job(BackgroundContext[W]):
             after: The delay before redelivery, in seconds or as a ``timedelta``. Default: the queue's backoff.
             reason: Stored with the dead letter if this was the last attempt; truncated to 1,000 characters.
         """
-        seconds = after.total_seconds() if isinstance(after, timedelta) else after
+        if not isinstance(reason, str):
+            raise TypeError(f"reason must be a str, not {type(reason).__name__}")
+        seconds = None if after is None else max(0.0, _seconds("after", after))
+        if seconds is not None and seconds > MAX_RETRY_DELAY.total_seconds():
+            raise ValueError(f"after must be at most {MAX_RETRY_DELAY.days} days")
         self._retry = _nack_fields(seconds, reason)
 
     # -- background work ---------------------------------------------------------------------------------------------
@@ -180,19 +198,20 @@ class Job(BackgroundContext[W]):
         now = self._session.policy.now
         while True:
             yield Wait(self.wakeup, max(0.0, self._renew_at - now()))
-            if self.stopping or self.is_settled:
+            if self.stopping:
                 return False
             try:
-                yield from self.renew()
+                if not self.is_settled:
+                    yield from self.renew()
             except AyderError as error:
-                if self.is_settled:  # a transaction acknowledged the job while the renewal was in progress
-                    return False
-                logger.warning(
-                    "cannot renew the lease on a record of topic %s, so it may be redelivered: %s", self.record.topic, error
-                )
-                self.lost = True
-                return True
+                # The job's transaction may have been applied just before the renewal.
+                if not self.is_settled and not (self._is_in_transaction and _reason(error) == "finished"):
+                    self._warn("renew the lease on", error)
+                    self.lost = True
+                    return True
             self._renew_at = now() + self._lease / 3
+            if self._batch:
+                yield from self._batch.renew()
 
     def _idle_s(self) -> float:
         return self._lease / 3
@@ -202,26 +221,40 @@ class Job(BackgroundContext[W]):
         return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._lease / 3)
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        if self.is_settled or self.lost:
+        if not self.is_settled and not self.lost:
+            yield from self._report(error)
+        if not self._batch:
             return
+        if self.lost:
+            yield from self._batch.discard(self.at_most(self._lease / 3))
+        elif error is not None:  # the exception will probably end the loop
+            yield from self._batch.release(self.at_most(self._lease / 3))
+        elif self._retry is not None:
+            self._batch.check_before_next()
+
+    def _report(self, error: BaseException | None) -> Plan[None]:
         verb, fields = "ack", dict[str, object]()
         if error is not None:
-            verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, f"{type(error).__name__}: {error}")
+            verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, _describe(error))
         elif self._retry is not None:
             verb, fields = "nack", self._retry
         elif self._acks is not None and self._acks.add(self, self._lease):
             return
-        yield from self._send_earlier_acks()
+        if self._acks is not None:
+            yield from self._acks.flush(self.at_most(self._lease))  # partition ordering accepts receipts only in order
         try:
             yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
         except AyderError as problem:  # the record is redelivered when its lease expires
-            logger.warning(
-                "cannot acknowledge or release a record of topic %s, so it may be redelivered: %s", self.record.topic, problem
-            )
+            self._warn("acknowledge or release", problem)
             self.lost = True
 
+    def _warn(self, action: str, error: AyderError) -> None:
+        cause = f"the lease was lost ({reason})" if (reason := _reason(error)) else error
+        logger.warning("cannot %s a record of topic %s, so it may be redelivered: %s", action, self.record.topic, cause)
+
     def _send_earlier_acks(self) -> Plan[None]:
-        """Send the worker's buffered acknowledgements, because a queue ordered by partition accepts receipts only in order."""
+        """Prepare for a transaction that acknowledges this job. Partition ordering accepts receipts only in order."""
+        self._is_in_transaction = True
         if self._acks is not None:
             yield from self._acks.flush(self.at_most(self._lease))
 
@@ -244,18 +277,22 @@ class Worker(BackgroundContext[W]):
     receive request, or in the background after 50 ms, whichever comes first. Leaving the worker's block sends the rest, even
     after ``break``, an exception or a cancellation. If the process is killed first, the finished jobs are redelivered.
 
-    If an acknowledgement fails, a warning is logged, ``job.lost`` is set, and the next ``flush()`` raises.
+    If an acknowledgement fails, a warning is logged, ``job.lost`` is set, and the next ``flush()`` raises, or else
+    the end of the worker's block does.
     """
 
     def __init__(self, session: Session, queue: Queue[W]) -> None:
         super().__init__(session)
         self._queue: Queue[W] = queue
         self._acks = AckBuffer(session, queue.topic, queue.path, self.wakeup)
+        self._batches = weakref.WeakSet[JobBatch]()
 
     @pages
     def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> Pages[Job[W]]:
         """Iterate over jobs whose acknowledgements this worker batches. The arguments and errors are those of ``Queue.jobs``."""
-        return _Jobs(self._session, self._queue, lease, batch, worker or self._session.new_key(), self._acks, follow=follow)
+        jobs = _Jobs(self._session, self._queue, lease, batch, worker, self._acks, follow=follow)
+        self._batches.add(jobs.batch)
+        return jobs
 
     @call
     def flush(self) -> Plan[None]:
@@ -266,6 +303,9 @@ class Worker(BackgroundContext[W]):
             AyderError: An acknowledgement failed for another reason since the previous flush.
         """
         yield from self._acks.flush()
+        self._raise_failure()
+
+    def _raise_failure(self) -> None:
         failure, self._acks.failure = self._acks.failure, None
         if failure is not None:
             raise failure
@@ -289,7 +329,11 @@ class Worker(BackgroundContext[W]):
 
     def end(self, error: BaseException | None) -> Plan[None]:
         self._acks.close()
-        return self._acks.flush(self.at_most(math.inf))
+        yield from self._acks.flush(self.at_most(math.inf))
+        for batch in list(self._batches):
+            yield from batch.close()
+        if error is None and not self.abandoned:
+            self._raise_failure()
 
 
 class _Jobs(Generic[W]):
@@ -301,63 +345,99 @@ class _Jobs(Generic[W]):
         queue: Queue[W],
         lease: float,
         batch: int,
-        worker: str,
+        worker: str | None,
         acks: AckBuffer | None = None,
         *,
         follow: bool,
     ) -> None:
+        lease = _checked_arguments(lease, batch, worker)
+        worker = worker or session.new_key()
+        self.batch = JobBatch(session, queue.path, worker, lease)
         self._acks = acks
         self._session = session
         self._queue: Queue[W] = queue
         self._lease = lease
         self._follow = follow
         self._parameters = {"limit": batch, "lease_ms": round(lease * 1000), "encoding": "b64", "worker": worker}
-        self._waiting: deque[Job[W]] = deque()
-        self._received_at = 0.0
+        if batch > 1:
+            self._parameters["prefetch"] = 1
+        self._has_received = False
+        weakref.finalize(self, self.batch.abandon)
 
     def next_page(self) -> Plan[Sequence[Job[W]] | None]:
-        if not self._waiting:
-            yield from self._receive()
-            if not self._waiting:
-                return [] if self._follow else None
-        job = self._waiting.popleft()
-        if self._session.policy.now() - self._received_at > self._lease / 3:  # the job has waited for earlier jobs of its batch
-            try:
-                yield from job.renew()
-            except AyderError:
-                return []
+        if not self.batch and not (yield from self._receive()) and not self._follow:
+            yield from self.batch.close()
+            return None
+        message = yield from self.batch.take()
+        if message is None:
+            return []
+        record, receipt, attempt = _record(self._queue.topic, message), message["receipt"], message["attempt"]
+        job = Job(self._session, self._queue, self._lease, record, receipt, attempt, self._acks, self.batch)
         job.lacks_block = True
         return [job]
 
-    def _receive(self) -> Plan[None]:
+    def _receive(self) -> Plan[bool]:
+        """Fill the batch, and return ``False`` if no record is due."""
+        yield from close_abandoned(self._session)
         messages: Messages = []
         if self._acks is not None:
             # This request does not wait for records: the outcome of its acknowledgements would be unknown until it returned.
             messages = yield from self._acks.send("receive", "ack", self._parameters, math.inf)
             if not messages:
                 yield from self._acks.flush()  # in an ordered queue, an acknowledgement can make the next record available
+        is_incomplete = False
         if not messages:
-            messages = yield from self._poll()
-        self._received_at = self._session.policy.now()
-        for message in messages:
-            record = _record(self._queue.topic, message)
-            job = Job(self._session, self._queue, self._lease, record, message["receipt"], message["attempt"], self._acks)
-            self._waiting.append(job)
+            messages, is_incomplete, self.batch.owns_partitions = yield from self._poll()
+        self._has_received = True
+        self.batch.fill(messages)
+        if is_incomplete:
+            yield Pause(INCOMPLETE_PAUSE_S)
+        return bool(messages) or is_incomplete
 
-    def _poll(self) -> Plan[Messages]:
+    def _poll(self) -> Plan[tuple[Messages, bool, bool]]:
         wait_s = WAIT_S if self._follow else 0.0
         parameters = {**self._parameters, "wait_ms": round(wait_s * 1000)}
         # A retry is safe: the records in a lost response are redelivered when their leases expire.
-        received = Call("POST", f"{self._queue.path}/receive", _messages, parameters, changes=False, wait_s=wait_s)
+        received = Call("POST", f"{self._queue.path}/receive", _received, parameters, changes=False, wait_s=wait_s)
         policy = self._session.policy
         execute = policy.execute
         if self._follow:
-            execute = policy.execute_until_available if self._received_at else policy.execute_when_topic_exists
+            execute = policy.execute_until_available if self._has_received else policy.execute_when_topic_exists
         return execute(received)
 
 
-def _messages(reply: Reply) -> Messages:
-    return list(json_of(reply)["messages"])
+def _checked_arguments(lease: float | timedelta, batch: object, worker: object) -> float:
+    """Validate the arguments of ``jobs``, and return the lease duration in seconds."""
+    if not isinstance(batch, int):
+        raise TypeError(f"batch must be an int, not {type(batch).__name__}")
+    if not isinstance(worker, str | int | None):
+        raise TypeError(f"worker must be a str, not {type(worker).__name__}")
+    return _seconds("lease", lease)
+
+
+def _seconds(name: str, duration: object) -> float:
+    if isinstance(duration, timedelta):
+        return duration.total_seconds()
+    if not isinstance(duration, int | float):
+        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
+    return duration
+
+
+def _received(reply: Reply) -> tuple[Messages, bool, bool]:
+    """Parse a receive response into its records, whether more may be due, and whether the worker owns partitions."""
+    fields = json_of(reply)
+    return list(fields["messages"]), bool(fields.get("incomplete")), fields.get("order") == "partition"
+
+
+def _reason(error: AyderError) -> str:
+    """Return why a node rejected a receipt, or an empty string for any other error."""
+    return next((str(one["reason"]) for one in error.details.get("refused", ())), "")
+
+
+def _describe(error: BaseException) -> str:
+    with suppress(Exception):  # a faulty ``__str__`` must not hide the job's own exception
+        return f"{type(error).__name__}: {error}"
+    return type(error).__name__
 
 
 def _record(topic: str, message: Mapping[str, Any]) -> Record:
@@ -374,4 +454,5 @@ def _record(topic: str, message: Mapping[str, Any]) -> Record:
 
 def _nack_fields(seconds: float | None, reason: str) -> dict[str, object]:
     delay = {} if seconds is None else {"delay_ms": round(seconds * 1000)}
+    reason = reason.encode("utf-8", "backslashreplace").decode()  # file names can contain surrogates
     return {**delay, **({"reason": reason[:MAX_REASON_LENGTH]} if reason else {})}

@@ -1,0 +1,152 @@
+"""The records that a job iterator has received but not yet handed out, and the partitions that its worker name owns."""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import math
+import os
+from collections.abc import Mapping
+from typing import Any
+
+from ayder.client.acks import Messages
+from ayder.client.background import CLEANUP_TIMEOUT_S
+from ayder.client.errors import AyderError, NotFound
+from ayder.client.plans import Plan
+from ayder.client.records import as_bytes
+from ayder.client.retry_policy import Call, json_of
+from ayder.client.session import Session
+
+__all__ = ["JobBatch", "close_abandoned"]
+
+logger = logging.getLogger("ayder.client")
+
+_abandoned: dict[JobBatch, float] = {}
+"""The batches of async iterators that were dropped before their end, each with the time when its leases expire anyway."""
+
+
+class JobBatch:
+    """Keeps the leases of prefetched records alive, and returns the records without using an attempt if they are not needed.
+
+    The thread that renews a running job's lease shares this object with the iterator, so each change is one dict operation.
+    """
+
+    def __init__(self, session: Session, path: str, worker: str, lease: float) -> None:
+        self.session = session
+        self.owns_partitions = False
+        """Whether the node may have assigned partitions to the worker."""
+        self._path = path
+        self._worker = worker
+        self._lease = lease
+        self._pid = os.getpid()
+        self._waiting: dict[str, Mapping[str, Any]] = {}
+        """The records by receipt, last to be handed out first."""
+        self._renew_at = 0.0
+
+    def __bool__(self) -> bool:
+        if self._pid != os.getpid():  # the parent process will hand these records out
+            self._pid, self._waiting, self.owns_partitions = os.getpid(), {}, False
+        return bool(self._waiting)
+
+    def fill(self, messages: Messages) -> None:
+        """Add newly received records."""
+        self._waiting = {message["receipt"]: message for message in reversed(messages)}
+        self._renew_at = self.session.policy.now() + self._lease / 3
+
+    def take(self) -> Plan[Mapping[str, Any] | None]:
+        """Return the next record whose lease is still held, or ``None`` if there is none."""
+        if self.session.policy.now() > self._renew_at and not (yield from self.renew()):
+            self._waiting.clear()
+        try:
+            return self._waiting.popitem()[1]
+        except KeyError:
+            return None
+
+    def check_before_next(self) -> None:
+        """Verify the leases before the next record is handed out. With partition ordering, a nack has ended some of them."""
+        self._renew_at = -math.inf
+
+    def renew(self) -> Plan[bool]:
+        """Extend the leases, drop the records whose leases are lost, and return whether a node responded."""
+        receipts, began = list(self._waiting)[::-1], self.session.policy.now()
+        if not receipts:
+            return True
+        try:
+            refused = yield from self._post("extend", self._lease / 3, receipts=receipts, lease_ms=round(self._lease * 1000))
+        except AyderError as error:
+            logger.warning("cannot renew the leases of %d prefetched record(s): %s", len(receipts), error)
+            return False
+        for one in refused:
+            self._waiting.pop(one["receipt"], None)
+        self._renew_at = began + self._lease / 3
+        return True
+
+    def release(self, timeout: float, *, leave: bool = False) -> Plan[None]:
+        """Return the records to the queue. With ``leave``, also give up the worker's partitions. Never raises ``AyderError``."""
+        worker = self._worker if leave and self.owns_partitions else ""
+        if self._pid != os.getpid() or not (self._waiting or worker):
+            return
+        waiting, self._waiting = self._waiting, {}
+        try:
+            yield from self._post("release", timeout, receipts=list(waiting)[::-1], worker=worker)
+            self.owns_partitions &= not leave
+        except (NotFound, GeneratorExit) as error:  # release 0.2.0 lacks the endpoint, or the request was cancelled
+            self._waiting.update(waiting)
+            self.check_before_next()
+            if isinstance(error, GeneratorExit):
+                raise
+        except AyderError as error:
+            logger.warning("cannot release %d prefetched record(s), so their leases must expire: %s", len(waiting), error)
+
+    def discard(self, timeout: float) -> Plan[None]:
+        """Like ``release``, but never hand the records out, because they must not overtake a record whose lease was lost."""
+        yield from self.release(timeout)
+        self._waiting.clear()
+
+    def close(self) -> Plan[None]:
+        """Return the records and partitions, because the iteration has ended."""
+        _abandoned.pop(self, None)
+        return self.release(CLEANUP_TIMEOUT_S, leave=True)
+
+    def abandon(self) -> None:
+        """Close the batch, or arrange for that, because its iterator has been garbage-collected or the process is exiting."""
+        if not (self or self.owns_partitions):
+            return
+        backend, now = self.session.backend, self.session.policy.now()
+        if inspect.iscoroutinefunction(backend.run):
+            for batch, expires_at in list(_abandoned.items()):
+                if expires_at < now:
+                    _abandoned.pop(batch, None)
+            _abandoned[self] = now + self._lease
+            return
+        try:  # in another thread, because a garbage collection can interrupt code that holds the client's locks
+            backend.start(self._close_in_background()).join(2 * CLEANUP_TIMEOUT_S)
+        except RuntimeError:  # the interpreter is shutting down
+            backend.run(self.close())
+
+    def _close_in_background(self) -> Plan[bool]:
+        yield from self.close()
+        return False
+
+    def _post(self, endpoint: str, timeout: float, **fields: object) -> Plan[Messages]:
+        """Send receipts to an endpoint, and return those that were rejected."""
+        request = Call(
+            "POST",
+            f"{self._path}/{endpoint}",
+            lambda reply: list(json_of(reply)["refused"]),
+            body=as_bytes(fields),
+            timeout=timeout,
+        )
+        try:
+            return (yield from self.session.policy.execute(request))
+        except AyderError as error:
+            if "refused" not in error.details:
+                raise
+            return list(error.details["refused"])
+
+
+def close_abandoned(session: Session) -> Plan[None]:
+    """Close the batches that a client's async loops left behind. A ``break`` in ``async for`` cannot await anything itself."""
+    for batch in list(_abandoned):
+        if batch.session is session:
+            yield from batch.close()
