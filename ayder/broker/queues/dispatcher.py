@@ -24,8 +24,9 @@ from ayder.broker.queues.leased_batch import (
     has_headers,
     page_bytes,
     slice_page,
+    uniform_prefix,
 )
-from ayder.broker.queues.limits import Capacity, exhausted_prefix, prefetchable
+from ayder.broker.queues.limits import Capacity, prefetchable
 from ayder.broker.queues.op_batcher import OpBatcher, SingleRecordWaiter
 from ayder.broker.queues.ownership import Ownership
 from ayder.broker.queues.page_source import CacheMiss, PageSource
@@ -63,8 +64,8 @@ class Dispatcher:
         self.pages = PageSource(fetcher, prefetcher)
         self.cache_miss: CacheMiss | None = None
         """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
-        self.exhausted: list[tuple[int, int, int]] = []
-        """Records to remove without delivery, because they are erased or have no attempts left: (partition, first, count)."""
+        self.exhausted: list[tuple[int, int, int, bool]] = []
+        """Records that are erased or have no attempts left, as (partition, first offset, count, whether they are erased)."""
         self._broker = broker
         self._shared: dict[int, SharedPartition] = {}
         self._exclusive: dict[int, ExclusivePartition] = {}
@@ -271,18 +272,17 @@ class Dispatcher:
         """
         partition, settings = self.topic.partitions[number], self.queue.settings
         records, (first, count) = self.queue.in_flight[partition.uid], available
-        if settings.max_attempts and settings.dead_letter in self._broker.state.catalogue.by_name:
-            count, is_exhausted = exhausted_prefix(records, first, count, settings.max_attempts)
-            if is_exhausted:
-                # With partition ordering, the later records were waiting for the first one and get their attempt back.
-                return self._remove(records, number, first, 1 if settings.order == BY_PARTITION else count), bytes_left
+        count, is_exhausted = self.exhausted_prefix(number, first, count)
+        if is_exhausted:
+            # With partition ordering, the later records were waiting for the first one and get their attempt back.
+            return self._remove(records, (number, first, 1 if settings.order == BY_PARTITION else count, False)), bytes_left
         shareable = prefetchable(records, first, count, settings) if options.prefetch else count
         if not shareable and batch.count:
             return 0, bytes_left
         page = self.pages.page(partition, first, shareable or 1, bytes_left)
         count, is_erased = erased_prefix(page)
         if is_erased:
-            return self._remove(records, number, first, count), bytes_left
+            return self._remove(records, (number, first, count, True)), bytes_left
         page = slice_page(page, first, count)
         batch.add(QueueOp(QueueOpKind.LEASE, number, first, count, 0, options.lease_ms), page)
         batch.may_redeliver = True
@@ -290,10 +290,19 @@ class Dispatcher:
             batch.limit = 1
         return count, bytes_left - page_bytes(page)
 
-    def _remove(self, records: InFlightRecords, number: int, first: int, count: int) -> int:
+    def exhausted_prefix(self, number: int, first: int, count: int) -> tuple[int, bool]:
+        """Return how many leading records of a range must all, or must all not, be dead-lettered, and which is the case."""
+        settings = self.queue.settings
+        if not settings.max_attempts or settings.dead_letter not in self._broker.state.catalogue.by_name:
+            return count, False
+        attempts = self.queue.in_flight[self.topic.partitions[number].uid].attempts_of(first, count)
+        return uniform_prefix([one >= settings.max_attempts for one in attempts])
+
+    def _remove(self, records: InFlightRecords, exhausted: tuple[int, int, int, bool]) -> int:
+        _, first, count, _ = exhausted
         if self.queue.settings.order == BY_PARTITION and first > records.floor:
             return 0  # records must be finished in order
-        self.exhausted.append((number, first, count))
+        self.exhausted.append(exhausted)
         self._skipped += count
         return count
 

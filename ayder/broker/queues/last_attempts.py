@@ -220,7 +220,13 @@ async def plan_nack(
 
 async def dead_letter_exhausted(broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher) -> None:
     """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
-    exhausted, dispatcher.exhausted = dispatcher.exhausted, []
+    listed, dispatcher.exhausted = dispatcher.exhausted, []
+    # A late release or new settings may have given a record another attempt since it was listed.
+    exhausted = [one[:3] for one in listed if one[3] or dispatcher.exhausted_prefix(*one[:3]) == (one[2], True)]
+    if len(exhausted) < len(listed):
+        dispatcher.invalidate()
+    if not exhausted:
+        return
     ops = [QueueOp(QueueOpKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
     try:
         leases = await submit_and_wait(dispatcher, ops)

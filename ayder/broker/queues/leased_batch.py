@@ -30,6 +30,7 @@ __all__ = [
     "has_headers",
     "page_bytes",
     "slice_page",
+    "uniform_prefix",
 ]
 
 
@@ -226,7 +227,13 @@ def erased_prefix(page: Page) -> tuple[int, bool]:
         for piece in page.slices
         for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first)
     ]
-    return (erased.index(not erased[0]) if (not erased[0]) in erased else len(erased)), erased[0]
+    return uniform_prefix(erased)
+
+
+def uniform_prefix(flags: list[bool]) -> tuple[int, bool]:
+    """Return how many leading flags are equal, and their value."""
+    first = bool(flags) and flags[0]
+    return (flags.index(not first) if (not first) in flags else len(flags)), first
 
 
 def _is_erased(piece: Slice, at: int, headers: bytes) -> bool:

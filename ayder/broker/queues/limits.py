@@ -1,4 +1,4 @@
-"""Limits on what a queue delivers: how many records it tracks at once, and how often it attempts each record."""
+"""Limits on what a queue delivers: how many records it tracks at once, and which records may share a batch."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.model.commands import QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["Capacity", "exhausted_prefix", "prefetchable"]
+__all__ = ["Capacity", "prefetchable"]
 
 MAX_WAITING: Final = 4_000_000
 """Number of delayed or blocked records at which a queue stops reading the partitions that hold most of them."""
@@ -54,12 +54,6 @@ class Capacity:
             ErrorCode.QUEUE_FULL, f"the queue has reached its limit of {problem}", max_in_flight=self._max_in_flight
         )
         return 0
-
-
-def exhausted_prefix(records: InFlightRecords, first: int, count: int, max_attempts: int) -> tuple[int, bool]:
-    """Return how many leading records of a range have all, or have all not, used up their attempts, and which is the case."""
-    spent = [attempts >= max_attempts for attempts in records.attempts_of(first, count)]
-    return (spent.index(not spent[0]) if (not spent[0]) in spent else count), spent[0]
 
 
 def prefetchable(records: InFlightRecords, first: int, count: int, settings: QueueSettings) -> int:

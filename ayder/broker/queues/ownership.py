@@ -62,9 +62,14 @@ class Ownership:
 
     async def claim(self, worker: str, lease_ms: int) -> None:
         """Count ``worker`` as active and assign it its share of the partitions. Raises ``AyderError``."""
-        now_ms = self._broker.driver.clock_ms()
-        self._assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
-        await self._assign(self._assignor.claims(worker, self._owners(), now_ms, self._is_busy), worker)
+        while True:  # more partitions may become free while an assignment is being committed
+            now_ms = self._broker.driver.clock_ms()
+            self._assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
+            numbers = self._assignor.claims(worker, self._owners(), now_ms, self._is_busy)
+            if not numbers:
+                return
+            await self._assign(numbers, worker)
+            await trio.lowlevel.checkpoint_if_cancelled()
 
     def forget(self, worker: str) -> None:
         """Count ``worker`` as inactive, so that others take its partitions as soon as it holds no leases on them."""

@@ -1,0 +1,98 @@
+"""Queue cost against backlog and number of queues: ``python -m tests.bench.queue_scaling [--records 100000] [--queues 1000]``.
+
+Measures the CPU time of a receive and its acknowledgement on an in-process node, at the given size and at ten times that size.
+A ratio near 1 means that the cost is flat.
+"""
+
+from __future__ import annotations
+
+import argparse
+import time
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+import msgspec
+import trio
+
+from tests.support.in_process import Client, running
+
+QUEUE = "/broker/queue/t/g"
+CALLS = 500
+BATCH = 10_000
+TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
+
+
+async def produce(client: Client, count: int, **fields: object) -> None:
+    line = msgspec.json.encode({"value": "v", "partition": 0, **fields})
+    for done in range(0, count, BATCH):
+        body = b"\n".join([line] * min(BATCH, count - done))
+        await client.call("POST", "/broker/topics/t/produce-ndjson", body, headers=TYPED, ok=200)
+
+
+async def receive(client: Client, queue: str = QUEUE, limit: int = 1) -> list[str]:
+    while (page := await client.post(f"{queue}/receive?limit={limit}&worker=w&lease_ms=3600000")).get("incomplete"):
+        pass
+    return [message["receipt"] for message in page["messages"]]
+
+
+async def cycles(client: Client, queues: list[str]) -> float:
+    """Receive and acknowledge one record in each of ``queues``, and return the CPU seconds per cycle."""
+    began = time.process_time()
+    for queue in queues:
+        await client.post(f"{queue}/ack", {"receipts": await receive(client, queue)})
+    return (time.process_time() - began) / len(queues)
+
+
+async def delayed(client: Client, count: int) -> float:
+    await produce(client, count, headers={"ayder-deliver-after-ms": "86400000"})
+    assert not await receive(client)
+    await produce(client, CALLS)
+    return await cycles(client, [QUEUE] * CALLS)
+
+
+async def one_key(client: Client, count: int) -> float:
+    await produce(client, count, key="k")
+    await client.call("PUT", QUEUE, {"order": "key"}, ok=200)
+    first = await receive(client)
+    assert not await receive(client)
+    await client.post(f"{QUEUE}/ack", {"receipts": first})
+    return await cycles(client, [QUEUE] * CALLS)
+
+
+async def one_partition(client: Client, count: int) -> float:
+    await produce(client, count)
+    await client.call("PUT", QUEUE, {"order": "partition"}, ok=200)
+    first = await receive(client)
+    while await receive(client, limit=BATCH - 1) and (await client.get(f"{QUEUE}?limit=1"))["ready"]:
+        pass
+    await client.post(f"{QUEUE}/nack", {"receipts": first, "delay_ms": 0})
+    return await cycles(client, [QUEUE] * CALLS)
+
+
+async def many_queues(client: Client, count: int) -> float:
+    await produce(client, 1)
+    return await cycles(client, [f"{QUEUE}{number}" for number in range(count)])
+
+
+async def measure(scenario: Callable[[Client, int], Awaitable[float]], size: int) -> float:
+    async with running(topics__max_groups=100_000, topics__max_in_flight=10_000_000) as client:
+        return await scenario(client, size)
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--records", type=int, default=100_000)
+    parser.add_argument("--queues", type=int, default=1_000)
+    options = parser.parse_args()
+    for name, scenario, size in (
+        ("delayed records", delayed, options.records),
+        ("records of one key", one_key, options.records),
+        ("records of one partition", one_partition, options.records),
+        ("new queues", many_queues, options.queues),
+    ):
+        small, large = (trio.run(partial(measure, scenario, count)) for count in (size, 10 * size))
+        print(f"{size:>9,} {name:26} {small * 1e6:6.0f} µs; ten times as many: {large * 1e6:6.0f} µs, {large / small:.2f} ×")
+
+
+if __name__ == "__main__":
+    main()

@@ -1,0 +1,141 @@
+"""Random workloads against a model: due records are delivered, only real attempts count, and order holds."""
+
+from __future__ import annotations
+
+import random
+from dataclasses import dataclass
+
+import pytest
+
+from tests.support.clocks import Clocks
+from tests.support.in_process import Client, running
+
+QUEUE = "/broker/queue/t/g"
+MAX_ATTEMPTS, MAX_IN_FLIGHT, LEASE_MS = 3, 6, 1000
+
+
+@dataclass(eq=False)
+class Record:
+    key: str
+    partition: int
+    until: int
+    """When the record's delay, backoff or lease expires."""
+    attempts: int = 0
+    receipt: str = ""
+
+
+class Model:
+    """Drives a queue and tracks its unfinished records, in the order in which they were produced."""
+
+    def __init__(self, client: Client, clocks: Clocks, order: str, seed: int) -> None:
+        self.client, self.clocks, self.order, self.random = client, clocks, order, random.Random(seed)
+        self.records: dict[str, Record] = {}
+        self.now = self.produced = self.dead = 0
+        self.partitions = 2
+
+    def lane(self, record: Record) -> list[Record]:
+        """Return the unfinished records that are ordered relative to this one, including itself."""
+        if self.order == "none":
+            return [record]
+        return [one for one in self.records.values() if getattr(one, self.order) == getattr(record, self.order)]
+
+    def due(self) -> list[str]:
+        return [
+            value
+            for value, one in self.records.items()
+            if one.until <= self.now and self.lane(one)[0] is one and one.attempts < MAX_ATTEMPTS
+        ]
+
+    def end_later_leases(self, record: Record) -> None:
+        lane = self.lane(record)
+        for later in lane[lane.index(record) + 1 :]:
+            if later.receipt:
+                later.receipt, later.until, later.attempts = "", 0, later.attempts - 1
+
+    async def produce(self) -> None:
+        key, delay_ms = self.random.choice("abcde"), self.random.choice([0, 0, 0, 700])
+        value, self.produced = str(self.produced), self.produced + 1
+        stored = await self.client.post(f"/broker/topics/t/produce?key={key}&deliver_after_ms={delay_ms}", value.encode())
+        self.records[value] = Record(key, stored["partition"], self.now + delay_ms)
+
+    async def sync_dead_letters(self) -> None:
+        """Forget the records that have been dead-lettered, and check that they had used all their attempts."""
+        info = await self.client.get(QUEUE)
+        if info["dead"] > self.dead:
+            for letter in (await self.client.get("/broker/topics/dead/0/records?limit=1000"))["messages"][self.dead :]:
+                record = self.records[letter["value"]]
+                assert record.attempts == int(letter["headers"]["ayder-dead-attempts"]) == MAX_ATTEMPTS
+                self.end_later_leases(record)
+                del self.records[letter["value"]]
+            self.dead = info["dead"]
+
+    async def receive(self) -> None:
+        limit, prefetch = self.random.randint(1, 4), self.random.randint(0, 1)
+        reply = await self.client.call("POST", f"{QUEUE}/receive?limit={limit}&lease_ms={LEASE_MS}&worker=w&prefetch={prefetch}")
+        await self.sync_dead_letters()
+        if reply.status == 429:
+            assert sum(one.receipt != "" for one in self.records.values()) >= MAX_IN_FLIGHT
+            assert not [value for value in self.due() if self.records[value].attempts], "a full queue still redelivers"
+            return
+        page = reply.json()
+        assert page["messages"] or page.get("incomplete") or not self.due()
+        for message in page["messages"]:
+            record = self.records[message["value"]]
+            assert record.until <= self.now
+            lane = self.lane(record)
+            earlier = lane[: lane.index(record)]
+            assert not earlier or (self.order == "partition" and all(one.receipt and one.until > self.now for one in earlier))
+            self.end_later_leases(record)
+            record.attempts, record.receipt, record.until = record.attempts + 1, message["receipt"], self.now + LEASE_MS
+            assert message["attempt"] == record.attempts
+            assert not prefetch or record.attempts < MAX_ATTEMPTS or page["count"] == 1
+
+    async def settle(self) -> None:
+        held = [value for value, one in self.records.items() if one.receipt and self.lane(one)[0] is one]
+        if not held:
+            return
+        value, verb = self.random.choice(held), self.random.choice(["ack", "ack", "nack", "nack", "release", "extend"])
+        record = self.records[value]
+        fields = {"nack": {"delay_ms": self.random.choice([0, 300])}, "extend": {"lease_ms": LEASE_MS}}.get(verb, {})
+        assert (await self.client.post(f"{QUEUE}/{verb}", {"receipts": [record.receipt], **fields}))["refused"] == []
+        if verb == "ack":
+            del self.records[value]
+        elif verb == "extend":
+            record.until = self.now + LEASE_MS
+        else:
+            self.end_later_leases(record)
+            record.receipt, record.until = "", self.now + fields.get("delay_ms", 0)
+            record.attempts -= verb == "release"
+            await self.sync_dead_letters()
+
+    async def wait(self) -> None:
+        elapsed_ms = self.random.choice([300, 1000])
+        self.now += elapsed_ms
+        self.clocks.pass_ms(elapsed_ms)
+
+    async def grow(self) -> None:
+        self.partitions += 1
+        await self.client.call("PUT", "/broker/topics/t", {"partitions": self.partitions}, ok=200)
+
+    async def lose_dispatch_state(self) -> None:
+        self.client.node.queues.leadership_changed()
+
+
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.soak) for seed in range(2, 30))])
+@pytest.mark.parametrize("order", ["none", "key", "partition"])
+async def test_the_queue_matches_the_model(order: str, seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    clocks = Clocks().use(monkeypatch)
+    async with running(topics__max_in_flight=MAX_IN_FLIGHT) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 2})
+        await client.post("/broker/topics", {"name": "dead", "partitions": 1})
+        await client.call("PUT", QUEUE, {"order": order, "max_attempts": MAX_ATTEMPTS, "dead_letter": "dead"}, ok=200)
+        model = Model(client, clocks, order, seed)
+        steps = {model.produce: 20, model.receive: 30, model.settle: 30, model.wait: 6, model.grow: 2, model.lose_dispatch_state: 2}
+        for step in model.random.choices(list(steps), list(steps.values()), k=300):
+            await step()
+        for _ in range(2000):
+            if not model.records:
+                break
+            await model.random.choice([model.receive, model.settle, model.settle, model.settle, model.wait])()
+        assert not model.records
+        assert (await client.get("/broker/groups/g"))["lag"] == 0
