@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import logging
 import math
 import os
@@ -42,6 +41,7 @@ class JobBatch:
         self._waiting: dict[str, Mapping[str, Any]] = {}
         """The records by receipt, last to be handed out first."""
         self._renew_at = 0.0
+        session.buffers[id(self)] = self  # so that closing the client closes this batch
 
     def __bool__(self) -> bool:
         if self._pid != os.getpid():  # the parent process will hand these records out
@@ -113,7 +113,7 @@ class JobBatch:
         if not (self or self.owns_partitions):
             return
         backend, now = self.session.backend, self.session.policy.now()
-        if inspect.iscoroutinefunction(backend.run):
+        if backend.is_async:
             for batch, expires_at in list(_abandoned.items()):
                 if expires_at < now:
                     _abandoned.pop(batch, None)

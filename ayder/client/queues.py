@@ -17,7 +17,7 @@ from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.job_batch import JobBatch, close_abandoned
 from ayder.client.plans import Pages, Pause, Plan, Reply, W, Wait, call, pages
-from ayder.client.records import Record, as_bytes
+from ayder.client.records import Record, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
@@ -91,7 +91,7 @@ class Queue(Resource[W]):
         """
         if isinstance(backoff, int | float | str | timedelta):
             raise TypeError(f"backoff must be a list of delays, such as [1, 10, 60], not {type(backoff).__name__}")
-        backoff_ms = None if backoff is None else [round(_seconds("each backoff", delay) * 1000) for delay in backoff]
+        backoff_ms = None if backoff is None else [round(seconds_of("each backoff", delay) * 1000) for delay in backoff]
         settings = {"order": order, "max_attempts": max_attempts, "dead_letter": dead_letter, "backoff_ms": backoff_ms}
         body = as_bytes({name: value for name, value in settings.items() if value is not None})
         return self._session.policy.execute(Call("PUT", self.path, lambda _reply: None, body=body))
@@ -182,7 +182,7 @@ class Job(BackgroundContext[W]):
         """
         if not isinstance(reason, str):
             raise TypeError(f"reason must be a str, not {type(reason).__name__}")
-        seconds = None if after is None else max(0.0, _seconds("after", after))
+        seconds = None if after is None else max(0.0, seconds_of("after", after))
         if seconds is not None and seconds > MAX_RETRY_DELAY.total_seconds():
             raise ValueError(f"after must be at most {MAX_RETRY_DELAY.days} days")
         self._retry = _nack_fields(seconds, reason)
@@ -412,15 +412,7 @@ def _checked_arguments(lease: float | timedelta, batch: object, worker: object) 
         raise TypeError(f"batch must be an int, not {type(batch).__name__}")
     if not isinstance(worker, str | int | None):
         raise TypeError(f"worker must be a str, not {type(worker).__name__}")
-    return _seconds("lease", lease)
-
-
-def _seconds(name: str, duration: object) -> float:
-    if isinstance(duration, timedelta):
-        return duration.total_seconds()
-    if not isinstance(duration, int | float):
-        raise TypeError(f"{name} must be a number of seconds or a timedelta, not {type(duration).__name__}")
-    return duration
+    return seconds_of("lease", lease)
 
 
 def _received(reply: Reply) -> tuple[Messages, bool, bool]:

@@ -110,6 +110,10 @@ class ModelQueue:
             record.until, record.lease = now + delay, 0
             if self.by_partition:
                 self.end_behind(offset + 1)
+        elif op.kind == QueueOpKind.RELEASE:
+            record.until, record.lease, record.attempts = 0, 0, record.attempts - 1
+            if self.by_partition:
+                self.end_behind(offset + 1)
         else:
             self.dead += op.kind == QueueOpKind.DEAD_LETTER
             del self.records[offset]

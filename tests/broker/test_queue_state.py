@@ -129,7 +129,7 @@ class Machine(RuleBasedStateMachine):
 
     @rule(
         data=st.data(),
-        kind=st.sampled_from([QueueOpKind.ACK, QueueOpKind.ACK, QueueOpKind.NACK, QueueOpKind.EXTEND, QueueOpKind.DEAD_LETTER]),
+        kind=st.sampled_from([QueueOpKind.ACK, *(kind for kind in QueueOpKind if kind >= QueueOpKind.ACK)]),
     )
     def settle(self, data: st.DataObject, kind: QueueOpKind) -> None:
         """Settle whole leases, parts of leases, and ranges that were never leased."""

@@ -1,12 +1,20 @@
 """Workers that share a topic, against a real node."""
 
+import json
+import os
+import socket
 import threading
 import time
+import uuid
+from contextlib import suppress
+from urllib.parse import urlsplit
 
 import anyio
 import pytest
 
-from ayder.client import AsyncClient, Client
+from ayder.client import AsyncClient, Client, Queue
+from ayder.client.blocking_transport import BlockingTransport
+from ayder.client.plans import Reply
 from ayder.client.testing import Node
 
 
@@ -114,3 +122,146 @@ def test_a_task_is_cancelled_when_its_lease_is_lost(ayder_node: Node, ayder: Cli
                 break
 
     anyio.run(main, backend="trio")
+
+
+# -- batches ------------------------------------------------------------------------------------------------------
+@pytest.fixture(params=["none", "partition"])
+def queue(ayder: Client, request: pytest.FixtureRequest) -> Queue:
+    """A queue with the records "0" to "3" in one partition."""
+    name = uuid.uuid4().hex
+    ayder.topic(name).send_batch(list("0123"), partition=0)
+    queue = ayder.queue(name, name)
+    queue.configure(order=request.param, backoff=[])
+    return queue
+
+
+def drain(queue: Queue) -> list[tuple[str, int]]:
+    done = []
+    with queue.worker() as worker:
+        for job in worker.jobs(follow=False, batch=9):
+            with job:
+                done.append((job.text, job.attempt))
+    return done
+
+
+def assert_released(queue: Queue) -> None:
+    info = queue.info()
+    assert info["in_flight"] == 0 and not any(info.get("workers", ()))
+    assert sorted(drain(queue))[-3:] == [("1", 1), ("2", 1), ("3", 1)]
+
+
+@pytest.mark.parametrize("error", [None, OSError, KeyboardInterrupt])
+def test_leaving_the_loop_returns_the_other_jobs_and_the_partitions(queue: Queue, error: type | None) -> None:
+    with suppress(OSError, KeyboardInterrupt):
+        for job in queue.jobs(batch=9):
+            with job:
+                if error:
+                    raise error
+            break
+    assert_released(queue)
+
+
+@pytest.mark.parametrize("then", ["close", "worker", "receive"])
+def test_leaving_an_async_loop_returns_the_other_jobs_and_the_partitions(ayder_node: Node, queue: Queue, then: str) -> None:
+    async def first_job(source) -> None:
+        async for job in source.jobs(batch=9):
+            async with job:
+                break
+
+    async def main() -> None:
+        async with AsyncClient(ayder_node.url) as client:
+            own = client.queue(queue.topic, queue.group)
+            if then == "worker":
+                async with own.worker() as worker:
+                    await first_job(worker)
+            else:
+                await first_job(own)
+            if then == "receive":
+                await client.topic(f"{queue.topic}.empty").create()
+                assert [job async for job in client.queue(f"{queue.topic}.empty", "g").jobs(follow=False)] == []
+            if then != "close":
+                assert_released(queue)
+        if then == "close":
+            assert_released(queue)
+
+    anyio.run(main)
+
+
+@pytest.mark.parametrize("queue", ["partition"], indirect=True)
+@pytest.mark.parametrize("has_release", [True, False])
+def test_a_batch_keeps_partition_order_after_a_failure(queue: Queue, has_release: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    def exchange(self, request, original=BlockingTransport.exchange):
+        return original(self, request) if has_release or "/release" not in request.url else Reply(404, {}, b"{}")
+
+    monkeypatch.setattr(BlockingTransport, "exchange", exchange)
+    done = []
+    for job in queue.jobs(batch=9, follow=False):
+        with suppress(OSError), job:
+            done.append(job.text)
+            if (job.text, job.attempt) == ("1", 1):
+                job.retry(after=0)
+            if (job.text, job.attempt) == ("2", 1):
+                raise OSError
+    assert done == list("011223")
+
+
+@pytest.mark.parametrize("queue", ["none"], indirect=True)
+def test_waiting_jobs_are_renewed_while_an_earlier_one_runs(queue: Queue) -> None:
+    def expiries() -> list[int]:
+        return [record["ends_in_ms"] for record in queue.info()["records"]]
+
+    with next(jobs := queue.jobs(batch=9, lease=3)):
+        deadline, before = time.monotonic() + 20, expiries()
+        while (now := expiries())[-1] <= before[-1]:
+            assert time.monotonic() < deadline
+            before = now
+            time.sleep(0.05)
+    with next(jobs) as second:
+        assert (second.text, second.attempt) == ("1", 1)
+
+
+@pytest.mark.parametrize("queue", ["none"], indirect=True)
+@pytest.mark.filterwarnings("ignore:.*fork.*:DeprecationWarning")
+def test_a_forked_child_leaves_the_batch_to_its_parent(queue: Queue) -> None:
+    with next(jobs := queue.jobs(batch=9)):
+        if not (child := os.fork()):
+            jobs.close()
+            os._exit(0)
+        os.waitpid(child, 0)
+        assert queue.info()["in_flight"] == 4
+
+
+@pytest.mark.parametrize("queue", ["none"], indirect=True)
+def test_an_incomplete_response_does_not_end_the_loop(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+    replies = [Reply(200, {}, json.dumps({"messages": [], "count": 0, "incomplete": True}).encode())]
+    original = BlockingTransport.exchange
+    monkeypatch.setattr(BlockingTransport, "exchange", lambda *arguments: replies.pop() if replies else original(*arguments))
+    assert len(drain(queue)) == 4
+
+
+def test_a_waiting_request_whose_client_has_left_takes_no_record(ayder_node: Node, ayder: Client) -> None:
+    ayder.topic("left").create()
+    address = urlsplit(ayder_node.url)
+    with socket.create_connection((address.hostname, address.port), timeout=20) as gone:
+        head = f"POST /broker/queue/left/g/receive?wait_ms=20000 HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {ayder_node.token}"
+        gone.sendall(f"{head}\r\nContent-Length: 0\r\n\r\n".encode())
+        time.sleep(0.3)
+    ayder.queue("left", "g").configure()
+    ayder.topic("left").send("v")
+    assert drain(ayder.queue("left", "g")) == [("v", 1)]
+
+
+def test_an_error_message_that_is_not_utf8_is_stored_as_the_reason(ayder: Client) -> None:
+    ayder.topic("names").send("v")
+    queue = ayder.queue("names", "g")
+    queue.configure(max_attempts=1, dead_letter="names.dead")
+    with pytest.raises(LookupError), next(queue.jobs()):
+        raise LookupError("caf\udce9")
+    (dead,) = ayder.topic("names.dead").read()
+    assert dead.headers["ayder-dead-reason"] == "LookupError: caf\\udce9"
+
+
+@pytest.mark.parametrize("wrong", [{"lease": "30"}, {"batch": "5"}, {"worker": b"w"}])
+def test_an_argument_of_the_wrong_type_is_named(ayder: Client, wrong: dict[str, object]) -> None:
+    with pytest.raises(TypeError, match=next(iter(wrong))):
+        ayder.queue("t", "g").jobs(**wrong)

@@ -179,3 +179,9 @@ def test_a_postponed_thread_starts_only_if_it_is_not_joined_first() -> None:
     soon.join(None)
     late.join(None)
     assert ran == ["soon"]
+
+
+@pytest.mark.usefixtures("no_timer")
+def test_leaving_the_worker_raises_if_an_acknowledgement_failed(ayder: Client, queue: Queue) -> None:
+    with pytest.raises(Conflict, match=r"lease was lost \(ended\)"), queue.worker() as worker, next(worker.jobs()):
+        ayder.group(queue.group).seek(queue.topic, "earliest")

@@ -73,13 +73,20 @@ def nack(api, delay_ms, reason):
     return Request(f"{queue}/nack", body, watch=(queue,), verify=settles("nacked", 1))
 
 
+@case(f"POST {QUEUE}/release", body_limit=PRODUCE_BODY, receipts=Range(RECEIPTS), worker=Range(NAME, 8))
+def release(api, receipts, worker):
+    queue, held = leased(api, receipts)
+    body = {"receipts": held, "worker": api.name(worker)}
+    return Request(f"{queue}/release", body, watch=(queue,), verify=settles("released", receipts))
+
+
 @case(f"POST {QUEUE}/extend", body_limit=PRODUCE_BODY, lease_ms=Range(YEAR_MS, HOUR_MS, minimum=1))
 def extend(api, lease_ms):
     queue, held = leased(api, 1)
     return Request(f"{queue}/extend", {"receipts": held, "lease_ms": lease_ms}, watch=(queue,))
 
 
-@case(*(f"POST {QUEUE}/{verb}" for verb in ("ack", "nack", "extend", "receive")), "POST /broker/transaction",
+@case(*(f"POST {QUEUE}/{verb}" for verb in ("ack", "nack", "release", "extend", "receive")), "POST /broker/transaction",
       body_limit=PRODUCE_BODY, heavy=True, receipts=Range(RECEIPTS, RECEIPTS), partitions=OneOf(1, 1024))  # fmt: skip
 def shuffled_receipts(api, receipts, partitions):
     """Receipts out of order cannot be stored as ranges."""
