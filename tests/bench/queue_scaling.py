@@ -1,12 +1,13 @@
 """Queue cost against backlog and number of queues: ``python -m tests.bench.queue_scaling [--records 100000] [--queues 1000]``.
 
-Measures the CPU time of a receive and its acknowledgement on an in-process node, at the given size and at ten times that size.
-A ratio near 1 means that the cost is flat.
+Measures the event loop's CPU time for a receive and its acknowledgement on an in-process node, at the given size and at ten
+times that size. A ratio near 1 means that the cost is flat.
 """
 
 from __future__ import annotations
 
 import argparse
+import tempfile
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -37,10 +38,10 @@ async def receive(client: Client, queue: str = QUEUE, limit: int = 1) -> list[st
 
 async def cycles(client: Client, queues: list[str]) -> float:
     """Receive and acknowledge one record in each of ``queues``, and return the CPU seconds per cycle."""
-    began = time.process_time()
+    began = time.thread_time()
     for queue in queues:
         await client.post(f"{queue}/ack", {"receipts": await receive(client, queue)})
-    return (time.process_time() - began) / len(queues)
+    return (time.thread_time() - began) / len(queues)
 
 
 async def delayed(client: Client, count: int) -> float:
@@ -75,8 +76,10 @@ async def many_queues(client: Client, count: int) -> float:
 
 
 async def measure(scenario: Callable[[Client, int], Awaitable[float]], size: int) -> float:
-    async with running(topics__max_groups=100_000, topics__max_in_flight=10_000_000) as client:
-        return await scenario(client, size)
+    limits = {"topics__max_groups": 100_000, "topics__max_in_flight": 10_000_000}
+    with tempfile.TemporaryDirectory() as directory:
+        async with running(storage__log="aof", storage__data_dir=directory, **limits) as client:
+            return await scenario(client, size)
 
 
 def main() -> None:

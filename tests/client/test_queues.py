@@ -243,8 +243,8 @@ def test_a_waiting_request_whose_client_has_left_takes_no_record(ayder_node: Nod
     ayder.topic("left").create()
     address = urlsplit(ayder_node.url)
     with socket.create_connection((address.hostname, address.port), timeout=20) as gone:
-        head = f"POST /broker/queue/left/g/receive?wait_ms=20000 HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer {ayder_node.token}"
-        gone.sendall(f"{head}\r\nContent-Length: 0\r\n\r\n".encode())
+        head = "POST /broker/queue/left/g/receive?wait_ms=20000 HTTP/1.1\r\nHost: localhost"
+        gone.sendall(f"{head}\r\nAuthorization: Bearer {ayder_node.token}\r\nContent-Length: 0\r\n\r\n".encode())
         time.sleep(0.3)
     ayder.queue("left", "g").configure()
     ayder.topic("left").send("v")

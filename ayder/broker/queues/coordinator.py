@@ -42,6 +42,8 @@ DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
 _MAX_SCAN_S: Final = 1.0
 """Maximum time, in seconds, that a non-blocking receive spends skipping ineligible records."""
+_RELEASE_S: Final = 1.0
+"""Maximum time, in seconds, that a cancelled receive waits until the leases that it has proposed are released."""
 _ACTIVE_QUEUES: Final = 64
 """Number of recently used queues that may keep a batch of records in memory outside the caches."""
 _FEW_RECORDS: Final = 100
@@ -266,18 +268,17 @@ class QueueCoordinator:
                 errors.append(error)
             done.set()
 
-        def release(_error: AyderError | None = None) -> None:
-            self.release_nowait(dispatcher.queue, dispatcher.topic, batch.ranges)
-
         batch.on_done = on_done
         try:
             await done.wait()
             await trio.lowlevel.checkpoint_if_cancelled()
         except BaseException:
-            if done.is_set():
-                release()
-            else:
-                batch.on_done = release
+            # Wait for the release, so that the caller's next receive finds the records.
+            with trio.CancelScope(deadline=trio.current_time() + _RELEASE_S, shield=True), suppress(AyderError):
+                await done.wait()
+                await self.release(dispatcher.queue, dispatcher.topic, batch.ranges)
+            if not done.is_set():
+                batch.on_done = lambda _error: self.release_nowait(dispatcher.queue, dispatcher.topic, batch.ranges)
             raise
         if errors:
             raise errors[0]

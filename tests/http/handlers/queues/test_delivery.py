@@ -86,7 +86,9 @@ async def test_a_lease_does_not_wake_the_other_queues_of_the_topic(monkeypatch: 
         nursery.start_soon(receive, client, "wait_ms=20000", "/broker/queue/t/idle")
         await trio.testing.wait_all_tasks_blocked()
         asked, acquire = [], dispatcher.Dispatcher.acquire
-        monkeypatch.setattr(dispatcher.Dispatcher, "acquire", lambda self, *a: asked.append(self.queue.group) or acquire(self, *a))
+        monkeypatch.setattr(
+            dispatcher.Dispatcher, "acquire", lambda self, *a: asked.append(self.queue.group) or acquire(self, *a)
+        )
         await client.post(f"{QUEUE}/nack", receipts(await receive(client), delay_ms=0))
         await trio.testing.wait_all_tasks_blocked()
         assert set(asked) == {"g"}

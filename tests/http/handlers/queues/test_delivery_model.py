@@ -130,7 +130,14 @@ async def test_the_queue_matches_the_model(order: str, seed: int, monkeypatch: p
         await client.post("/broker/topics", {"name": "dead", "partitions": 1})
         await client.call("PUT", QUEUE, {"order": order, "max_attempts": MAX_ATTEMPTS, "dead_letter": "dead"}, ok=200)
         model = Model(client, clocks, order, seed)
-        steps = {model.produce: 20, model.receive: 30, model.settle: 30, model.wait: 6, model.grow: 2, model.lose_dispatch_state: 2}
+        steps = {
+            model.produce: 20,
+            model.receive: 30,
+            model.settle: 30,
+            model.wait: 6,
+            model.grow: 2,
+            model.lose_dispatch_state: 2,
+        }
         for step in model.random.choices(list(steps), list(steps.values()), k=300):
             await step()
         for _ in range(2000):
