@@ -15,10 +15,12 @@ from functools import partial
 import msgspec
 import trio
 
+from ayder.model.commands import PutQueue, QueueSettings
 from tests.support.in_process import Client, running
 
 QUEUE = "/broker/queue/t/g"
 CALLS = 500
+CONCURRENCY = 100
 BATCH = 10_000
 TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
 
@@ -72,7 +74,19 @@ async def one_partition(client: Client, count: int) -> float:
 
 async def many_queues(client: Client, count: int) -> float:
     await produce(client, 1)
-    return await cycles(client, [f"{QUEUE}{number}" for number in range(count)])
+    await client.call("PUT", QUEUE, {}, ok=200)  # raises the feature level
+    broker = client.node.broker
+
+    async def use(group: str) -> None:
+        await broker.execute(PutQueue(broker.topic("t").topic_id, group, QueueSettings()))
+        await cycles(client, [f"/broker/queue/t/{group}"])
+
+    began = time.thread_time()
+    for first in range(0, count, CONCURRENCY):  # concurrently, or most of the time would be spent waiting for the disk
+        async with trio.open_nursery() as nursery:
+            for number in range(first, min(first + CONCURRENCY, count)):
+                nursery.start_soon(use, f"g{number}")
+    return (time.thread_time() - began) / count
 
 
 async def measure(scenario: Callable[[Client, int], Awaitable[float]], size: int) -> float:
