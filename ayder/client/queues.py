@@ -198,7 +198,7 @@ class Job(BackgroundContext[W]):
         now = self._session.policy.now
         while True:
             yield Wait(self.wakeup, max(0.0, self._renew_at - now()))
-            if self.stopping:
+            if self.stopping or (self.is_settled and not self._batch):
                 return False
             try:
                 if not self.is_settled:
