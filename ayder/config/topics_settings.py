@@ -25,7 +25,7 @@ class TopicsConfig:
         at_most=3660 * ONE_DAY_MS,
     )
     max_in_flight: int = count(
-        1_000_000, "maximum leased or delayed records per queue; above it, requests for new records get 429", at_most=1 << 28
+        1_000_000, "maximum leased records per queue; above it, requests for new records get 429", at_most=1 << 28
     )
     idempotency_window_entries: int = count(
         DEFAULT_WINDOW_ENTRIES,

@@ -30,6 +30,7 @@ DIAGNOSTIC = {
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "history": "history",
+    "queue_scaling": "queue_scaling",
     "rocket": "rocket",
     "continuous": "continuous",
     "stalls": "stalls",

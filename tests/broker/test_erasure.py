@@ -235,7 +235,7 @@ async def test_a_backup_taken_before_the_rewrite_is_cleaned_after_restore(
         assert holding(place, KEY, VALUE) == []
 
 
-async def test_a_queue_delivers_the_remaining_records(tmp_path: Path) -> None:
+async def test_a_queue_skips_the_erased_records(tmp_path: Path) -> None:
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for _ in range(4):
@@ -244,7 +244,7 @@ async def test_a_queue_delivers_the_remaining_records(tmp_path: Path) -> None:
         assert first["messages"][0]["value"] == VALUE.decode()
         await client.post("/broker/erase", {"keys": [KEY.decode()], "topics": ["t"]})
         rest = await client.post("/broker/queue/t/g/receive?limit=9")
-        assert [(one["key"], one["value"]) for one in rest["messages"]] == [("", "")] * 3
+        assert rest["messages"] == []
 
 
 @pytest.mark.parametrize(

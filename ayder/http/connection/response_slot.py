@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from typing import Protocol
 
 import msgspec
@@ -10,6 +11,8 @@ import trio
 from ayder.http.messages import Deferred, Request, Response, Work
 
 __all__ = ["Slot"]
+
+_HALF_CLOSE_SECONDS = 0.25
 
 
 class _Queue(Protocol):
@@ -50,6 +53,16 @@ class Slot(msgspec.Struct, eq=False):
         else:
             self.response = answer
             self.queue.slot_ready(self)
+
+    def hang_up(self) -> None:
+        """Cancel a long poll whose client has closed its side of the connection, before it leases records to that client.
+
+        A client that half-closes right after sending its request still reads the response, so a new request gets a moment.
+        """
+        request = self.request
+        if self.scope is not None and request is not None and request.route is not None and request.route.route.long_poll:
+            age_s = (time.monotonic_ns() - request.received_ns) / 1e9
+            self.scope.deadline = trio.current_time() + _HALF_CLOSE_SECONDS - age_s
 
     def abandon(self) -> None:
         """Drop the response and cancel its task, because the connection is closing."""

@@ -247,6 +247,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
             query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
             query("worker", text("Name of this worker, for queues that are ordered by partition")),
+            query("prefetch", text("1: deliver a record alone on its last attempt or after lease expiry", choices=("0", "1"))),
             query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
             query("encoding", text("b64: return values and keys in base64")),
         ),
@@ -254,6 +255,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(reply="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
     ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
         reply="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/release"): OperationSpec(
+        reply="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
     ),
     ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
         reply="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS

@@ -311,7 +311,10 @@ RESPONSES: Final[dict[str, Schema]] = {
             _MESSAGE_EXTRAS,
         )),
         "count": integer(minimum=0),
-    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED}),
+    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED,
+        "order": text("Present if the worker owns partitions, which it should release when it exits", choices=("partition",)),
+        "incomplete": _boolean("True if the response is empty although records may be due; send the request again")}),
+    "RecordsReleased": _fields({**_OK, "released": integer(minimum=0), **_REFUSED}),
     "Acked": _fields({**_OK, "acked": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "Nacked": _fields(
         {**_OK, "nacked": integer(minimum=1), **_REFUSED},

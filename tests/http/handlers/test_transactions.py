@@ -371,7 +371,7 @@ async def test_a_final_nack_in_a_transaction_keeps_its_reason(order: str) -> Non
             ("smtp down", "1")
         }
         stands = await client.get(queue)
-        assert (stands["dead"], stands["in_flight"]) == (2, 1)
+        assert (stands["dead"], stands["in_flight"]) == (2, 0 if order == "partition" else 1)
         assert (await refused(client, give_back))["error"] == "lease_lost"
 
 

@@ -91,7 +91,7 @@ async def test_an_interrupted_receive_still_reports_its_acknowledgements() -> No
             await settled(client)
             grant(client)
             await client.produce("t", b"second")
-        assert replies[0].json() == {"messages": [], "count": 0, "acked": 1, "refused": []}
+        assert replies[0].json() == {"messages": [], "count": 0, "acked": 1, "refused": [], "incomplete": True}
 
 
 @pytest.mark.parametrize("steps", range(8))

@@ -81,6 +81,7 @@ def queue_calls() -> list[tuple[str, str, str, Any]]:
         ("POST", f"{template}/ack", f"{path}/ack", first),
         ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w&encoding=b64", b""),
         ("POST", f"{template}/nack", f"{path}/nack", second),
+        ("POST", f"{template}/release", f"{path}/release", {"worker": "w"}),
         ("POST", f"{template}/redrive", f"{path}/redrive", b""),
         ("POST", f"{template}/purge", f"{path}/purge", b""),
     ]
