@@ -37,6 +37,8 @@ def outcome_of(error: Exception) -> CommandExit | None:
     """Map an exception to an exit code and message. Return ``None`` for an unexpected exception, which is a bug."""
     if isinstance(error, CommandExit):
         return error
+    if isinstance(error, OSError):
+        return CommandExit(REFUSED, f"{error.filename or 'input or output failed'}: {error.strerror or error}")
     from ayder.client import AyderError, OutcomeUnknown, Unavailable  # noqa: PLC0415  (if it is one of these, they are loaded)
 
     if not isinstance(error, AyderError):

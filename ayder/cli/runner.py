@@ -8,16 +8,17 @@ exit code or raises ``CommandExit``.
 from __future__ import annotations
 
 import argparse
-import os
 import re
 import sys
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
 from ayder.cli.exit_codes import DONE, INTERRUPTED, CommandExit, outcome_of
+from ayder.cli.output.progress import say
+from ayder.cli.output.standard_streams import discard_output, flush_or_discard, prepare_streams
 from ayder.cli.parser import CommandParser
 from ayder.cli.registry import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
 
@@ -51,6 +52,7 @@ def value_of(read: Callable[[str], Any]) -> Callable[[str], Any]:
 
 def run(name: str, arguments: list[str]) -> int:
     """Run the command ``name`` with the given arguments and return its exit code."""
+    prepare_streams()
     try:
         options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), arguments)
         with ExitStack() as options.closing:
@@ -60,15 +62,18 @@ def run(name: str, arguments: list[str]) -> int:
     except KeyboardInterrupt:
         return INTERRUPTED
     except BrokenPipeError:  # Not an error: the reader is done, as in `ayder consume orders | head`.
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output(sys.stdout)
         return DONE
     except Exception as error:
         end = outcome_of(error)
         if end is None:
             raise
         if end.message:
-            print(f"ayder: {end.message}", file=sys.stderr)
+            with suppress(OSError):
+                say(end.message)
         return end.code
+    finally:
+        flush_or_discard()
 
 
 def _parse(name: str, module: ModuleType, arguments: list[str]) -> Options:

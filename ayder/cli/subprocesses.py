@@ -1,21 +1,54 @@
-"""Runs a user's program while a lock or lease is held, and terminates the program if the lock or lease is lost."""
+"""Runs users' programs, and supervises those that run under a lock or lease.
+
+A supervised program gets its own process group, so that signals also reach the processes that it starts. Stopping it means one
+SIGTERM, a grace period, and then SIGKILL. ``Supervisor.run`` returns only when the whole group has exited, so the caller can
+then safely release the lock or lease.
+
+A separate group is outside the shell's job control, so the supervisor stands in for the shell: it forwards Ctrl-C and Ctrl-Z,
+and makes the group the terminal's foreground group once the program tries to use the terminal.
+"""
 
 from __future__ import annotations
 
+import argparse
+import math
 import os
 import signal
 import subprocess
 import tempfile
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
-from typing import Final
+import threading
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from typing import Final, Self
 
 from ayder.cli.environment import environment
 from ayder.cli.exit_codes import UsageError
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.process_groups import Watchdog, foreground_group, has_members, set_foreground_group, signal_group
+from ayder.cli.runner import value_of
 
-__all__ = ["handle_signals", "start", "wait"]
+__all__ = ["Supervisor", "add_grace_argument", "handle_signals", "start", "wait"]
 
-_POLL_S: Final = 0.1
+_GRACE_MS: Final = 10_000
+"""Default time between SIGTERM and SIGKILL."""
+_POLL_S: Final = 0.05
+_LEFTOVER_S: Final = 0.25
+"""Time that the rest of a group gets to exit unprompted after the program has, as ``tee`` does in ``cmd > >(tee log)``."""
+_KILL_WAIT_S: Final = 5.0
+"""Maximum wait after SIGKILL, which cannot end a process that is stuck in the kernel or belongs to another user."""
+_TERMINAL_ACCESS: Final = (signal.SIGTTIN, signal.SIGTTOU)
+
+
+def add_grace_argument(parser: argparse.ArgumentParser) -> None:
+    """Add ``--grace`` to a command that uses a ``Supervisor``."""
+    parser.add_argument(
+        "--grace",
+        metavar="TIME",
+        type=value_of(duration_ms),
+        default=_GRACE_MS,
+        help="time between SIGTERM and SIGKILL when the program has to be stopped (default: 10s)",
+    )
 
 
 @contextmanager
@@ -30,14 +63,27 @@ def handle_signals(handle: Callable[[int], object], *numbers: signal.Signals) ->
 
 
 def start(program: Sequence[str], value: bytes | None = None, **variables: str) -> subprocess.Popen[bytes]:
-    """Start a program with extra environment variables. ``value`` is its standard input; ``None`` inherits ours."""
+    """Start an unsupervised program with extra environment variables. ``value`` is its standard input; ``None`` inherits ours."""
+    return _spawn(program, value, variables, None)
+
+
+def wait(process: subprocess.Popen[bytes], may_continue: Callable[[], bool] = lambda: True) -> int:
+    """Wait for a process and return its shell-style exit code. Stop it when ``may_continue`` returns false."""
+    return _Job(process).wait(lambda: None if may_continue() else _GRACE_MS / 1000)
+
+
+def _spawn(
+    program: Sequence[str], value: bytes | None, variables: Mapping[str, str], group: int | None
+) -> subprocess.Popen[bytes]:
+    # Keys may contain any byte, but environment variables cannot contain NUL.
+    env = environment(**{name: text.replace("\0", "\\x00") for name, text in variables.items()})
     try:
         if value is None:
-            return subprocess.Popen(program, env=environment(**variables))  # noqa: S603  (the user's own)
+            return subprocess.Popen(program, env=env, process_group=group)  # noqa: S603  (the user's own)
         with tempfile.TemporaryFile() as file:  # A pipe would block if the program did not read it.
             file.write(value)
             file.seek(0)
-            return subprocess.Popen(program, stdin=file, env=environment(**variables))  # noqa: S603
+            return subprocess.Popen(program, stdin=file, env=env, process_group=group)  # noqa: S603
     except OSError as error:
         reason = error.strerror
         if isinstance(error, FileNotFoundError) and os.path.isfile(program[0]):
@@ -47,14 +93,160 @@ def start(program: Sequence[str], value: bytes | None = None, **variables: str) 
         raise UsageError(f"{program[0]}: {reason}") from None
 
 
-def wait(process: subprocess.Popen[bytes], may_continue: Callable[[], bool]) -> int:
-    """Wait for a process and return its shell-style exit code. Terminate it when ``may_continue`` returns false."""
-    while True:
+class Supervisor:
+    """Runs programs in their own process groups, and handles this process's signals inside its ``with`` block.
+
+    SIGTERM and SIGHUP stop the programs, and SIGINT and SIGQUIT are forwarded to them. With ``lets_finish``, the first SIGTERM
+    or SIGINT only sets ``stopped_by`` (although Ctrl-C is still forwarded), and a second one stops the programs.
+
+    Enter it in the main thread. ``run`` may be called from any thread.
+    """
+
+    def __init__(self, grace_s: float, *, lets_finish: bool = False) -> None:
+        self.stopped_by = 0
+        """The first signal that asked this process to stop, or 0."""
+        self.is_terminating = False
+        """Whether a signal requires running programs to be stopped."""
+        self._grace_s = grace_s
+        self._lets_finish = lets_finish
+        self._groups: frozenset[int] = frozenset()
+        """Replaced instead of modified, because signal handlers read it without the lock."""
+        self._lock = threading.Lock()
+        self._closing = ExitStack()
+
+    def __enter__(self) -> Self:
+        self._watchdog = self._closing.enter_context(Watchdog())
+        # nohup ignores SIGHUP, and shells ignore SIGQUIT for background commands.
+        optional = [one for one in (signal.SIGHUP, signal.SIGQUIT) if signal.getsignal(one) != signal.SIG_IGN]
+        self._closing.enter_context(handle_signals(self._on_signal, signal.SIGINT, signal.SIGTERM, *optional))
+        self._closing.enter_context(handle_signals(self._suspend, signal.SIGTSTP, *_TERMINAL_ACCESS))
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self._closing.close()
+
+    def run(
+        self, program: Sequence[str], value: bytes | None, variables: Mapping[str, str], is_held: Callable[[], bool], ttl_s: float
+    ) -> int:
+        """Run a program until its whole process group has exited, and return the program's shell-style exit code.
+
+        ``is_held`` is polled to learn whether the lock or lease, which lasts ``ttl_s``, is still held. A failed renewal is
+        noticed a third of ``ttl_s`` before the expiry, so the grace period is then at most a quarter of ``ttl_s``.
+        """
+
+        def grace() -> float | None:
+            if not is_held():
+                return min(self._grace_s, ttl_s / 4)
+            return self._grace_s if self.is_terminating else None
+
+        process = _spawn(program, value, variables, 0)
+        job = _Job(process, self._grace_s)
+        self._update_groups(lambda groups: groups | {process.pid})
         try:
-            code = process.wait(_POLL_S)
-            return code if code >= 0 else 128 - code
-        except subprocess.TimeoutExpired:
-            if not may_continue():
-                process.terminate()
-        except KeyboardInterrupt:  # The program received the signal too; let it clean up.
-            pass
+            code = job.wait(grace)
+        except BaseException:
+            signal_group(process.pid, signal.SIGKILL)
+            raise
+        finally:
+            self._update_groups(lambda groups: groups - {process.pid})
+            had_terminal = job.return_terminal()
+        if had_terminal and code == 128 + signal.SIGINT:  # Ctrl-C reached only the program, but is meant for its callers too.
+            signal_group(os.getpgrp(), signal.SIGINT)
+        return code
+
+    def _update_groups(self, change: Callable[[frozenset[int]], frozenset[int]]) -> None:
+        with self._lock:
+            self._groups = change(self._groups)
+            self._watchdog.watch(self._groups)
+
+    def _on_signal(self, number: int) -> None:
+        is_repeated, self.stopped_by = bool(self.stopped_by), self.stopped_by or number
+        if number == signal.SIGHUP or (is_repeated if self._lets_finish else number == signal.SIGTERM):
+            self.is_terminating = True
+        elif number != signal.SIGTERM and (not self._lets_finish or foreground_group() == os.getpgrp()):
+            self._signal_all(number)
+
+    def _suspend(self, number: int) -> None:
+        """Suspend the programs along with this process, which cannot renew their lock or leases in the meantime."""
+        self._signal_all(signal.SIGSTOP)
+        handler = signal.signal(number, signal.SIG_DFL)
+        signal.raise_signal(number)
+        signal.signal(number, handler)
+        self._signal_all(signal.SIGCONT)
+
+    def _signal_all(self, number: int) -> None:
+        for group in self._groups:
+            signal_group(group, number)
+
+
+class _Job:
+    """A running program, together with the rest of its process group if it leads one."""
+
+    def __init__(self, process: subprocess.Popen[bytes], grace_s: float = _GRACE_MS / 1000) -> None:
+        self._process = process
+        self._grace_s = grace_s
+        self._kill_at = math.inf
+        self._wants_terminal = False
+        self._was_given_terminal = False
+
+    def wait(self, grace: Callable[[], float | None]) -> int:
+        """Wait until the group has exited. ``grace`` returns ``None`` while it may run, and then the seconds until SIGKILL."""
+        pause_s, exited_at = 0.0005, math.inf
+        while True:
+            if self._has_exited():
+                exited_at = min(exited_at, time.monotonic())
+                if not has_members(self._process.pid) or time.monotonic() > self._kill_at + _KILL_WAIT_S:
+                    code = self._process.returncode
+                    return code if code >= 0 else 128 - code
+            if (grace_s := grace()) is not None:
+                self._terminate(grace_s)
+            if time.monotonic() > exited_at + _LEFTOVER_S:
+                self._terminate(self._grace_s)
+            if time.monotonic() >= self._kill_at:
+                self._send(signal.SIGKILL)
+            time.sleep(pause_s)
+            pause_s = min(2 * pause_s, _POLL_S)
+
+    def return_terminal(self) -> bool:
+        """Make this process's group the foreground group again. Return whether the program had the terminal."""
+        has_terminal = self._was_given_terminal and foreground_group() == self._process.pid
+        if has_terminal:
+            set_foreground_group(os.getpgrp())
+        return has_terminal
+
+    def _terminate(self, grace_s: float) -> None:
+        if self._kill_at == math.inf:
+            self._send(signal.SIGTERM)
+            self._send(signal.SIGCONT)  # A suspended process cannot handle SIGTERM.
+        self._kill_at = min(self._kill_at, time.monotonic() + grace_s)
+
+    def _send(self, number: int) -> None:
+        if not signal_group(self._process.pid, number) and self._process.returncode is None:
+            with suppress(OSError):
+                os.kill(self._process.pid, number)
+
+    def _has_exited(self) -> bool:
+        """Return whether the program itself has exited, and perform job control if the terminal has suspended it."""
+        if self._process.returncode is not None:
+            return True
+        try:
+            pid, status = os.waitpid(self._process.pid, os.WNOHANG | os.WUNTRACED)
+        except ChildProcessError:  # SIGCHLD is ignored, so the status is lost.
+            return self._process.poll() is not None
+        if pid and not os.WIFSTOPPED(status):
+            self._process.returncode = os.waitstatus_to_exitcode(status)
+            return True
+        if pid and os.WSTOPSIG(status) == signal.SIGTSTP and self.return_terminal():
+            signal_group(os.getpgrp(), signal.SIGTSTP)  # Ctrl-Z reached only the program.
+        elif pid and os.WSTOPSIG(status) in _TERMINAL_ACCESS:
+            self._wants_terminal = True
+        if self._wants_terminal:
+            self._give_terminal()
+        return False
+
+    def _give_terminal(self) -> None:
+        """Resume the program in the foreground. It stays suspended while another group has the terminal."""
+        if foreground_group() == os.getpgrp():
+            set_foreground_group(self._process.pid)
+            self._wants_terminal, self._was_given_terminal = False, True
+            self._send(signal.SIGCONT)

@@ -7,6 +7,7 @@ import time
 from typing import Final
 
 from ayder.cli.environment import is_terminal
+from ayder.formats.printable import printable
 
 __all__ = ["Progress", "amount", "bytes_text", "records_text", "say"]
 
@@ -35,8 +36,8 @@ def records_text(number: int) -> str:
 
 
 def say(text: str) -> None:
-    """Print a message to standard error."""
-    print(f"ayder: {text}", file=sys.stderr, flush=True)
+    """Print a message to standard error, escaping control characters, because messages may quote stored text."""
+    print(f"ayder: {printable(text)}", file=sys.stderr, flush=True)
 
 
 class Progress:

@@ -11,7 +11,7 @@ from typing import Any, Final
 from ayder.cli.parsing.values import rfc3339
 from ayder.client import Record
 
-__all__ = ["PLACEHOLDERS", "as_message", "formatter", "values_in_lines"]
+__all__ = ["PLACEHOLDERS", "Printer", "as_message", "formatter", "values_in_lines"]
 
 PLACEHOLDERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
 _PARTS: Final = re.compile(r"%(.)|\\(.)|([^%\\]+)|(.)", re.DOTALL)

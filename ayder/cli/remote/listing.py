@@ -10,6 +10,7 @@ from ayder.cli.output.progress import say
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call
 from ayder.cli.runner import Options
+from ayder.formats.printable import printable
 
 __all__ = ["paginate", "print_json", "print_table", "report_result", "table"]
 
@@ -50,8 +51,9 @@ def print_table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> None:
 
 
 def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
-    """Return the lines of a table. Numeric columns are right-aligned, and ``None`` is shown as a dash."""
-    texts = [["-" if cell is None else str(cell) for cell in row] for row in rows]
+    """Return the lines of a table. Numeric columns are right-aligned, ``None`` is a dash, and control characters are escaped."""
+    heads = [printable(head) for head in heads]
+    texts = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(heads, *texts, strict=True)]
     numeric = [
         bool(column) and all(cell == "-" or cell.lstrip("+-")[:1].isdigit() for cell in column)

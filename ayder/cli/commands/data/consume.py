@@ -11,26 +11,29 @@ from __future__ import annotations
 
 import argparse
 import inspect
-import sys
+import signal
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 from ayder.cli.environment import is_terminal
 from ayder.cli.exit_codes import DONE, UsageError
 from ayder.cli.output.progress import Progress, say
-from ayder.cli.output.records import PLACEHOLDERS, formatter
+from ayder.cli.output.records import PLACEHOLDERS, Printer, formatter
+from ayder.cli.output.standard_streams import write_bytes
 from ayder.cli.parsing.values import Position, position
 from ayder.cli.remote.offsets import Offsets, offsets_at
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
-from ayder.client import Record
+from ayder.cli.subprocesses import handle_signals
+from ayder.client import OutcomeUnknown, Record, Unavailable
 
 __all__ = ["add_arguments", "add_reading_arguments", "run"]
 
 _COMMIT_S: Final = 1.0
-"""Interval, in seconds, between offset commits while records keep arriving."""
+"""Interval, in seconds, between offset commits while reading without ``--follow``."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -76,6 +79,24 @@ def run(options: Options) -> int:
     if options.curl:
         _print_call(node, options)
         return DONE
+    stop_signals = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
+    try:
+        with handle_signals(_raise_stopped, *(stop_signals if options.group else ())):
+            _print_records(node, options, text_of)
+    except _Stopped as stopped:
+        signal.raise_signal(stopped.args[0])
+    return DONE
+
+
+class _Stopped(BaseException):
+    """Unwinds the command after a signal, so that the records that were printed are committed first."""
+
+
+def _raise_stopped(number: int) -> None:
+    raise _Stopped(number)
+
+
+def _print_records(node: Node, options: Options, text_of: Printer) -> None:
     ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
     commits = _Commits(node, options)
     # A progress line would mix with the records on a terminal.
@@ -83,18 +104,16 @@ def run(options: Options) -> int:
     try:
         for records in _before(_pages(node, options), ends):
             text = text_of(records)
-            sys.stdout.buffer.write(text)
-            sys.stdout.buffer.flush()
-            progress.add(len(records), len(text))
+            write_bytes(text)
             commits.printed(records)
+            progress.add(len(records), len(text))
     finally:
         progress.clear()
         commits.now()
-    return DONE
 
 
 def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
-    """Yield records page by page, so that the caller knows when to flush its output."""
+    """Yield records page by page, so that the caller knows when to flush its output. A page may be empty."""
     client = node.client
     about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
     start = None if options.start is None else _start(options.start)
@@ -102,8 +121,7 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
     reader = inspect.unwrap(type(source).read)(source, *where, **about)  # Without its decorator, `read` returns the page reader.
     while (page := client.backend.run(reader.next_page())) is not None:
-        if page:
-            yield page
+        yield page
 
 
 def _start(place: Position) -> str | int:
@@ -117,8 +135,8 @@ def _before(pages: Iterator[Sequence[Record]], ends: Offsets | None) -> Iterator
         return
     unfinished = {at for at, end in ends.items() if end > 0}
     while unfinished and (page := next(pages, None)) is not None:
-        unfinished -= {record.partition for record in page if record.offset + 1 >= ends[record.partition]}
-        if kept := [record for record in page if record.offset < ends[record.partition]]:
+        unfinished -= {record.partition for record in page if record.offset + 1 >= ends.get(record.partition, 0)}
+        if kept := [record for record in page if record.offset < ends.get(record.partition, 0)]:
             yield kept
 
 
@@ -129,6 +147,7 @@ class _Commits:
         self._node = node
         self._topic = options.topic
         self._group = options.group
+        self._follows = options.follow
         self._next: Offsets = {}
         self._warn_if_shared = options.start is None
         """Whether to warn that another consumer shares the group when the node ignores a commit.
@@ -140,16 +159,19 @@ class _Commits:
     def printed(self, records: Sequence[Record]) -> None:
         if self._group:
             self._next |= {record.partition: record.offset + 1 for record in records}
-            if time.monotonic() >= self._due:
+            if self._follows:  # The next page may be a long time coming.
+                with suppress(Unavailable, OutcomeUnknown):  # Outlast an outage; the next call tries again.
+                    self.now()
+            elif time.monotonic() >= self._due:
                 self.now()
 
     def now(self) -> None:
         self._due = time.monotonic() + _COMMIT_S
         if self._next:
-            offsets, self._next = self._next, {}
             about = {"topic": self._topic, "group": self._group}
-            entries = [{**about, "partition": at, "next_offset": offset} for at, offset in offsets.items()]
+            entries = [{**about, "partition": at, "next_offset": offset} for at, offset in self._next.items()]
             response = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
+            self._next = {}
             if self._warn_if_shared and any(one["ignored"] for one in response["results"]):
                 self._warn_if_shared = False
                 say(

@@ -12,6 +12,7 @@ from ayder.cli.commands.data import kv_lock, kv_watch
 from ayder.cli.environment import is_terminal
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
 from ayder.cli.output.progress import say
+from ayder.cli.output.standard_streams import write_bytes, write_row
 from ayder.cli.parsing.keys import key_path, key_text, split_key
 from ayder.cli.parsing.values import duration_ms, rfc3339
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
@@ -28,8 +29,7 @@ def _get(options: Options) -> int:
         print_json([node.json(Call("GET", key_path(options.key), {"raw_key": 1}))])
         return DONE
     value = node.ask(Call("GET", key_path(options.key), {"raw_key": 1}, headers={"Accept": "application/octet-stream"})).body
-    sys.stdout.buffer.write(value)
-    sys.stdout.buffer.flush()
+    write_bytes(value)
     if is_terminal(error=False) and not value.endswith(b"\n"):
         print(file=sys.stderr)  # Put the prompt on a new line without altering the value.
     return DONE
@@ -78,7 +78,7 @@ def _list(options: Options) -> int:
         print_table(("KEY", "VERSION", "BYTES", "EXPIRES"), rows)
     else:
         for one in found:
-            sys.stdout.buffer.write(os.fsencode(key_text(namespace, one)) + b"\n")
+            write_row(key_text(namespace, one))
     return DONE
 
 

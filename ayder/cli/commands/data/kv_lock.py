@@ -1,13 +1,12 @@
 """``ayder kv lock``: run a program while holding a lock, which is a KV key that expires unless it is renewed.
 
-If the lock is lost, the program receives SIGTERM. A program that ignores the signal can outlive the lock, so
-``AYDER_LOCK_VERSION`` provides a fencing token that increases with each holder.
+If the lock is lost, the program's process group is stopped before the lock expires. A machine that is paused can still outlive
+the lock, so ``AYDER_LOCK_VERSION`` provides a fencing token that increases with each holder.
 """
 
 from __future__ import annotations
 
 import argparse
-import signal
 
 from ayder.cli.exit_codes import DONE, REFUSED, UNKNOWN, CommandExit, UsageError
 from ayder.cli.parsing.keys import key_path, split_key
@@ -15,9 +14,9 @@ from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call
 from ayder.cli.runner import Options, value_of
-from ayder.cli.subprocesses import handle_signals, start, wait
-from ayder.client import Blocks, Conflict
-from ayder.client.locks import Lock, LockLost
+from ayder.cli.subprocesses import Supervisor, add_grace_argument
+from ayder.client import Conflict
+from ayder.client.locks import LockLost
 
 __all__ = ["add_arguments", "run"]
 
@@ -32,6 +31,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--wait", metavar="TIME", type=time, help="maximum time to wait for the lock; 0 fails immediately (default: no limit)"
     )
+    add_grace_argument(parser)
 
 
 def run(options: Options) -> int:
@@ -46,16 +46,11 @@ def run(options: Options) -> int:
         return DONE
     namespace, name = split_key(options.key)
     wait_s = None if options.wait is None else options.wait / 1000
+    ttl_s = options.ttl / 1000
     try:
-        with node.client.kv(namespace).lock(name, ttl=options.ttl / 1000, wait=wait_s) as lock:
-            return _run_program(options.program, lock)
+        with node.client.kv(namespace).lock(name, ttl=ttl_s, wait=wait_s) as lock, Supervisor(options.grace / 1000) as supervisor:
+            return supervisor.run(options.program, None, {"AYDER_LOCK_VERSION": str(lock.token)}, lambda: not lock.lost, ttl_s)
     except LockLost as lost:
         raise CommandExit(UNKNOWN, f"{lost.message}; {options.program[0]} was sent SIGTERM") from None
     except Conflict:
         raise CommandExit(REFUSED, f"{options.key} is held by another client") from None
-
-
-def _run_program(program: list[str], lock: Lock[Blocks]) -> int:
-    process = start(program, AYDER_LOCK_VERSION=str(lock.token))
-    with handle_signals(lambda _: process.terminate(), signal.SIGTERM):  # Release the lock only after the program has exited.
-        return wait(process, lambda: not lock.lost)

@@ -3,18 +3,20 @@
 from __future__ import annotations
 
 import argparse
+import os
 import sys
 from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any, Final
 
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
+from ayder.cli.output.standard_streams import write_row
 from ayder.cli.parsing.keys import key_text, split_key
 from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
-from ayder.cli.subprocesses import start
+from ayder.cli.subprocesses import start, wait
 
 __all__ = ["add_arguments", "changes", "run"]
 
@@ -43,8 +45,7 @@ def run(options: Options) -> int:
         elif options.output == "json":
             print_json([change])
         else:
-            line = f"{change['revision']}\t{change['type']}\t{key_text(namespace, change)}\t"
-            sys.stdout.buffer.write(line.encode(errors="surrogateescape") + _value(change) + b"\n")
+            write_row(str(change["revision"]), change["type"], key_text(namespace, change), os.fsdecode(_value(change)))
         sys.stdout.flush()
         if seen == options.count:
             break
@@ -66,7 +67,7 @@ def _value(change: dict[str, Any]) -> bytes:
 
 def _run_program(program: list[str], namespace: str, change: dict[str, Any]) -> None:
     about = {"AYDER_KEY": key_text(namespace, change), "AYDER_CHANGE": change["type"], "AYDER_VERSION": str(change["revision"])}
-    code = start(program, _value(change), **about).wait()
+    code = wait(start(program, _value(change), **about))
     if code:
         raise CommandExit(
             REFUSED, f"{program[0]} exited with status {code} for version {change['revision']} of {about['AYDER_KEY']}"

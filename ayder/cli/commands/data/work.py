@@ -18,17 +18,20 @@ import socket
 import threading
 import time
 from base64 import b64decode
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
 from ayder.cli.exit_codes import DONE, INTERRUPTED, UsageError
 from ayder.cli.output.progress import records_text, say
+from ayder.cli.output.standard_streams import is_output_closed
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import json_call, path_of
+from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
-from ayder.cli.subprocesses import handle_signals, start, wait
-from ayder.client import AyderError, Conflict, NotFound
+from ayder.cli.subprocesses import Supervisor, add_grace_argument
+from ayder.client import AyderError, Conflict, NotFound, OutcomeUnknown, Unavailable
 
 __all__ = ["add_arguments", "run"]
 
@@ -37,6 +40,8 @@ _DRAINED_MS: Final = 500
 _POLL_S: Final = 0.5
 _WAIT_MS: Final = 2_000
 """Long-poll time, in milliseconds. It bounds how long an idle worker takes to react to Ctrl-C."""
+_RETRY_S: Final = 5.0
+"""Time, in seconds, for which a request is retried during an outage before the worker checks whether it should stop."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -59,17 +64,21 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--delay", metavar="TIME", type=time_of, help="delay before a failed record is redelivered (default: the queue's backoff)"
     )
+    add_grace_argument(parser)
 
 
 def run(options: Options) -> int:
-    """Process records until a signal arrives, or until ``--count`` or ``--drain`` ends the run."""
+    """Process records until a signal arrives, the output is closed, or ``--count`` or ``--drain`` ends the run."""
     if not options.program:
         raise UsageError("no program given; put it after --, as in: ayder work mails sender -- ./send-mail")
     if options.lease < 1000:
         raise UsageError("--lease must be at least 1s, because the lease is renewed three times per period")
-    workers = _Workers(Node(options), options)
+    if options.concurrency < 1:
+        raise UsageError("--concurrency must be at least 1")
+    supervisor = Supervisor(options.grace / 1000, lets_finish=True)
+    workers = _Workers(Node(options), options, supervisor)
     threads = [threading.Thread(target=partial(workers.work, number)) for number in range(options.concurrency)]
-    with handle_signals(workers.stop, signal.SIGINT, signal.SIGTERM):
+    with supervisor:
         for thread in threads:
             thread.start()
         for thread in threads:
@@ -78,51 +87,58 @@ def run(options: Options) -> int:
     if workers.error is not None:
         raise workers.error
     if not options.quiet:
-        say(f"{records_text(workers.done)} done, {workers.failed} failed")
-    return INTERRUPTED if workers.stopped_by == signal.SIGINT else DONE
+        _report(f"{records_text(workers.done)} done, {workers.failed} failed")
+    return INTERRUPTED if supervisor.stopped_by == signal.SIGINT else DONE
+
+
+def _report(text: str) -> None:
+    """Print a message if possible. A closed pipe or terminal must not keep a record from being acknowledged or released."""
+    with suppress(OSError):
+        say(text)
 
 
 class _Workers:
     """The worker loop and the state that its threads share."""
 
-    def __init__(self, node: Node, options: Options) -> None:
+    def __init__(self, node: Node, options: Options, supervisor: Supervisor) -> None:
         self.done = 0
         self.failed = 0
-        self.is_stopping = False
-        self.stopped_by = 0
         self.error: Exception | None = None
         self._node = node
         self._options = options
+        self._supervisor = supervisor
         self._left = options.count
-        self._awaits_topic = False
+        self._has_connected = False
+        self._waiting_for = ""
         self._lock = threading.Lock()
         self._path = path_of("broker", "queue", options.topic, options.group)
         self._name = f"{socket.gethostname()}-{os.getpid()}"
         if not options.curl:
             _ = node.client  # Create the client before the threads race to do so.
 
-    def stop(self, signal_number: int) -> None:
-        """Stop receiving records. Records in progress are still acknowledged or nacked when their programs exit."""
-        self.is_stopping, self.stopped_by = True, signal_number
-
     def work(self, number: int) -> None:
         """Receive and process records one at a time. This is the body of each thread."""
+        worker = f"{self._name}-{number}"
         try:
             while self._may_take():
-                message = self._receive(number)
-                if message is not None:
-                    self._run(message)
-                elif self._options.drain:
-                    return
-                else:
-                    self._release_slot()
+                response = self._receive(worker)
+                if response.get("messages"):
+                    self._process(response["messages"][0])
+                    continue
+                self._release_slot()
+                if self._options.drain and not response.get("incomplete"):
+                    break
         except Exception as error:
             self.error = self.error or error
-            self.is_stopping = True
+        if self._has_connected:
+            self._release([], worker)
+
+    def _is_stopping(self) -> bool:
+        return bool(self._supervisor.stopped_by) or self.error is not None or is_output_closed()
 
     def _may_take(self) -> bool:
         with self._lock:
-            if self.is_stopping or self._left == 0:
+            if self._is_stopping() or self._left == 0:
                 return False
             self._left = None if self._left is None else self._left - 1
             return True
@@ -131,53 +147,97 @@ class _Workers:
         with self._lock:
             self._left = None if self._left is None else self._left + 1
 
-    def _receive(self, number: int) -> dict[str, Any] | None:
-        query = {"limit": 1, "lease_ms": self._options.lease, "encoding": "b64", "worker": f"{self._name}-{number}"}
+    def _receive(self, worker: str) -> dict[str, Any]:
+        """Return the response to a receive, or an empty dictionary if the worker should just try again."""
+        query = {"limit": 1, "lease_ms": self._options.lease, "encoding": "b64", "worker": worker}
         wait_ms = _DRAINED_MS if self._options.drain else _WAIT_MS
-        call = json_call("POST", f"{self._path}/receive", {}, {**query, "wait_ms": wait_ms})
         try:
-            messages = self._node.json(call._replace(body=b"", headers={}))["messages"]
-        except NotFound as error:
+            return self._ask(Call("POST", f"{self._path}/receive", {**query, "wait_ms": wait_ms}, b""), self._is_stopping)
+        except (Unavailable, OutcomeUnknown):
+            if not self._is_stopping():
+                raise
+        except NotFound as error:  # A worker may start before its producer.
             if self._options.drain or error.code != "topic_not_found":
                 raise
-            self._await_topic(error)
-            return None
-        return messages[0] if messages else None
+            self._has_connected = True
+            self._announce_wait("topic", f"{error.message} (waiting for its first record)")
+            time.sleep(_POLL_S)
+        return {}
 
-    def _await_topic(self, error: NotFound) -> None:
-        """Pause before the next receive because the topic does not exist yet, and tell the user the first time.
+    def _ask(self, call: Call, gives_up: Callable[[], bool]) -> dict[str, Any]:
+        """Send a request, and retry it through an outage until ``gives_up`` returns true.
 
-        A worker may start before its producer.
+        ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and with ``--drain``.
         """
-        with self._lock:
-            is_reported, self._awaits_topic = self._awaits_topic, True
-        if not is_reported:
-            say(f"{error.message} (waiting for its first record)")
-        time.sleep(_POLL_S)
-
-    def _run(self, message: dict[str, Any]) -> None:
-        """Run the program for a record. Acknowledge the record if the program exits with 0, and nack it otherwise."""
-        place = f"partition {message['partition']}, offset {message['offset']}"
-        lease = _Lease(self._node, self._path, message["receipt"], self._options.lease)
-        program = self._options.program
-        process = start(program, b64decode(message["value_b64"]), **_record_environment(self._options, message))
-        code = wait(process, lease.is_held)
-        try:
-            if code == 0:
-                self._settle("ack", {"receipts": [lease.receipt]})
+        is_patient = self._has_connected and not self._options.drain
+        while True:
+            try:
+                response: dict[str, Any] = self._node.json(call, _RETRY_S if is_patient else None)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not is_patient or gives_up():
+                    raise
+                self._announce_wait("node", f"{error.message} (retrying until a node is available)")
+                time.sleep(_POLL_S)
             else:
-                say(f"{program[0]} exited with status {code} for {place}, attempt {message['attempt']}")
-                delay = {} if self._options.delay is None else {"delay_ms": self._options.delay}
-                self._settle("nack", {"receipts": [lease.receipt], "reason": f"{program[0]} ended with {code}", **delay})
-        except Conflict as lost:
-            say(f"lost the lease on {place}: {lost.message}")
+                self._has_connected, self._waiting_for = True, ""
+                return response
+
+    def _announce_wait(self, subject: str, text: str) -> None:
+        """Tell the user why the workers are waiting, once for all threads and retries."""
+        with self._lock:
+            before, self._waiting_for = self._waiting_for, subject
+        if before != subject:
+            _report(text)
+
+    def _process(self, message: dict[str, Any]) -> None:
+        """Run the program for a record. A record that did not get a fair attempt is released instead of nacked."""
+        options, receipt = self._options, message["receipt"]
+        if self._is_stopping():  # The signal arrived during the long poll.
+            self._release([receipt])
+            return
+        lease = _Lease(self._node, self._path, receipt, options.lease)
+        value, variables = b64decode(message["value_b64"]), _record_environment(options, message)
+        try:
+            code = self._supervisor.run(options.program, value, variables, lease.is_held, options.lease / 1000)
+        except UsageError as error:  # The program could not be started.
+            self.error = self.error or error
+            self._release([receipt])
+            return
+        if code != 0 and (self._supervisor.is_terminating or is_output_closed()):
+            self._release([receipt])
+        else:
+            self._settle(message, code)
+
+    def _settle(self, message: dict[str, Any], code: int) -> None:
+        """Acknowledge the record if the program exited with 0, and nack it otherwise."""
+        place, program = f"partition {message['partition']}, offset {message['offset']}", self._options.program[0]
+        body: dict[str, Any] = {"receipts": [message["receipt"]]}
+        if code != 0:
+            _report(f"{program} exited with status {code} for {place}, attempt {message['attempt']}")
+            body["reason"] = f"{program} ended with {code}"
+            if self._options.delay is not None:
+                body["delay_ms"] = self._options.delay
+        try:
+            self._ask(json_call("POST", f"{self._path}/{'nack' if code else 'ack'}", body), self._is_stopping)
+        except (Conflict, NotFound) as lost:
+            _report(f"lost the lease on {place}: {lost.message}")
             return
         with self._lock:
             self.done += code == 0
             self.failed += code != 0
 
-    def _settle(self, verb: str, body: dict[str, Any]) -> None:
-        self._node.json(json_call("POST", f"{self._path}/{verb}", body))
+    def _release(self, receipts: list[str], worker: str | None = None) -> None:
+        """Return records without using an attempt and, if ``worker`` is given, give up its partitions.
+
+        Failure is harmless, because both expire. Releases before 0.3.0 lack the endpoint, so records are nacked there.
+        """
+        body = {"receipts": receipts} | ({"worker": worker} if worker else {})
+        with suppress(AyderError):
+            try:
+                self._node.json(json_call("POST", f"{self._path}/release", body), _RETRY_S)
+            except NotFound:
+                if receipts:
+                    self._node.json(json_call("POST", f"{self._path}/nack", {"receipts": receipts, "delay_ms": 0}), _RETRY_S)
 
 
 class _Lease:
@@ -212,4 +272,5 @@ def _record_environment(options: Options, message: dict[str, Any]) -> dict[str, 
         "AYDER_OFFSET": str(message["offset"]),
         "AYDER_ATTEMPT": str(message["attempt"]),
         "AYDER_KEY": os.fsdecode(b64decode(message.get("key_b64", ""))),
+        "AYDER_KEY_B64": message.get("key_b64", ""),
     }

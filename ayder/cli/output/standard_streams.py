@@ -1,0 +1,65 @@
+"""Writes to standard output, and copes with standard streams that are closed, full or unable to encode some text."""
+
+from __future__ import annotations
+
+import io
+import os
+import select
+import sys
+from typing import TextIO
+
+from ayder.formats.printable import printable
+
+__all__ = ["discard_output", "flush_or_discard", "is_output_closed", "prepare_streams", "write_bytes", "write_row"]
+
+
+def prepare_streams() -> None:
+    """Make the standard streams safe to use.
+
+    Python sets a stream to ``None`` if its descriptor was closed at start-up. It is replaced by one that is open in the wrong
+    direction, so that using it raises ``OSError``. Messages to a closed standard error are dropped.
+    """
+    for name, flags, mode in (("stdin", os.O_WRONLY, "r"), ("stdout", os.O_RDONLY, "w"), ("stderr", os.O_WRONLY, "w")):
+        if getattr(sys, name) is None:
+            setattr(sys, name, os.fdopen(os.open(os.devnull, flags), mode))
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.errors == "strict":
+        sys.stdout.reconfigure(errors="backslashreplace")
+
+
+def write_bytes(data: bytes) -> None:
+    """Write all of ``data`` to standard output and flush it, or raise ``OSError``."""
+    rest = memoryview(data)
+    while rest:  # With PYTHONUNBUFFERED, a write may be partial.
+        written: int | None = sys.stdout.buffer.write(rest)
+        if written is None:
+            select.select([], [sys.stdout], [])
+        rest = rest[written or 0 :]
+    sys.stdout.buffer.flush()
+
+
+def write_row(*cells: str) -> None:
+    """Write a line of tab-separated cells. Control characters are escaped only for a terminal, as ``ls`` does."""
+    write_bytes(os.fsencode("\t".join(map(printable, cells) if sys.stdout.isatty() else cells) + "\n"))
+
+
+def is_output_closed() -> bool:
+    """Return whether the standard output or error that child processes inherit is a pipe without a reader."""
+    poller = select.poll()
+    for descriptor in (1, 2):
+        poller.register(descriptor, select.POLLOUT)
+    return any(events & (select.POLLERR | select.POLLHUP) and not os.isatty(descriptor) for descriptor, events in poller.poll(0))
+
+
+def discard_output(stream: TextIO) -> None:
+    """Redirect a stream that can no longer be written to the null device."""
+    with open(os.devnull, "wb") as null:
+        os.dup2(null.fileno(), stream.fileno())
+
+
+def flush_or_discard() -> None:
+    """Flush standard output and error. Drop what cannot be written, or Python would report it at exit and change the status."""
+    for stream in (sys.stdout, sys.stderr):
+        try:
+            stream.flush()
+        except OSError:
+            discard_output(stream)
