@@ -17,11 +17,13 @@ import msgspec
 from ayder.formats.lenient_json import describe_json_error
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["InvalidJson", "array_elements", "joined_objects"]
+__all__ = ["InvalidJson", "array_elements", "is_unfinished", "joined_objects"]
 
 _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
 _FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')
+_OBJECT_START: Final = re.compile(rb'\s*+\{\s*+"')
+_BLANKS: Final = re.compile(rb"[ \t\r\n]*+")
 _OPENING_BYTES: Final = 256 << 10
 """Number of leading bytes examined to recognise the layout. It is limited because a regex match holds the GIL."""
 _VALUE_US: Final = 6
@@ -33,16 +35,34 @@ _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 class InvalidJson(Exception):
     """Raised when text that is clearly meant to be JSON has a syntax error. ``at`` is its zero-based byte offset."""
 
-    def __init__(self, reason: str, at: int) -> None:
+    def __init__(self, reason: str, at: int, *, is_truncated: bool = False) -> None:
         super().__init__(reason)
         self.at = at
+        self.is_truncated = is_truncated
 
 
 def _invalid_json(text: bytes, at: int, error: msgspec.DecodeError) -> InvalidJson:
     """Return the exception for a syntax error in the value that starts at ``at``."""
+    if "truncated" in str(error):
+        return _truncated(text)
     reason, _, place = describe_json_error(text[at:], error).partition(" (byte ")
     number, _, hint = place.partition(")")
     return InvalidJson(reason + hint, at + int(number or 0))
+
+
+def _truncated(text: bytes) -> InvalidJson:
+    return InvalidJson("the input ends in the middle of a value", len(text.rstrip(_SPACE)), is_truncated=True)
+
+
+def is_unfinished(text: bytes) -> bool:
+    """Return whether the text is the beginning of a JSON object or array, which more input could complete."""
+    if not text.lstrip(_SPACE).startswith((b"{", b"[")):
+        return False
+    try:
+        _end_of_value(memoryview(text), 0)
+    except msgspec.DecodeError as error:
+        return "truncated" in str(error)
+    return False
 
 
 def _end_of_value(text: memoryview, at: int) -> int | None:
@@ -73,7 +93,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
     """Split a sequence of JSON objects into a list, stopping after ``max_records + 1`` objects.
 
     Return ``None`` if the text is anything else, or if each object is on its own line and can be stored unchanged. Raise
-    ``InvalidJson`` if the first object spans several lines and has a syntax error.
+    ``InvalidJson`` for a syntax error in pretty-printed objects, or if the text ends inside an object of several lines.
     """
     view, found, at = memoryview(text), list[bytes](), 0
     are_lines = True
@@ -81,7 +101,8 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
         try:
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
-            if not found and _FORMATTED_OBJECT.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
+            is_cut_off = "truncated" in str(error) and _OBJECT_START.match(text, at, at + _OPENING_BYTES)
+            if _FORMATTED_OBJECT.match(text, 0, _OPENING_BYTES) or (is_cut_off and b"\n" in text[at:].strip(_SPACE)):
                 raise _invalid_json(text, at, error) from None
             return None
         value = _value_between(text, at, end, meter)
@@ -99,22 +120,38 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
 def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
     """Split a JSON array into its elements, stopping after ``max_records + 1``. Return ``None`` if the text is not an array.
 
-    Raise ``InvalidJson`` if the array starts with an object and has a syntax error.
+    An array of several lines may be followed by more arrays, as when pages of results are concatenated. Raise ``InvalidJson``
+    if the array starts with an object and has a syntax error or no end.
     """
-    view, found, at = memoryview(text), list[bytes](), text.index(b"[") + 1
-    if not text[at:].strip(_SPACE).removesuffix(b"]"):
-        return found
-    while len(found) <= max_records:
-        try:
-            end = _end_of_value(view, at)
-        except msgspec.DecodeError as error:
-            if _ARRAY_OF_OBJECTS.match(text, 0, _OPENING_BYTES) and "truncated" not in str(error):
-                raise _invalid_json(text, at, error) from None
-            return None
-        found.append(_value_between(text, at, end, meter))
+    view, found, first = memoryview(text), list[bytes](), text.index(b"[")
+    has_objects = _ARRAY_OF_OBJECTS.match(text, 0, _OPENING_BYTES) is not None
+    at, is_first_array = first, True
+    while len(found) <= max_records:  # ``at`` is the position of an opening bracket or a comma
+        end: int | None = _after_blanks(text, at + 1)
+        if not (text.startswith(b"[", at) and text.startswith(b"]", end)):
+            try:
+                end = _end_of_value(view, at + 1)
+            except msgspec.DecodeError as error:
+                if has_objects:
+                    raise _invalid_json(text, at + 1, error) from None
+                return None
+            found.append(_value_between(text, at + 1, end, meter))
+        if end is None and has_objects:
+            raise _truncated(text)
         if end is None or text[end : end + 1] not in (b",", b"]"):
             return None
+        at = end
         if text[end : end + 1] == b"]":
-            return None if text[end + 1 :].strip(_SPACE) else found
-        at = end + 1
+            meter.spend(_VALUE_US)
+            at = _after_blanks(text, end + 1)
+            if at == len(text):
+                return found
+            if text[at : at + 1] != b"[" or (is_first_array and text.find(b"\n", first, end) < 0):
+                return None
+            is_first_array = False
     return found
+
+
+def _after_blanks(text: bytes, at: int) -> int:
+    found = _BLANKS.match(text, at)
+    return at if found is None else found.end()

@@ -1,7 +1,7 @@
-"""Extracts records from multi-line JSON that is piped into ``ayder produce``.
+"""Reads ahead in the input of ``ayder produce``, to tell files and multi-line JSON from streams of lines.
 
-Input is treated as a JSON document if its first line contains only an opening bracket. If it turns out not to be one, each
-line is a record as usual.
+Input that ends promptly and is small enough for one request is interpreted as a whole, exactly as the HTTP API would. Longer or
+slower input may never end, so its first line decides whether it is multi-line JSON.
 """
 
 from __future__ import annotations
@@ -9,55 +9,77 @@ from __future__ import annotations
 import os
 import select
 import sys
-from codecs import BOM_UTF8
+import time
+from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from typing import Final
 
-__all__ = ["BrokenDocument", "begins_document", "read_document", "records_of"]
+from ayder.formats.json_documents import is_unfinished
+from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
+
+__all__ = ["BrokenDocument", "begins_document", "read_ahead", "read_document", "records_of"]
+
+BrokenDocument = InvalidFile
 
 _READ_BYTES: Final = 1 << 18
+_READ_AHEAD_BYTES: Final = 8 << 20
+_READ_AHEAD_S: Final = 0.2
 _MAX_BYTES: Final = 256 << 20
 _SILENCE_S: Final = 1.0
-"""Seconds without input after which the writer is assumed to be streaming, so that its lines are not held back."""
-_OPENINGS: Final = (b"[", b"{", b"[{")
+"""Seconds without input after which the objects that are complete so far are sent."""
 
 
-class BrokenDocument(ValueError):
-    """A multi-line JSON document is invalid or too large."""
+def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
+    """Read the first line and whatever follows it promptly. Return the data and whether the input ended.
+
+    UTF-16 text is read to its end, because it cannot be split at the byte LF.
+    """
+    data, deadline, limit = bytearray(beginning), None, _MAX_BYTES
+    while deadline is None or (len(data) < limit and _is_readable(descriptor, deadline - time.monotonic())):
+        if not (chunk := _read_into(data, descriptor)):
+            return bytes(data), True
+        if deadline is None and b"\n" in chunk and not data.isspace() and not _may_be_utf16(bytes(data[:256])):
+            deadline, limit = time.monotonic() + _READ_AHEAD_S, len(data) + _READ_AHEAD_BYTES
+    return bytes(data), False
+
+
+def _may_be_utf16(beginning: bytes) -> bool:
+    if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
+        return b"\0" in beginning
+    return b"\0" in beginning[:4] and not beginning.startswith(BOM_UTF8) and normalised(beginning[:8]) != beginning[:8]
 
 
 def begins_document(beginning: bytes) -> bool:
-    """Return whether the first line of the input contains only an opening bracket."""
-    return beginning.removeprefix(BOM_UTF8).lstrip().partition(b"\n")[0].strip() in _OPENINGS
+    """Return whether the first line of the input starts a JSON object or array without finishing it."""
+    return is_unfinished(beginning.removeprefix(BOM_UTF8).lstrip().partition(b"\n")[0] + b"\n")
 
 
 def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
-    """Read until the input ends or pauses, and return the data and whether the input ended.
+    """Wait for more input and read until it ends or pauses. Return all the data and whether the input ended."""
+    data = bytearray(beginning)
+    while _read_into(data, descriptor):
+        if not _is_readable(descriptor, _SILENCE_S):
+            return bytes(data), False
+    return bytes(data), True
 
-    Raise ``BrokenDocument`` if the document is too large.
-    """
-    chunks, size = [beginning], len(beginning)
-    while select.select([descriptor], [], [], _SILENCE_S)[0]:
-        data = os.read(descriptor, _READ_BYTES)
-        if not data:
-            return b"".join(chunks), True
-        chunks.append(data)
-        size += len(data)
-        if size > _MAX_BYTES:
-            raise BrokenDocument(f"the multi-line JSON input exceeds {_MAX_BYTES >> 20} MiB; put each record on its own line")
-    return b"".join(chunks), False
+
+def _is_readable(descriptor: int, timeout_s: float) -> bool:
+    return bool(select.select([descriptor], [], [], max(0.0, timeout_s))[0])
+
+
+def _read_into(data: bytearray, descriptor: int) -> bytes:
+    chunk = os.read(descriptor, _READ_BYTES)
+    data += chunk
+    if len(data) > _MAX_BYTES:
+        raise InvalidFile(f"input that has to be read whole exceeds {_MAX_BYTES >> 20} MiB; use UTF-8 with one record per line")
+    return chunk
 
 
 def records_of(text: bytes) -> list[bytes] | None:
     """Split a JSON array or concatenated objects into records, or return ``None`` if the input is plain lines.
 
-    Raise ``BrokenDocument`` if the JSON is invalid.
+    Raise ``InvalidFile`` if the JSON is invalid.
     """
-    from ayder.formats.json_documents import InvalidJson, array_elements, joined_objects  # noqa: PLC0415  (seldom needed)
-
-    text = text.removeprefix(BOM_UTF8)
-    split = array_elements if text.lstrip().startswith(b"[") else joined_objects
-    try:
-        return split(text, sys.maxsize)
-    except InvalidJson as error:
-        line, byte = text.count(b"\n", 0, error.at) + 1, error.at - text.rfind(b"\n", 0, error.at)
-        raise BrokenDocument(f"invalid JSON in line {line}, byte {byte}: {error}") from None
+    text = text.removeprefix(BOM_UTF8).removesuffix(b"\n")
+    values = json_values(text, sys.maxsize, are_objects=lines_start_with_objects(text, text.count(b"\n")))
+    check_utf8(text, is_json=values is not None)
+    return None if values is None else [unquoted(value) for value in values]

@@ -1,7 +1,7 @@
-"""Splits the input of ``ayder produce`` into batches and encodes them. Each line becomes a record, byte for byte.
+"""Splits the input of ``ayder produce`` into batches and encodes them.
 
-Without a linger time, ``batches`` splits only by count and size, so the same input always gives the same batches. ``--once``
-depends on this.
+Without a linger time, lines are split only by count and size, so the same input always gives the same batches. ``--once``
+depends on this if it cannot use the KV store.
 """
 
 from __future__ import annotations
@@ -12,16 +12,30 @@ import re
 import select
 import sys
 from base64 import b64encode
-from collections.abc import Iterable, Iterator, Mapping
+from codecs import BOM_UTF8
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ayder.cli.parsing.json_input import begins_document, read_document, records_of
+from ayder.cli.parsing.json_input import begins_document, read_ahead, read_document, records_of
 from ayder.cli.requests import RECORDS
+from ayder.formats.json_documents import is_unfinished
+from ayder.formats.record_files import COMPRESSED_MAGIC, InvalidFile, check_utf8, lines_start_with_objects, normalised
+from ayder.formats.record_keys import key_from_field
 
 if TYPE_CHECKING:
     from ayder.formats.csv_numbers import Decimals
 
-__all__ = ["Batch", "InvalidCsv", "MissingKey", "RecordForm", "batches", "csv_batches", "encode", "input_batches"]
+__all__ = [
+    "Batch",
+    "InvalidCsv",
+    "MissingKey",
+    "RecordForm",
+    "batches",
+    "csv_batches",
+    "encode",
+    "has_consumed_records",
+    "input_batches",
+]
 
 MAX_BATCH_BYTES: Final = 4 << 20
 """Maximum batch size: half of the default body limit, because base64 and JSON escaping enlarge some records."""
@@ -29,13 +43,15 @@ _READ_BYTES: Final = 1 << 18
 _LINES: Final = "application/x-ndjson"
 _NOT_VERBATIM: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
 """Matches input that the API would not store verbatim: JSON strings, leading whitespace, BOMs, multi-line JSON."""
+_CONSUMED: Final = re.compile(rb'\A\{"offset":[0-9]{1,20},"partition":([0-9]{1,10}),')
+"""Matches the beginning of a line that ``ayder consume -o json`` printed."""
 
 
 class MissingKey(ValueError):
-    """An input line lacks the key separator."""
+    """An input line lacks the key separator or the key field."""
 
-    def __init__(self, number: int) -> None:
-        super().__init__(f"record {number} has no key, because its line does not contain the separator")
+    def __init__(self, number: int, reason: str = "its line does not contain the separator") -> None:
+        super().__init__(f"record {number} has no key, because {reason}")
 
 
 class InvalidCsv(ValueError):
@@ -51,6 +67,12 @@ class RecordForm(NamedTuple):
     headers: Mapping[str, str] = {}
     is_typed: bool = False
     """Whether the lines are already JSON objects in the typed batch format."""
+    key_field: str = ""
+    """The JSON field or CSV column that holds each record's key."""
+    partition: int | None = None
+    """The partition for all records. It overrides the partition that a consumed record came from."""
+    partition_count: int | None = None
+    """The topic's partition count, if it has turned out to be too low for the partitions that consumed records came from."""
 
 
 class Batch(NamedTuple):
@@ -58,22 +80,70 @@ class Batch(NamedTuple):
 
     lines: list[bytes]
     first: int
+    is_unterminated: bool = False
+    """Whether the input ended without a line feed after the last of these lines, which may therefore be cut off."""
 
     def halves(self) -> tuple[Batch, Batch]:
         """Split this batch, which must have at least two records, into two halves."""
         middle = len(self.lines) // 2
-        return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle)
+        return Batch(self.lines[:middle], self.first), Batch(self.lines[middle:], self.first + middle, self.is_unterminated)
 
 
-def input_batches(descriptor: int, limit: int, linger_s: float | None) -> Iterator[Batch]:
-    """Batch the lines of a file or pipe, or the records of a multi-line JSON document. May raise ``BrokenDocument``."""
-    beginning = os.read(descriptor, _READ_BYTES)
-    if begins_document(beginning):
-        beginning, is_all = read_document(descriptor, beginning)
-        records = records_of(beginning) if is_all else None
-        if records is not None:
-            return _cut(records, limit)
-    return batches(descriptor, limit, linger_s, beginning)
+def input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool = True) -> Iterator[Batch]:
+    """Batch the records of a file or pipe, which is read as the HTTP API reads a file. May raise ``InvalidFile``."""
+    number = 1
+    for batch in _input_batches(descriptor, limit, linger_s, reads_json=reads_json):
+        yield batch._replace(first=number)
+        number += len(batch.lines)
+
+
+def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool) -> Iterator[Batch]:
+    data, has_ended = read_ahead(descriptor)
+    if data.startswith(COMPRESSED_MAGIC):
+        raise InvalidFile("the input is a compressed file; decompress it, or store it as one record with --file")
+    if reads_json and not has_ended:
+        data, has_ended = yield from _document_batches(descriptor, data, limit)
+    if has_ended:
+        text = normalised(data)
+        if reads_json and (records := records_of(text)) is not None:
+            yield from _cut(records, limit)
+            return
+        found = list(_cut(_without_marks(line.removesuffix(b"\r") for line in text.split(b"\n")), limit))
+        yield from found[:-1]
+        yield from (last._replace(is_unterminated=not text.endswith((b"\n", b"\r"))) for last in found[-1:])
+        return
+    for batch in batches(descriptor, limit, linger_s, data):
+        lines = batch.lines if all(map(bytes.isascii, batch.lines)) else list(_without_marks(batch.lines))
+        if reads_json and lines is not batch.lines:
+            check_utf8(b"\n".join(lines), is_json=False, first_line=batch.first)
+        if lines:
+            yield batch._replace(lines=lines)
+
+
+def _document_batches(descriptor: int, data: bytes, limit: int) -> Generator[Batch, None, tuple[bytes, bool]]:
+    """Batch multi-line JSON values as they are completed. Return the remaining data and whether the input ended."""
+    has_ended = False
+    while not has_ended and begins_document(data):
+        head = data[: data.rfind(b"\n") + 1].removeprefix(BOM_UTF8)
+        try:
+            records = records_of(head)
+            if records is None and not is_unfinished(head):
+                break
+        except InvalidFile as error:
+            if not error.is_truncated:
+                raise
+            records = None
+        if records is None:
+            data, has_ended = read_document(descriptor, data)
+        else:
+            yield from _cut(records, limit)
+            data, has_ended = read_ahead(descriptor, data[data.rfind(b"\n") + 1 :])
+    return data, has_ended
+
+
+def _without_marks(lines: Iterable[bytes]) -> Iterator[bytes]:
+    """Strip the byte-order marks that concatenated files have at the start of lines, and drop empty lines."""
+    return filter(None, (line.removeprefix(BOM_UTF8) for line in lines))
 
 
 def batches(descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
@@ -89,6 +159,7 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
             yield Batch(waiting, number)
             number, waiting, size = number + len(waiting), [], 0
         data, beginning = beginning or os.read(descriptor, _READ_BYTES), b""
+        is_unterminated = bool(rest)
         lines = (rest + data).split(b"\n")
         rest = lines.pop() if data else b""
         for line in lines:
@@ -103,7 +174,7 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
         if not data:
             break
     if waiting:
-        yield Batch(waiting, number)
+        yield Batch(waiting, number, is_unterminated)
 
 
 def csv_batches(data: bytes, limit: int, decimals: Decimals | None) -> Iterator[Batch]:
@@ -132,21 +203,37 @@ def _cut(rows: Iterable[bytes], limit: int) -> Iterator[Batch]:
 
 
 def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
-    """Return the request body and content type for a batch. Raise ``MissingKey`` if a line lacks the separator."""
+    """Return the request body and content type for a batch. Raise ``MissingKey`` if a record has no key."""
     if form.is_typed:
-        return b"\n".join(batch.lines), RECORDS
-    if not (form.key or form.separator or form.headers):
+        return b"\n".join([_copied(line, form) for line in batch.lines]), RECORDS
+    if not (form.key or form.separator or form.key_field or form.headers):
         body = b"\n".join(batch.lines)
         if _is_plain(body, len(batch.lines)):
             return body, _LINES
     return b"\n".join(_typed(line, form, number) for number, line in enumerate(batch.lines, batch.first)), RECORDS
 
 
+def _copied(line: bytes, form: RecordForm) -> bytes:
+    """Drop the offset of a consumed record, which nodes before 0.3.0 reject, and choose its partition in the new topic."""
+    found = _CONSUMED.match(line)
+    if found is None:
+        return line
+    partition = int(found[1]) if form.partition is None else form.partition
+    if form.partition is None and form.partition_count:
+        partition %= form.partition_count
+    return b'{"partition":%d,%b' % (partition, line[found.end() :])
+
+
+def has_consumed_records(batch: Batch) -> bool:
+    """Return whether some lines are the output of ``ayder consume -o json``."""
+    return any(map(_CONSUMED.match, batch.lines))
+
+
 def _is_plain(body: bytes, count: int) -> bool:
     """Return whether the API would store these lines verbatim as plain NDJSON, which is cheaper than a typed batch."""
     if not body or body.count(b"\n") != count - 1:
         return False  # A value given as an argument may contain line feeds.
-    if body.startswith(b"{") and body.count(b"\n{") == count - 1 and b"}{" not in body:
+    if lines_start_with_objects(body, count - 1) and b"}{" not in body:
         return b"\r" not in body and _is_utf8(body)
     return _NOT_VERBATIM.search(body) is None and b"\r" not in body
 
@@ -164,6 +251,11 @@ def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
         key, found, line = line.partition(form.separator)
         if not found:
             raise MissingKey(number)
+    elif form.key_field:
+        try:
+            key = key_from_field(line, form.key_field)
+        except ValueError as error:
+            raise MissingKey(number, str(error)) from None
     fields: dict[str, object] = {**_text_or_base64("value", line)}
     if key:
         fields |= _text_or_base64("key", key)

@@ -14,14 +14,18 @@ Start the old server with --workers 1 first; otherwise each of its processes has
 from __future__ import annotations
 
 import argparse
+import hashlib
 import json
+import sys
 from collections.abc import Iterator
 from contextlib import closing
-from typing import Any, Final
+from typing import Final
 
 from ayder.cli.commands.admin.legacy_reader import MAX_PARTITIONS, LegacyReader, Message, Unreadable
-from ayder.cli.exit_codes import DONE, REFUSED, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, records_text, say
+from ayder.cli.output.standard_streams import discard_output
+from ayder.cli.remote.checkpoints import Checkpoint
 from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.targets import DEV_TOKEN, read_token, server_urls
@@ -109,7 +113,8 @@ class _Import:
             )
 
     def _move(self, partition: int) -> int:
-        checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}")
+        checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}", self._name)
+        self._require_same_source(partition, checkpoint)
         unread = 0
         if checkpoint.is_open:  # The last run was interrupted, so this batch may or may not be stored.
             found = (one for one in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(one, Message))
@@ -119,13 +124,31 @@ class _Import:
                 unread += batch.last - batch.first + 1
                 self._report(partition, batch)
                 continue
-            checkpoint.open(batch[0].offset, batch[-1].offset + 1)
+            checkpoint.open(batch[0].offset, batch[-1])
             self._send(partition, checkpoint, batch)
         if checkpoint.is_changed:
             checkpoint.save()
         for group in self._options.group:
             self._commit(partition, group, checkpoint)
         return unread
+
+    def _require_same_source(self, partition: int, checkpoint: _Checkpoint) -> None:
+        """Raise ``CommandExit`` if the last imported offset no longer holds the same record, unless retention deleted it.
+
+        The old server reuses offsets after losing records, and resuming would skip the records that now have them.
+        """
+        if not checkpoint.end:
+            return
+        found = self._old.record_at(self._old_name, partition, checkpoint.end - 1)
+        if found and (found[0].offset >= checkpoint.end or checkpoint.last in ("", _digest(found[0]))):
+            return
+        if found == [] and not self._old.record_at(self._old_name, partition, 0):
+            return  # Retention has emptied the partition.
+        raise CommandExit(
+            REFUSED,
+            f"{self._old_name} partition {partition} no longer has the record that was imported from offset "
+            f"{checkpoint.end - 1}; check that the old server runs with --workers 1, or import it into a new topic with OLD=NEW",
+        )
 
     def _send(self, partition: int, checkpoint: _Checkpoint, batch: list[Message]) -> None:
         if not batch:
@@ -153,11 +176,15 @@ class _Import:
             "first_offset": unreadable.first,
             "last_offset": unreadable.last,
         }
-        if self._options.output == "json":
-            print_json([{**details, "reason": unreadable.reason}])
-        else:
-            which = f"offset {unreadable.first}" + (f" to {unreadable.last}" if unreadable.last > unreadable.first else "")
-            print(f"{self._old_name} partition {partition} {which}: not moved, {unreadable.reason}")
+        which = f"offset {unreadable.first}" + (f" to {unreadable.last}" if unreadable.last > unreadable.first else "")
+        try:
+            if self._options.output == "json":
+                print_json([{**details, "reason": unreadable.reason}])
+            else:
+                print(f"{self._old_name} partition {partition} {which}: not moved, {unreadable.reason}")
+            sys.stdout.flush()
+        except BrokenPipeError:  # The import must still finish, and exit with 1.
+            discard_output(sys.stdout)
 
     def _commit(self, partition: int, group: str, checkpoint: _Checkpoint) -> None:
         committed = self._old.committed(self._old_name, partition, group)
@@ -170,23 +197,20 @@ class _Import:
 class _Checkpoint:
     """The import progress of one partition, persisted in the destination's KV store."""
 
-    def __init__(self, node: Node, name: str) -> None:
+    def __init__(self, node: Node, name: str, topic: str) -> None:
         self.name = name
-        self._node = node
-        self._path = path_of("kv", _NAMESPACE, name)
-        try:
-            raw = node.ask(Call("GET", self._path, {"raw_key": 1}, headers={"Accept": "application/octet-stream"})).body
-            state: dict[str, Any] = json.loads(raw)
-        except NotFound:
-            state = {"first": 0, "end": 0, "open": False, "shifts": []}
+        self._stored = Checkpoint(node, _NAMESPACE, name, topic)
+        state = self._stored.loaded or {"first": 0, "end": 0, "open": False, "shifts": []}
+        self.last: str = state.get("last", "")
+        """The digest of the record before ``end``. Releases before 0.3.0 did not save it."""
         self.first, self.end, self.is_open = int(state["first"]), int(state["end"]), bool(state["open"])
         self._shifts: list[tuple[int, int]] = [tuple(one) for one in state["shifts"]]
         """Pairs of a source offset and the amount to subtract from it, and from later offsets, to get the new offset."""
         self.is_changed = False
 
-    def open(self, first: int, end: int) -> None:
-        """Record that the source offsets from ``first`` up to ``end`` are about to be sent, and all earlier ones are stored."""
-        self.first, self.end, self.is_open = first, end, True
+    def open(self, first: int, last: Message) -> None:
+        """Record that the source records from offset ``first`` to ``last`` are about to be sent, and earlier ones are stored."""
+        self.first, self.end, self.last, self.is_open = first, last.offset + 1, _digest(last), True
         self.save()
 
     def close(self, new_offset: int | None) -> None:
@@ -213,8 +237,11 @@ class _Checkpoint:
     def save(self) -> None:
         """Write the progress to the KV store."""
         self.is_changed = False
-        state = {"first": self.first, "end": self.end, "open": self.is_open, "shifts": self._shifts}
-        self._node.ask(Call("PUT", self._path, {}, json.dumps(state).encode(), needs_key=True))
+        self._stored.save({"first": self.first, "end": self.end, "open": self.is_open, "shifts": self._shifts, "last": self.last})
+
+
+def _digest(message: Message) -> str:
+    return hashlib.sha256(message.value.encode()).hexdigest()[:32]
 
 
 def _up_to(messages: Iterator[Message], end: int) -> Iterator[Message]:

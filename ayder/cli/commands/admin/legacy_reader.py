@@ -78,8 +78,14 @@ class LegacyReader:
             resume_at = self._after_gap(topic, partition, at)
             if resume_at is None:
                 return
+            if self._page(topic, partition, at, 1) != []:  # There is no gap: a producer has appended in the meantime.
+                continue
             yield Unreadable(at, resume_at - 1, "damaged on its disk")
             at = resume_at
+
+    def record_at(self, topic: str, partition: int, offset: int) -> list[Message] | None:
+        """Return a list with the first record from ``offset`` on, if there is one, or ``None`` if it is too large to read."""
+        return self._page(topic, partition, offset, 1)
 
     def committed(self, topic: str, partition: int, group: str) -> int | None:
         """Return the last offset that a group has committed on the old server, or ``None`` if it has committed none."""

@@ -5,6 +5,7 @@ Examples:
   ayder produce orders -K : < lines.txt             the line alice:tea has the key alice and the value tea
   ayder produce orders --once import-7 < big.json   safe to rerun after an interruption
   ayder produce sales --csv < sales.csv             send each row as a JSON object
+  ayder produce sales --csv --key-field customer    take each key from a column or JSON field
   ayder produce photos --file *.jpg                 send each file as a record
 """
 
@@ -14,23 +15,37 @@ import argparse
 import json
 import sys
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
+from ayder.cli.exit_codes import DONE, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, amount, records_text, say
+from ayder.cli.output.standard_streams import discard_output
 from ayder.cli.parsing.files import read_bytes
-from ayder.cli.parsing.json_input import BrokenDocument
-from ayder.cli.parsing.record_input import Batch, InvalidCsv, MissingKey, RecordForm, batches, csv_batches, encode, input_batches
+from ayder.cli.parsing.record_input import (
+    Batch,
+    InvalidCsv,
+    MissingKey,
+    RecordForm,
+    batches,
+    csv_batches,
+    encode,
+    has_consumed_records,
+    input_batches,
+)
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import RECORDS, STANDARD_INPUT, Call, path_of
+from ayder.cli.requests import JSON, RECORDS, STANDARD_INPUT, Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
-from ayder.client import AyderError, Refused
+from ayder.client import AyderError, Forbidden, NotFound, Refused
+from ayder.formats.record_files import InvalidFile
 
 __all__ = ["add_arguments", "run"]
 
 _MAX_BODY_BYTES: Final = 8 << 20
 """The default of ``http.max_produce_body_bytes``."""
+_SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -50,6 +65,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="split each line into key and value at the first SEP; \\t means a tab",
     )
     parser.add_argument(
+        "--key-field", metavar="NAME", default="", help="take each key from this CSV column or JSON field, such as user.id"
+    )
+    parser.add_argument(
         "-H", "--header", metavar="NAME=VALUE", action="append", default=[], help="header for all records (repeatable)"
     )
     parser.add_argument(
@@ -58,6 +76,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
     )
+    parser.add_argument("--lines", action="store_true", help="send each line byte for byte, without detecting JSON or encodings")
     parser.add_argument("--csv", action="store_true", help="read CSV and send each row as a JSON object")
     parser.add_argument(
         "--decimal",
@@ -88,7 +107,7 @@ def run(options: Options) -> int:
     if not 1 <= options.batch <= 10_000:
         raise UsageError("--batch must be between 1 and 10000")
     form = _form(options)
-    sender = _Sender(options)
+    sender = _Sender(options, form)
     if options.curl and not options.values and not options.file:
         sender.send(_whole_input(options, form))
         return DONE
@@ -96,17 +115,14 @@ def run(options: Options) -> int:
         if options.file:
             for call in _files(options, form):
                 sender.send(call)
-        elif len(options.values) == 1 and not options.json and not form.separator:
+        elif len(options.values) == 1 and not (options.json or form.separator or form.key_field):
             sender.send(_single(options, form, options.values[0].encode(errors="surrogateescape")))
         else:
-            for batch in _batches(options, form):
-                sender.send_batch(batch, form)
-    except (InvalidCsv, BrokenDocument) as error:
-        raise UsageError(f"{error}; nothing was stored") from None
-    except MissingKey as error:
+            sender.send_batches(_batches(options, form))
+    except (InvalidCsv, InvalidFile, MissingKey) as error:
         sender.stop()
-        raise UsageError(f"{error}; {sender.stored()}") from None
-    except (AyderError, CommandExit) as error:
+        raise UsageError(f"{error}; {sender.stored() if sender.has_stored else 'nothing was stored'}") from None
+    except (AyderError, CommandExit, OSError) as error:
         sender.stop()
         if sender.has_stored:
             hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | CommandExit) else ""
@@ -124,10 +140,12 @@ def run(options: Options) -> int:
 class _Sender:
     """Sends requests one at a time, so that records stay in order."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, form: RecordForm) -> None:
         self._node = Node(options)
         self._options = options
+        self._form = form
         self._progress = Progress("records", quiet=options.quiet)
+        self._journal: Journal | None = None
         self._calls = 0
         self._duplicates = 0
         self._last: dict[str, Any] = {}
@@ -136,50 +154,118 @@ class _Sender:
         """Send one record."""
         self._calls += 1
         try:
-            self._send(call, 1, 0)
+            self._send(call, 1, RequestId(self._calls))
         except Refused as refused:
-            raise self._explained(refused) from None
+            raise self._explained(refused, RequestId(self._calls)) from None
 
-    def send_batch(self, batch: Batch, form: RecordForm) -> None:
+    def send_batches(self, batches: Iterator[Batch]) -> None:
+        """Send batches of records. With ``--once``, resume after those that earlier runs stored."""
+        if self._options.once and not self._options.curl:
+            batches = batches if self._options.lines else complete_records(batches)
+            self._journal = self._open_journal()
+        journal = self._journal
+        if journal is None:
+            for number, batch in enumerate(batches, 1):
+                self._send_batch(batch, RequestId(number))
+            return
+        try:
+            for batch, request, may_be_stored in journal.resume(batches):
+                self._count_skipped(journal)
+                self._send_batch(batch, request, may_be_stored=may_be_stored)
+        except (Refused, CommandExit, ValueError):  # The node is reachable, so save that no request is pending.
+            with suppress(AyderError, CommandExit):
+                journal.save_if_changed()
+            raise
+        self._count_skipped(journal)
+        journal.save()
+
+    def _open_journal(self) -> Journal | None:
+        try:
+            return Journal(self._node, self._options.topic, self._options.once, self._form)
+        except Forbidden as error:
+            if error.code == "unauthorized":
+                raise
+        if not self._options.quiet:
+            say(f"the token lacks the scope kv:{NAMESPACE}, so a rerun with --once is safe only with exactly the same input")
+        return None
+
+    def _count_skipped(self, journal: Journal) -> None:
+        count, journal.skipped = journal.skipped, 0
+        if count > 0:
+            self._count({"ok": True, "count": count, "duplicate": True}, count, 0)
+
+    def _send_batch(self, batch: Batch, first: RequestId, *, may_be_stored: bool = False) -> None:
         """Send a batch. If it is too large for the node, split it in half, repeatedly if necessary.
 
         With ``--once``, the first part uses the idempotency key of the whole batch. This protects a rerun after the node's
         size limit has been raised: the node rejects the whole batch as a reuse of that key instead of storing it again, and
         the batch is split as before.
         """
-        self._calls += 1
         parts = [batch]
         while parts:
             part = parts.pop()
-            body, content_type = encode(part, form)
+            request = first._replace(skipped=first.skipped + part.first - batch.first)
+            body, content_type = encode(part, self._form)
             can_split = len(part.lines) > 1
             if len(body) <= _MAX_BODY_BYTES or not can_split:
                 try:
-                    self._send(_batch_call(self._options, body, content_type), len(part.lines), part.first - batch.first)
+                    self._send_part(_batch_call(self._options, body, content_type), part, request, may_be_stored=may_be_stored)
                     continue
                 except Refused as refused:
-                    if not can_split or refused.code not in ("payload_too_large", "idempotency_key_reused"):
-                        raise self._explained(refused) from None
+                    if refused.code == "partition_not_found" and self._fit_partitions(part):
+                        parts.append(part)
+                        continue
+                    if not can_split or refused.code not in _SPLIT_AFTER:
+                        raise self._explained(refused, request) from None
             parts += reversed(part.halves())
 
-    def _explained(self, refused: Refused) -> Exception:
+    def _send_part(self, call: Call, part: Batch, request: RequestId, *, may_be_stored: bool) -> None:
+        if self._journal is not None:
+            self._journal.begin(part, request)
+        try:
+            self._send(call, len(part.lines), request)
+        except Refused as refused:
+            is_inconclusive = may_be_stored and (isinstance(refused, Forbidden) or refused.code in _SPLIT_AFTER)
+            if self._journal is not None and not is_inconclusive:
+                self._journal.rejected(request)
+            raise
+        if self._journal is not None:
+            self._journal.stored(part)
+
+    def _fit_partitions(self, batch: Batch) -> bool:
+        """Wrap around the partitions of records copied from a topic with more of them. Return whether to send them again."""
+        form, topic = self._form, self._options.topic
+        if not form.is_typed or form.partition is not None or form.partition_count or not has_consumed_records(batch):
+            return False
+        try:
+            count = self._node.json(Call("GET", path_of("broker", "topics", topic)))["partition_count"]
+        except NotFound:
+            count = self._node.json(json_call("POST", path_of("broker", "topics"), {"name": topic}))["partitions"]
+        self._form = form._replace(partition_count=count)
+        if not self._options.quiet:
+            say(f"{topic} has fewer partitions than the source, so records go to their partition modulo {count}")
+        return True
+
+    def _explained(self, refused: Refused, request: RequestId) -> Exception:
         if refused.code != "idempotency_key_reused" or not self._options.once:
             return refused
-        return CommandExit(
-            REFUSED,
-            f"the input differs from the first run with this --once name, in request {self._calls}; choose another --once name",
-        )
+        return changed_input(f"in request {request.batch}")
 
-    def _send(self, call: Call, count: int, skipped: int) -> None:
-        """Send a request with ``count`` records. ``skipped`` is the number of records that precede them in the same batch."""
+    def _send(self, call: Call, count: int, request: RequestId) -> None:
+        """Send a request with ``count`` records."""
         if self._options.once:
-            key = f"{self._options.once}-{self._calls}" + (f"+{skipped}" if skipped else "")
-            call = call._replace(headers={**call.headers, "Idempotency-Key": key})
-        response = self._last = self._node.json(call)
+            call = call._replace(headers={**call.headers, "Idempotency-Key": request.key(self._options.once)})
+        self._count(self._node.json(call), count, len(call.body or b""))
+
+    def _count(self, response: dict[str, Any], count: int, size: int) -> None:
+        self._last = response
         self._duplicates += count if response.get("duplicate") else 0
-        self._progress.add(count, len(call.body or b""))
+        self._progress.add(count, size)
         if self._options.output == "json":
-            print(json.dumps(response, separators=(",", ":")), flush=True)
+            try:
+                print(json.dumps(response, separators=(",", ":")), flush=True)
+            except BrokenPipeError:  # Nobody reads the responses, but the rest of the input must still be stored.
+                discard_output(sys.stdout)
 
     @property
     def has_stored(self) -> bool:
@@ -221,9 +307,13 @@ def _form(options: Options) -> RecordForm:
         raise UsageError('with --json, set "key" and "headers" in each input line instead of passing them as flags')
     if options.key and separator:
         raise UsageError("--key cannot be combined with --key-separator")
+    if options.key_field and (options.key or separator or options.json or options.file):
+        raise UsageError("--key-field cannot be combined with --key, --key-separator, --json or --file")
+    if options.lines and options.csv:
+        raise UsageError("--lines cannot be combined with --csv")
     if options.file and (options.values or separator or options.json):
         raise UsageError("--file cannot be combined with values, --key-separator or --json")
-    return RecordForm(options.key, separator, headers, options.json)
+    return RecordForm(options.key, separator, headers, options.json, options.key_field, options.partition)
 
 
 def _parameters(options: Options) -> dict[str, Any]:
@@ -257,8 +347,10 @@ def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
     if sys.stdin.isatty() and not options.quiet:
         say("type one record per line, then press Ctrl-D")
-    read = batches if options.json or form.separator else input_batches
-    return read(sys.stdin.fileno(), options.batch, None if options.once else options.linger / 1000)
+    linger_s = None if options.once else options.linger / 1000
+    if options.lines:
+        return batches(sys.stdin.fileno(), options.batch, linger_s)
+    return input_batches(sys.stdin.fileno(), options.batch, linger_s, reads_json=not form.separator)
 
 
 def _files(options: Options, form: RecordForm) -> Iterator[Call]:
@@ -278,4 +370,5 @@ def _whole_input(options: Options, form: RecordForm) -> Call:
             "--curl cannot be combined with --key, --key-separator or --header when records come from standard input, "
             "because curl sends the lines unchanged; pass the record's value as an argument instead"
         )
-    return _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson")
+    call = _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson" if options.lines else JSON)
+    return call._replace(query={**call.query, "key_field": form.key_field or None})

@@ -22,6 +22,8 @@ import msgspec
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
+from ayder.formats.record_files import unquoted
+from ayder.formats.record_keys import key_from_field
 from ayder.http.handlers.produce.file_bodies import JSON, json_records, lines_start_with_objects, require_utf8, to_utf8
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
@@ -30,7 +32,17 @@ from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import encode_headers
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["JsonKeyValue", "JsonRecord", "Lines", "TypedRecord", "csv_lines", "parse_records", "split_lines", "typed_record"]
+__all__ = [
+    "JsonKeyValue",
+    "JsonRecord",
+    "Lines",
+    "TypedRecord",
+    "csv_lines",
+    "keyed_records",
+    "parse_records",
+    "split_lines",
+    "typed_record",
+]
 
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
 """Maximum size of a body that is split without first counting its lines. So small a body cannot have millions of lines."""
@@ -38,7 +50,6 @@ _BLOCK_BYTES = 16 << 10
 """Size of the blocks in which irregular bodies are split into lines, so that no single call holds the GIL for long."""
 _RECORD_OVERHEAD_BYTES = 256
 """Approximate size of the Python objects that make up a parsed record."""
-_decode_string = msgspec.json.Decoder(str).decode
 
 
 class Lines(NamedTuple):
@@ -74,7 +85,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     require_utf8(text, is_json=values is not None)
     if values is not None:
         _check_count(len(values), max_records)
-        return _joined(map(_value, values))
+        return _joined(map(unquoted, values))
     if b"\r" not in text and (are_objects or _is_plain(text)):
         _check_count(breaks + 1, max_records)
         lines = lines or text.split(b"\n")
@@ -84,7 +95,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     found = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
     _check_count(len(found), max_records)
     meter.spend(len(found))
-    return _joined(_value(line.removeprefix(BOM_UTF8)) for line in found)
+    return _joined(unquoted(line.removeprefix(BOM_UTF8)) for line in found)
 
 
 def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
@@ -144,16 +155,6 @@ def _is_plain(text: bytes) -> bool:
     return not any(mark in text for mark in (b"\n\n", b'\n"', b"\n ", b"\n\t", b"\n" + BOM_UTF8))
 
 
-def _value(line: bytes) -> bytes:
-    stripped = line.strip(b" \t")
-    if not (stripped.startswith(b'"') and stripped.endswith(b'"')):
-        return line
-    try:
-        return _decode_string(stripped).encode()
-    except (msgspec.MsgspecError, UnicodeError):
-        return line
-
-
 def _check_count(count: int, max_records: int) -> None:
     if count > max_records:
         raise AyderError(
@@ -199,7 +200,13 @@ class JsonRecord(JsonKeyValue):
     timestamp_ms: int | None = None
 
 
-_decode_line = msgspec.json.Decoder(JsonRecord).decode
+class _BatchLine(JsonRecord):
+    """A line of a typed batch. ``offset`` is ignored, so that records can be produced as they were consumed."""
+
+    offset: int | None = None
+
+
+_decode_line = msgspec.json.Decoder(_BatchLine).decode
 
 
 class TypedRecord(NamedTuple):
@@ -207,6 +214,23 @@ class TypedRecord(NamedTuple):
 
     record: Record
     partition: int | None
+
+
+def keyed_records(lines: Lines, field: str, max_key_bytes: int, meter: WorkMeter = UNMETERED) -> list[TypedRecord]:
+    """Give each value the key in its JSON field ``field``. Raise ``AyderError`` with the number of a record that has none."""
+    records = []
+    meter.allocate(len(lines.values))
+    for number, value in enumerate(lines.each(), 1):
+        try:
+            key = key_from_field(value, field, meter)
+        except ValueError as error:
+            raise AyderError(ErrorCode.INVALID_REQUEST, f"record {number} has no key: {error}", parameter="key_field") from None
+        if len(key) > max_key_bytes:
+            message = f"record {number}: the key is {len(key)} bytes long; the maximum is {max_key_bytes}"
+            raise AyderError(ErrorCode.INVALID_REQUEST, message, parameter="key_field")
+        meter.allocate(_RECORD_OVERHEAD_BYTES + len(key))
+        records.append(TypedRecord(Record(value, key), None))
+    return records
 
 
 def parse_records(

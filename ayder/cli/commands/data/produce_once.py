@@ -1,0 +1,174 @@
+"""Makes ``ayder produce --once`` resumable, by keeping the count and digest of the stored records in the KV store.
+
+A rerun checks that its input starts with those records, and skips them. Each request is saved as pending before it is sent.
+A rerun repeats the pending request with the same records and idempotency key, so it is stored once whatever its outcome was.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Iterator
+from itertools import chain
+from typing import Final, NamedTuple
+
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import amount, records_text, say
+from ayder.cli.parsing.record_input import Batch, RecordForm
+from ayder.cli.remote.checkpoints import Checkpoint
+from ayder.cli.remote.session import Node
+from ayder.formats.json_documents import is_unfinished
+
+__all__ = ["NAMESPACE", "Journal", "RequestId", "changed_input", "complete_records"]
+
+NAMESPACE: Final = "ayder-once"
+_TTL_MS: Final = 7 * 86_400_000
+"""The default of ``topics.idempotency_window_ms``, so that a name is forgotten together with its idempotency keys."""
+
+
+class RequestId(NamedTuple):
+    """Identifies a request by its batch's number and, if the batch was split, the number of records before this part."""
+
+    batch: int
+    skipped: int = 0
+
+    def key(self, name: str) -> str:
+        """Return the request's idempotency key."""
+        return f"{name}-{self.batch}" + (f"+{self.skipped}" if self.skipped else "")
+
+
+class _State(NamedTuple):
+    records: int = 0
+    digest: str = ""
+    """The digest of the options and of the first ``records`` records."""
+    pending: int = 0
+    """How many of these records, counted from the end, belong to a request whose outcome is unknown."""
+    batch: int = 0
+    skipped: int = 0
+    fragment: int = 0
+    """The size of the last record if its line was unterminated, and otherwise 0."""
+
+
+class Journal:
+    """The progress of one ``--once`` name on one topic."""
+
+    def __init__(self, node: Node, topic: str, name: str, form: RecordForm) -> None:
+        key = f"{topic} {hashlib.sha256(os.fsencode(name)).hexdigest()[:32]}"
+        self._checkpoint = Checkpoint(node, NAMESPACE, key, topic, _TTL_MS)
+        loaded = self._checkpoint.loaded
+        self._state = self._saved = _State(**{field: loaded[field] for field in _State._fields if field in loaded})
+        options = form.key, form.separator, form.key_field, sorted(form.headers.items()), form.is_typed, form.partition
+        self._hash = hashlib.sha256(ascii(options).encode())
+        self._count = 0
+        self.skipped = 0
+        """The number of records that were not sent, because an earlier run is known to have stored them."""
+
+    def resume(self, batches: Iterator[Batch]) -> Iterator[tuple[Batch, RequestId, bool]]:
+        """Yield each batch that remains to be sent, its request, and whether an earlier run may have stored it.
+
+        Raise ``CommandExit`` before the first one if the input does not start with the records of the earlier runs.
+        """
+        state = self._state
+        if state.records:
+            tail, batches = self._read_known(batches)
+            sent = self._as_sent(tail)
+            before_last = self._hash.copy()
+            before_last.update(_joined(tail[:-1]))
+            if state.pending:
+                yield Batch(sent, self._count + 1, bool(state.fragment)), RequestId(state.batch, state.skipped), True
+            else:
+                self._advance(sent)
+                self.skipped += len(sent)
+            if sent != tail:
+                say(f"record {amount(state.records)} was cut off in an earlier run; that fragment stays in the topic")
+                self._hash, self._count = before_last, state.records - 1
+                self.skipped -= not state.pending
+                rest = next(batches, None)
+                again = Batch(tail[-1:], state.records, is_unterminated=rest is None)
+                batches = chain([again], [] if rest is None else [rest], batches)
+        for number, batch in enumerate(batches, state.batch + 1):
+            yield batch, RequestId(number), False
+
+    def _read_known(self, batches: Iterator[Batch]) -> tuple[list[bytes], Iterator[Batch]]:
+        """Skip the records of earlier runs. Return the pending ones, or else the last one, and the rest of the input."""
+        state, tail = self._state, list[bytes]()
+        tail_at = state.records - max(state.pending, 1)
+        for batch in batches:
+            known = batch.lines[: state.records - self._count - len(tail)]
+            skipped = known[: tail_at - self._count]
+            self._advance(skipped)
+            self.skipped += len(skipped)
+            tail += known[len(skipped) :]
+            if self._count + len(tail) == state.records:
+                rest = batch._replace(lines=batch.lines[len(known) :], first=state.records + 1)
+                return tail, chain([rest] if rest.lines else [], batches)
+        raise CommandExit(
+            REFUSED,
+            f"the input has only {records_text(self._count + len(tail))}, but an earlier run with this --once name sent "
+            f"{amount(state.records)}; nothing was stored. Run the command again with the complete input",
+        )
+
+    def _as_sent(self, tail: list[bytes]) -> list[bytes]:
+        """Return these records as an earlier run sent them: unchanged, or with the last one cut off."""
+        sent = [*tail[:-1], tail[-1][: self._state.fragment or None]]
+        if self._digest_with(sent) != self._state.digest:
+            raise changed_input(f"in the first {records_text(self._state.records)} or in the options")
+        return sent
+
+    def begin(self, part: Batch, request: RequestId) -> None:
+        """Save that a request is about to be sent, and that all earlier ones are stored."""
+        fragment = len(part.lines[-1]) if part.is_unterminated else 0
+        self._state = _State(self._count + len(part.lines), self._digest_with(part.lines), len(part.lines), *request, fragment)
+        self.save()
+
+    def stored(self, part: Batch) -> None:
+        """Note that the pending request succeeded."""
+        self._advance(part.lines)
+        self._state = self._state._replace(pending=0)
+
+    def rejected(self, request: RequestId) -> None:
+        """Note that the pending request stored nothing, so that its records may be corrected before a rerun."""
+        self._state = _State(self._count, self._hash.hexdigest(), batch=request.batch - (request.skipped == 0))
+
+    def save(self) -> None:
+        """Write the progress to the KV store."""
+        self._checkpoint.save(self._state._asdict())
+        self._saved = self._state
+
+    def save_if_changed(self) -> None:
+        """Like ``save``, but leave the key alone if this run sent nothing, so that a concurrent run is not stopped."""
+        if self._state != self._saved:
+            self.save()
+
+    def _advance(self, lines: list[bytes]) -> None:
+        self._hash.update(_joined(lines))
+        self._count += len(lines)
+
+    def _digest_with(self, lines: list[bytes]) -> str:
+        longer = self._hash.copy()
+        longer.update(_joined(lines))
+        return longer.hexdigest()
+
+
+def _joined(lines: list[bytes]) -> bytes:
+    return b"\n".join([*lines, b""])
+
+
+def changed_input(where: str) -> CommandExit:
+    """Return the error for a rerun whose input differs from what is already stored."""
+    return CommandExit(
+        REFUSED,
+        f"the input differs from the first run with this --once name, {where}. Restore the input, or send only the records "
+        "that are missing from the topic, under another name",
+    )
+
+
+def complete_records(batches: Iterator[Batch]) -> Iterator[Batch]:
+    """Yield the batches, but raise ``UsageError`` in place of a last line that is evidently cut off: unfinished JSON."""
+    for batch in batches:
+        if batch.is_unterminated and is_unfinished(batch.lines[-1]):
+            if len(batch.lines) > 1:
+                yield Batch(batch.lines[:-1], batch.first)
+            number = amount(batch.first + len(batch.lines) - 1)
+            raise UsageError(f"the input ends in the middle of record {number}; run the command again with the complete input")
+        yield batch

@@ -1,0 +1,44 @@
+"""Takes a record's key from a field of its JSON value. CSV rows are JSON objects by then, so a column is a field too."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from ayder.model.work_meter import UNMETERED, WorkMeter
+
+__all__ = ["key_from_field"]
+
+_SHOWN_FIELDS: Final = 8
+_decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_string = msgspec.json.Decoder(str).decode
+
+
+def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> bytes:
+    """Return the text of a string field, or a number or boolean as it is written. Raise ``ValueError`` if there is none.
+
+    A dot in ``field`` selects a nested field, unless a field has that exact name.
+    """
+    rest = field
+    try:
+        while True:
+            meter.spend(3 + len(value) // 20)
+            fields = _decode_object(value)
+            name, _, rest = (rest, "", "") if rest in fields else rest.partition(".")
+            if name not in fields:
+                known = ", ".join(one[:40] for one, _ in zip(fields, range(_SHOWN_FIELDS), strict=False))
+                raise LookupError(f"it has no field {field!r} (found: {known or 'none'})")
+            value = bytes(fields[name])
+            if not rest:
+                break
+        key = _decode_string(value).encode() if value.startswith(b'"') else value
+    except LookupError as error:
+        raise ValueError(str(error)) from None
+    except (msgspec.MsgspecError, UnicodeError, RecursionError):
+        raise ValueError(f"it is not a JSON object with the field {field!r}") from None
+    if value.startswith((b"{", b"[")):
+        raise ValueError(f"its field {field!r} is an object or array")
+    if not key or value == b"null":
+        raise ValueError(f"its field {field!r} is empty")
+    return key
