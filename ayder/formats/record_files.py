@@ -6,6 +6,7 @@ without LF is a valid record, so a file is reinterpreted or rejected only when i
 
 from __future__ import annotations
 
+import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from typing import Final
 
@@ -28,6 +29,7 @@ __all__ = [
 COMPRESSED_MAGIC: Final = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
 """Magic numbers of gzip and zstd files, which must not be split at every byte that happens to be LF."""
 _BLANK: Final = b" \t\r\n"
+_JSON_START: Final = re.compile(rb'\s*+(?:\[\s*+)?\{\s*+"')
 _skip_value = msgspec.json.Decoder(msgspec.Raw).decode
 _decode_string = msgspec.json.Decoder(str).decode
 
@@ -42,14 +44,17 @@ class InvalidFile(ValueError):
 
 
 def normalised(data: bytes, meter: WorkMeter = UNMETERED) -> bytes:
-    """Strip a byte-order mark, convert UTF-16 to UTF-8, and convert CR to LF in a text without LF. May raise ``InvalidFile``."""
+    """Strip a byte-order mark, and convert UTF-16 to UTF-8. May raise ``InvalidFile``.
+
+    In JSON without any LF, each CR becomes LF. Other text keeps its CRs, which formats such as HL7 use within a record.
+    """
     if data.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) and not _is_utf16(data):
         return data
     try:
         text = as_utf8(data)
     except ValueError as error:
         raise InvalidFile(f"the input is a text file, but {error}") from None
-    if b"\n" not in text and b"\r" in text and _first_invalid_byte(text) is None:
+    if b"\n" not in text and b"\r" in text and _JSON_START.match(text, 0, 4096):
         text = text.replace(b"\r", b"\n")
     if text is not data:
         meter.allocate(len(text))

@@ -14,9 +14,9 @@ from codecs import BOM_UTF8, BOM_UTF16_BE, BOM_UTF16_LE
 from typing import Final
 
 from ayder.formats.json_documents import is_unfinished
-from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
+from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
 
-__all__ = ["BrokenDocument", "begins_document", "read_ahead", "read_document", "records_of"]
+__all__ = ["BrokenDocument", "begins_document", "has_input", "read_ahead", "read_document", "records_of"]
 
 BrokenDocument = InvalidFile
 
@@ -34,7 +34,7 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
     UTF-16 text is read to its end, because it cannot be split at the byte LF.
     """
     data, deadline, limit = bytearray(beginning), None, _MAX_BYTES
-    while deadline is None or (len(data) < limit and _is_readable(descriptor, deadline - time.monotonic())):
+    while deadline is None or (len(data) < limit and has_input(descriptor, deadline - time.monotonic())):
         if not (chunk := _read_into(data, descriptor)):
             return bytes(data), True
         if deadline is None and b"\n" in chunk and not data.isspace() and not _may_be_utf16(bytes(data[:256])):
@@ -45,7 +45,7 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
 def _may_be_utf16(beginning: bytes) -> bool:
     if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return b"\0" in beginning
-    return b"\0" in beginning[:4] and not beginning.startswith(BOM_UTF8) and normalised(beginning[:8]) != beginning[:8]
+    return beginning[:4].count(0) == 2 and beginning.replace(b"\0", b"").lstrip().startswith((b"{", b"["))
 
 
 def begins_document(beginning: bytes) -> bool:
@@ -57,12 +57,13 @@ def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
     """Wait for more input and read until it ends or pauses. Return all the data and whether the input ended."""
     data = bytearray(beginning)
     while _read_into(data, descriptor):
-        if not _is_readable(descriptor, _SILENCE_S):
+        if not has_input(descriptor, _SILENCE_S):
             return bytes(data), False
     return bytes(data), True
 
 
-def _is_readable(descriptor: int, timeout_s: float) -> bool:
+def has_input(descriptor: int, timeout_s: float = 0.0) -> bool:
+    """Return whether data, or the end of the input, is available within ``timeout_s`` seconds."""
     return bool(select.select([descriptor], [], [], max(0.0, timeout_s))[0])
 
 

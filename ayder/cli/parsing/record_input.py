@@ -16,7 +16,7 @@ from codecs import BOM_UTF8
 from collections.abc import Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
-from ayder.cli.parsing.json_input import begins_document, read_ahead, read_document, records_of
+from ayder.cli.parsing.json_input import begins_document, has_input, read_ahead, read_document, records_of
 from ayder.cli.requests import RECORDS
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import COMPRESSED_MAGIC, InvalidFile, check_utf8, lines_start_with_objects, normalised
@@ -121,7 +121,7 @@ def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads
 
 
 def _document_batches(descriptor: int, data: bytes, limit: int) -> Generator[Batch, None, tuple[bytes, bool]]:
-    """Batch multi-line JSON values as they are completed. Return the remaining data and whether the input ended."""
+    """Batch multi-line JSON values whenever the input pauses. Return the remaining data and whether the input ended."""
     has_ended = False
     while not has_ended and begins_document(data):
         head = data[: data.rfind(b"\n") + 1].removeprefix(BOM_UTF8)
@@ -133,7 +133,7 @@ def _document_batches(descriptor: int, data: bytes, limit: int) -> Generator[Bat
             if not error.is_truncated:
                 raise
             records = None
-        if records is None:
+        if records is None or has_input(descriptor):
             data, has_ended = read_document(descriptor, data)
         else:
             yield from _cut(records, limit)

@@ -84,6 +84,32 @@ def test_an_interrupted_import_resumes(is_stored: bool, cli: Cli, old: OldProgra
     assert cli("consume", topic).lines == [str(number) for number in range(320)]
 
 
+def test_records_appended_during_the_import_are_not_a_gap(cli, old, monkeypatch):
+    old.fill("i6", 0, [b"a"])
+    page = old.page
+
+    def appending(topic, group, partition, offset, limit):
+        body = page(topic, group, partition, offset, limit)
+        if offset == len(old.topics["i6", 0]) == 1:
+            old.fill("i6", 0, [b"b", b"c"])
+        return body
+
+    monkeypatch.setattr(old, "page", appending)
+    assert cli("import", old.url, "i6", "-p", "1").code == 0
+    assert cli("consume", "i6").lines == ["a", "b", "c"]
+
+
+def test_a_changed_source_or_destination_is_noticed(cli, old):
+    old.fill("i7", 0, [b"a", b"b"])
+    command = ("import", old.url, "i7", "-p", "1")
+    assert cli(*command).code == cli("topic", "rm", "i7").code == cli(*command).code == 0
+    for values in ([b"x"], [b"x", b"y", b"z"]):
+        old.topics.clear()
+        old.fill("i7", 0, values)
+        assert "no longer has the record" in cli(*command).err
+    assert cli("consume", "i7").lines == ["a", "b"]
+
+
 def test_the_old_server_rejects_an_unknown_token(cli: Cli, old: OldProgram, tmp_path: object) -> None:
     said = cli("import", old.url, "i5", "--old-token-file", "/dev/null")
     assert said.code == 2

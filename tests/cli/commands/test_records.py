@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import os
 import signal
 import subprocess
@@ -58,7 +59,62 @@ def test_rerunning_with_once_stores_each_line_once(cli: Cli) -> None:
     assert (said.code, said.err) == (0, "250 records to t4; 200 of them were already stored\n")
     assert cli("consume", "t4").out == lines
     changed = cli(*words, stdin=b"another\n" + lines)
-    assert changed.code == 1 and "differs from the first run with this --once name, in request 1" in changed.err
+    assert changed.code == 1 and "differs from the first run with this --once name, in the first 250 records" in changed.err
+
+
+def test_the_json_output_copies_a_topic(cli: Cli) -> None:
+    cli("topic", "new", "wide", "-p", "12")
+    cli("produce", "wide", "-p", "1", "-k", "ann", "-H", "source=web", "tea")
+    cli("produce", "wide", "-p", "11", "-K", ":", stdin=b"\xff:\xfe\n")
+    dump, shape = cli("consume", "wide", "-o", "json").out, ("--format", r"%k %v %h %t\n")
+    cli("topic", "new", "wide.same", "-p", "12")
+    for topic, flags, partitions in (("wide.same", (), "1 11"), ("wide.new", (), "1 3"), ("wide.one", ("-p", "0"), "0 0")):
+        assert cli("produce", topic, "--json", *flags, stdin=dump).code == 0
+        assert cli("consume", topic, *shape).out == cli("consume", "wide", *shape).out
+        assert cli("consume", topic, "--format", r"%p\n").lines == partitions.split()
+
+
+def test_keys_from_a_column_or_field(cli: Cli) -> None:
+    assert cli("produce", "keyed", "-p", "0", "--csv", "--key-field", "id", stdin=b"id,n\n007,1\n").code == 0
+    assert cli("produce", "keyed", "-p", "0", "--key-field", "user.id", '{"user":{"id":42}}').code == 0
+    missing = cli("produce", "keyed", "-p", "0", "--key-field", "id", stdin=b'{"id":"a"}\n{"ID":"b"}\n')
+    assert missing.code == 2 and "record 2 has no key" in missing.err and "nothing was stored" in missing.err
+    assert cli("consume", "keyed", "--format", r"%k %v\n").lines == ['007 {"id":"007","n":1}', '42 {"user":{"id":42}}']
+
+
+def test_a_one_line_array_is_split_unless_lines_are_requested(cli: Cli) -> None:
+    for flags, data in (((), b'[{"a":1}]\n'), ((), b"[]\n"), (("--lines",), b'[{"a":2}]\n')):
+        assert cli("produce", "arrays", "-p", "0", *flags, stdin=data).code == 0
+    assert cli("consume", "arrays").lines == ['{"a":1}', '[{"a":2}]']
+
+
+def test_records_that_cannot_be_written_are_not_committed(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    def full(data: bytes) -> None:
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    cli("produce", "unwritten", "a")
+    with monkeypatch.context() as patched:
+        patched.setattr(consume, "write_bytes", full)
+        said = cli("consume", "unwritten", "-g", "g")
+    assert (said.code, said.err) == (1, "ayder: input or output failed: No space left on device\n")
+    assert cli("consume", "unwritten", "-g", "g").lines == ["a"]
+
+
+def test_following_commits_before_it_waits(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    pages, left = consume._pages, []
+
+    def first_page(*arguments):
+        yield next(pages(*arguments))
+        left.extend(cli("consume", "followed", "-g", "g").lines)
+
+    cli("produce", "followed", "a")
+    monkeypatch.setattr(consume, "_pages", lambda node, options: (first_page if options.follow else pages)(node, options))
+    assert (cli("consume", "followed", "-g", "g", "-f").lines, left) == (["a"], [])
+
+
+def test_tables_escape_control_characters(cli: Cli) -> None:
+    cli("kv", "put", "escapes/a\x1b[2J\nb", "v")
+    assert cli("kv", "ls", "escapes", "-l").lines[1].startswith(r"escapes/a\x1b[2J\nb ")
 
 
 def test_from_and_to_positions(cli: Cli) -> None:

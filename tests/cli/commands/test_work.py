@@ -9,15 +9,15 @@ from pathlib import Path
 
 import pytest
 
+from ayder.cli.commands.data import work
+from ayder.cli.remote.session import Node
+from ayder.client import OutcomeUnknown, Unavailable
 from tests.cli.conftest import Cli
 
 ROOT = Path(__file__).parents[3]
 
 
-@pytest.fixture(autouse=True)
-def _queues(node: str, cli: Cli) -> None:
-    if not any(path.startswith("/broker/queue/") for path in cli("api", "/openapi.json").documents[0]["paths"]):
-        pytest.skip("this node has no queues")
+pytestmark = pytest.mark.usefixtures("node")
 
 
 def test_each_record_is_retried_until_its_program_succeeds(cli: Cli, tmp_path: Path) -> None:
@@ -60,6 +60,68 @@ def test_a_program_that_does_not_exist(cli: Cli) -> None:
     said = cli("work", "w5", "g", "--drain", "--", "/absent")
     assert (said.code, said.err) == (2, "ayder: /absent: No such file or directory\n")
     assert cli("work", "w5", "g").code == 2
+    assert attempts(cli, "w5") == [1]
+
+
+def attempts(cli, topic):
+    """Return the attempt number with which each available record is delivered next."""
+    return [one["attempt"] for one in cli("api", "POST", f"/broker/queue/{topic}/g/receive?limit=9").documents[0]["messages"]]
+
+
+def test_a_key_may_contain_any_bytes(cli, tmp_path):
+    cli("produce", "w8", "--json", '{"key_b64":"YQD/","value":"x"}')
+    script = f'printf "%s %s" "$AYDER_KEY" "$AYDER_KEY_B64" > {tmp_path}/key'
+    assert cli("work", "w8", "g", "-n", "1", "--", "sh", "-c", script).code == 0
+    assert (tmp_path / "key").read_bytes() == b"a\\x00\xff YQD/"
+
+
+def test_a_record_that_arrives_after_a_signal_is_released(cli, tmp_path, monkeypatch):
+    receive = work._Workers._receive
+
+    def signalled(workers, worker):
+        workers._supervisor.stopped_by = signal.SIGTERM
+        return receive(workers, worker)
+
+    cli("produce", "w9", "x")
+    monkeypatch.setattr(work._Workers, "_receive", signalled)
+    assert cli("work", "w9", "g", "--", "touch", str(tmp_path / "started")).code == 0
+    assert not (tmp_path / "started").exists() and attempts(cli, "w9") == [1]
+
+
+def test_a_worker_outlasts_an_outage_and_an_incomplete_scan(cli, monkeypatch):
+    cli("produce", "w10", "-p", "0", "a", "b", "c")
+    ask, script = Node.json, []
+
+    def scripted(node, call, timeout_s=None):
+        step = script.pop(0) if script else None
+        if isinstance(step, Exception):
+            raise step
+        return step or ask(node, call, timeout_s)
+
+    monkeypatch.setattr(Node, "json", scripted)
+    monkeypatch.setattr(work, "_POLL_S", 0.01)
+    script += [None, Unavailable("down"), None, OutcomeUnknown("down"), Unavailable("down")]
+    assert cli("work", "w10", "g", "-n", "2", "--", "true").err.endswith("2 records done, 0 failed\n")
+    script += [{"messages": [], "incomplete": True}]
+    assert cli("work", "w10", "g", "--drain", "--", "true").err == "ayder: 1 record done, 0 failed\n"
+
+
+def test_a_worker_gives_up_its_partitions(cli):
+    cli("produce", "w11", "-p", "0", "a", "b")
+    assert cli("api", "PUT", "/broker/queue/w11/g", "-d", '{"order":"partition"}').code == 0
+    assert cli("work", "w11", "g", "-n", "1", "--", "true").code == 0
+    other = cli("api", "POST", "/broker/queue/w11/g/receive?worker=other").documents[0]
+    assert [one["value"] for one in other["messages"]] == ["b"]
+
+
+def test_a_closed_output_pipe_stops_the_worker(cli):
+    cli("produce", "w12", "-p", "0", "a", "b")
+    command = [sys.executable, "-m", "ayder", "work", "w12", "g", "--", "yes"]
+    with subprocess.Popen(command, cwd=ROOT, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as worker:
+        assert worker.stdout.readline() == b"y\n"
+        worker.stdout.close()
+        assert worker.wait(30) == 0
+    assert attempts(cli, "w12") == [1, 1]
 
 
 def test_a_script_with_windows_line_endings(cli: Cli, tmp_path: Path) -> None:

@@ -29,7 +29,7 @@ def lines_of(path: Path, data: bytes, most: int, linger_s: float | None = None) 
 
 def test_batches_are_split_by_count(tmp_path: Path) -> None:
     found = lines_of(tmp_path / "in", b"a\nb\r\n\n c \nlast", 2)
-    assert found == [Batch([b"a", b"b"], 1), Batch([b" c ", b"last"], 3)]
+    assert found == [Batch([b"a", b"b"], 1), Batch([b" c ", b"last"], 3, is_unterminated=True)]
     assert lines_of(tmp_path / "in", b"\n\n", 2) == []
 
 
@@ -76,18 +76,57 @@ def test_input_that_only_starts_like_json_is_read_as_lines(tmp_path: Path) -> No
             assert [one.lines for one in input_batches(file.fileno(), 10, None)] == [data.splitlines()]
 
 
-def test_slowly_arriving_objects_are_read_as_lines(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The input may never end, and none of it may be lost."""
-    monkeypatch.setattr(json_input, "_SILENCE_S", 0.0)
+def test_slowly_arriving_objects_are_sent_whole(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The input may never end, and a pause inside an object must not turn it into lines."""
+    monkeypatch.setattr(json_input, "_READ_AHEAD_S", 0.0)
+    monkeypatch.setattr(json_input, "has_input", lambda descriptor, timeout_s: False)
+    monkeypatch.setattr(json_input, "_READ_BYTES", 3)
     read, write = os.pipe()
     os.write(write, b'{\n"a":1\n}\n')
     found = input_batches(read, 1000, 0.0)
-    assert next(found).lines == [b"{", b'"a":1', b"}"]
-    os.write(write, b"{}\n")
-    assert next(found).lines == [b"{}"]
+    assert next(found).lines == [b'{\n"a":1\n}']
+    os.write(write, b'[{"a":2},\n{"a":3}]\n')
     os.close(write)
-    assert list(found) == []
+    assert list(found) == [Batch([b'{"a":2}', b'{"a":3}'], 2)]
     os.close(read)
+
+
+OBJECTS = '{"a":1}\n{"a":"ü"}\n'
+GEOJSON = '{"type":"FeatureCollection","features":[\n{"id":1},\n{"id":2}]}'
+
+
+@pytest.mark.parametrize("is_long", [False, True], ids=["short", "beyond the read-ahead"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16", "utf-16-be"])
+@pytest.mark.parametrize("end", ["\n", "\r\n", "\r"])
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        (OBJECTS, 2),
+        ('[{"a":1},\n{"a":2},\n{"a":3}]\n', 3),
+        ('[{"a":1},\n{"a":2}]\n[{"a":3}]\n[]\n', 3),
+        ('{"a":1,\n "b":2}\n', 1),
+        (GEOJSON, 1),
+        (INDENTED.decode(), 2),
+    ],
+    ids=["lines", "sqlite3", "several arrays", "object", "GeoJSON", "indented"],
+)
+def test_a_file_gives_the_same_records_as_over_http(text, count, end, encoding, is_long, tmp_path, monkeypatch):
+    if is_long:
+        monkeypatch.setattr(json_input, "_READ_AHEAD_BYTES", 0)
+        monkeypatch.setattr(json_input, "_READ_BYTES", 20)
+    data = text.replace("\n", end).encode(encoding)
+    (tmp_path / "in").write_bytes(data)
+    with (tmp_path / "in").open("rb") as file:
+        found = [one for batch in input_batches(file.fileno(), 2, None) for _, one in stored(*encode(batch, RecordForm()))]
+    assert found == split_lines(data, 100, b"application/json").each() == split_lines(data, 100).each()
+    assert len([json.loads(one) for one in found]) == count
+
+
+@pytest.mark.parametrize("data", [GEOJSON[:-2], INDENTED.decode()[:-9], '[{"a":1},\n{"a":2}', '{\n"a":1\n}\n{\n"a"'])
+def test_a_truncated_document_is_rejected(data, tmp_path):
+    (tmp_path / "in").write_text(data)
+    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="ends in the middle"):
+        next(input_batches(file.fileno(), 1, None))
 
 
 def test_invalid_json_is_rejected_with_its_position(tmp_path: Path) -> None:
@@ -117,6 +156,8 @@ ODD = [
     b"\t",
     b"plain",
     b"}",
+    b'{"a":[',
+    b'{"a":1}]}',
     b"]",
 ]
 

@@ -38,6 +38,8 @@ def json_records(
     except InvalidFile as error:
         raise _invalid_body(error) from None
     if values is not None and content_type == _FORM and text.lstrip().startswith(b"[") and b"\n" not in text.strip():
+        if not values:
+            return None  # like any array that holds no objects, it is a line
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
             "the body is a JSON array on one line, which is ambiguous. Send Content-Type: application/json to store "

@@ -74,8 +74,14 @@ def test_one_array_on_one_line_may_be_one_record() -> None:
     with pytest.raises(AyderError, match="application/json to store each element as a record") as caught:
         values(body, FORM)
     assert caught.value.code is ErrorCode.INVALID_REQUEST
-    for row in (b'["ann",3]', b"[]", b"[1,2]\n[3,4]"):
+    for row in (b'["ann",3]', b"[1,2]\n[3,4]"):
         assert values(row, FORM) == values(row, JSON) == row.split(b"\n")
+
+
+def test_an_empty_json_array_has_no_records() -> None:
+    with pytest.raises(AyderError, match="no records"):
+        values(b"[]", JSON)
+    assert values(b"[]", FORM) == values(b"[]", NDJSON) == [b"[]"]
 
 
 @pytest.mark.parametrize(
@@ -98,13 +104,10 @@ def test_any_other_bytes_are_treated_as_a_line(line: bytes) -> None:
         (b'[\n{"n":1},\n{"n":2,}\n]', "line 3, byte 8: .*trailing comma", 3),
         (b'[\n {\n  "n": NaN\n }\n]', "line 3, byte 8: .*write null", 3),
         (b'{\n  "n": 1,\n}\n', "line 3, byte 1: .*trailing comma", 3),
-        (b'[\n{"n":1},\n{"n":2}', None, None),
+        (b'[\n{"n":1},\n{"n":2}', "line 3, byte 8: the input ends in the middle", 3),
     ],
 )
-def test_json_that_queries_cannot_read_is_rejected_with_its_position(body: bytes, said: str | None, line: int | None) -> None:
-    if said is None:
-        assert len(values(body)) == 3, "an array without an end may be lines of text"
-        return
+def test_json_that_queries_cannot_read_is_rejected_with_its_position(body: bytes, said: str, line: int) -> None:
     with pytest.raises(AyderError, match=said) as caught:
         values(body)
     assert caught.value.details["line"] == line
@@ -156,6 +159,23 @@ async def test_a_csv_file() -> None:
             "city,n",
             "Oslo,1",
         ]
+
+
+async def test_keys_from_a_column_or_field() -> None:
+    async with running() as client:
+        target = "/broker/topics/t/produce-ndjson?partition=0&key_field=id"
+        await client.post(target + "&format=csv", b"id,n\nann,1\n")
+        await client.post(target, b'{"id":1.50}\n{"id":"\\u00fc"}\n')
+        for line in (b'{"n":1}', b'{"id":null}', b'{"id":""}', b'{"id":[1]}', b"text", b'{"id":"%b"}' % (b"x" * 70_000)):
+            assert "record 2" in (await client.post(target, b'{"id":1}\n' + line, ok=400))["message"]
+        page = await client.get("/broker/topics/t/0/records")
+        assert [one["key"] for one in page["messages"]] == ["ann", "1.50", "ü"]
+
+
+def test_a_consumed_record_is_a_valid_typed_record() -> None:
+    line = b'{"offset":7,"partition":1,"key":"k","timestamp_ms":5,"value":"v"}'
+    ((record, partition),) = parse_records(line, max_records=5, max_key_bytes=9, max_headers=9)
+    assert (record.key, record.value, partition) == (b"k", b"v", 1)
 
 
 async def test_a_csv_file_for_a_topic_with_a_schema() -> None:

@@ -1,0 +1,107 @@
+"""``ayder produce --once`` stores each record once, whatever happens to the command or its input."""
+
+import random
+
+import pytest
+
+from ayder.cli.commands.data import produce
+from ayder.cli.parsing.record_input import Batch, RecordForm
+from ayder.cli.remote.session import Node
+from ayder.client import Forbidden, OutcomeUnknown
+
+pytestmark = pytest.mark.usefixtures("node")
+LINES = [b"customer-%d:row %d\n" % (number, number) for number in range(40)]
+
+
+def load(cli, topic, data, *flags):
+    return cli("produce", topic, "--once", "import", "--batch", "7", *flags, stdin=data)
+
+
+def stored(cli, topic):
+    return sorted(cli("consume", topic, "--format", r"%k:%v\n").out.splitlines(keepends=True))
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_a_growing_input_with_failures_at_any_request(seed, cli, monkeypatch):
+    chance, ask, topic = random.Random(seed), Node.json, f"once.{seed}"
+
+    def unreliable(node, call, timeout_s=None):
+        fate = chance.random()
+        if fate < 0.08:
+            raise OutcomeUnknown("the request was lost")
+        response = ask(node, call, timeout_s)
+        if fate < 0.2:
+            raise OutcomeUnknown("the response was lost")
+        return response
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Node, "json", unreliable)
+        codes = {load(cli, topic, b"".join(LINES[:count]), "-K", ":").code for count in sorted(chance.sample(range(40), 10))}
+    assert 3 in codes and codes <= {0, 3}
+    assert load(cli, topic, b"".join(LINES), "-K", ":").code == 0
+    assert stored(cli, topic) == sorted(LINES)
+
+
+def test_a_changed_or_shorter_input_stores_nothing(cli):
+    assert load(cli, "once.changed", b"".join(LINES), "-K", ":").code == 0
+    for lines in ([b"new:row\n", *LINES], LINES[::-1], LINES[1:], [*LINES[:-1], LINES[-1][:-1] + b"0\n"]):
+        assert load(cli, "once.changed", b"".join(lines), "-K", ":").code == 1
+    assert load(cli, "once.changed", b"".join(LINES), "-K", "-").code == 1
+    assert stored(cli, "once.changed") == sorted(LINES)
+
+
+def test_a_line_that_was_cut_off_is_stored_whole_by_the_rerun(cli):
+    assert load(cli, "once.cut", b"one\ntw", "-p", "0").code == 0
+    assert "record 2 was cut off" in load(cli, "once.cut", b"one\ntwo\nthree", "-p", "0").err
+    assert load(cli, "once.cut", b"one\ntwo\nthree\nfour\n", "-p", "0").code == 0
+    assert cli("consume", "once.cut").lines == ["one", "tw", "two", "three", "four"]
+
+
+def test_unfinished_json_is_left_for_the_rerun(cli):
+    assert load(cli, "once.json", b'{"n":1}\n{"n":', "-p", "0").code == 2
+    assert load(cli, "once.json", b'{"n":1}\n{"n":2}', "-p", "0").code == 0
+    assert cli("consume", "once.json").lines == ['{"n":1}', '{"n":2}']
+
+
+def test_a_rejected_line_may_be_corrected(cli):
+    good = b'{"value":"a"}\n' * 8
+    assert load(cli, "once.fixed", good + b'{"valve":"b"}\n', "--json", "-p", "0").code == 1
+    assert load(cli, "once.fixed", good + b'{"value":"b"}\n', "--json", "-p", "0").code == 0
+    assert cli("consume", "once.fixed").lines == ["a"] * 8 + ["b"]
+
+
+def test_a_deleted_topic_is_loaded_again(cli):
+    for _ in range(2):
+        cli("topic", "rm", "once.deleted")
+        cli("topic", "new", "once.deleted")
+        assert load(cli, "once.deleted", b"".join(LINES), "-K", ":").code == 0
+        assert stored(cli, "once.deleted") == sorted(LINES)
+
+
+def test_only_one_of_two_concurrent_runs_continues(cli, monkeypatch):
+    def overtaken(options, form: RecordForm):
+        yield Batch([b"a"], 1)
+        monkeypatch.setattr(produce, "_batches", batches)
+        assert load(cli, "once.twice", b"a\nb\nc\n", "-p", "0").code == 0
+        yield Batch([b"b"], 2)
+
+    batches = produce._batches
+    monkeypatch.setattr(produce, "_batches", overtaken)
+    assert "another run" in load(cli, "once.twice", b"", "-p", "0").err
+    assert cli("consume", "once.twice").lines == ["a", "b", "c"]
+
+
+def test_without_the_kv_scope_idempotency_keys_still_protect_a_rerun(cli, monkeypatch):
+    ask = Node.json
+
+    def produce_only(node, call, timeout_s=None):
+        if call.path.startswith("/kv/"):
+            raise Forbidden("no scope", code="forbidden")
+        return ask(node, call, timeout_s)
+
+    with monkeypatch.context() as patched:
+        patched.setattr(Node, "json", produce_only)
+        assert "kv:ayder-once" in load(cli, "once.scope", b"".join(LINES[:14]), "-K", ":").err
+        assert load(cli, "once.scope", b"".join(LINES[:21]), "-K", ":").code == 0
+    assert load(cli, "once.scope", b"".join(LINES), "-K", ":").code == 0
+    assert stored(cli, "once.scope") == sorted(LINES)
