@@ -108,9 +108,7 @@ def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads
         if reads_json and (records := records_of(text)) is not None:
             yield from _cut(records, limit)
             return
-        found = list(_cut(_without_marks(line.removesuffix(b"\r") for line in text.split(b"\n")), limit))
-        yield from found[:-1]
-        yield from (last._replace(is_unterminated=not text.endswith((b"\n", b"\r"))) for last in found[-1:])
+        yield from _ending_like(text, _cut(_without_marks(line.removesuffix(b"\r") for line in text.split(b"\n")), limit))
         return
     for batch in batches(descriptor, limit, linger_s, data):
         lines = batch.lines if all(map(bytes.isascii, batch.lines)) else list(_without_marks(batch.lines))
@@ -186,7 +184,16 @@ def csv_batches(data: bytes, limit: int, decimals: Decimals | None) -> Iterator[
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
         raise InvalidCsv(f"cannot read the input as CSV: {said}") from None
-    return _cut(rows, limit)
+    return _ending_like(data, _cut(rows, limit))
+
+
+def _ending_like(text: bytes, found: Iterator[Batch]) -> Iterator[Batch]:
+    """Yield the batches of a text, marking the last one if the text does not end with a line break."""
+    batch = next(found, None)
+    while batch is not None:
+        following = next(found, None)
+        yield batch._replace(is_unterminated=following is None and not text.endswith((b"\n", b"\r", b"\n\0")))
+        batch = following
 
 
 def _cut(rows: Iterable[bytes], limit: int) -> Iterator[Batch]:

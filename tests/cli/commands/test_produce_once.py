@@ -57,6 +57,14 @@ def test_a_line_that_was_cut_off_is_stored_whole_by_the_rerun(cli):
     assert cli("consume", "once.cut").lines == ["one", "tw", "two", "three", "four"]
 
 
+@pytest.mark.parametrize(("cut", "fragment"), [(b"b,2", '{"id":"b","n":2}'), (b"b,", '{"id":"b","n":null}')])
+def test_a_csv_row_that_was_cut_off_is_stored_whole_by_the_rerun(cut, fragment, cli):
+    topic = f"once.csv{len(cut)}"
+    assert load(cli, topic, b"id,n\na,1\n" + cut, "--csv", "-p", "0").code == 0
+    assert "record 2 was cut off" in load(cli, topic, b"id,n\na,1\nb,25\n", "--csv", "-p", "0").err
+    assert cli("consume", topic).lines == ['{"id":"a","n":1}', fragment, '{"id":"b","n":25}']
+
+
 def test_unfinished_json_is_left_for_the_rerun(cli):
     assert load(cli, "once.json", b'{"n":1}\n{"n":', "-p", "0").code == 2
     assert load(cli, "once.json", b'{"n":1}\n{"n":2}', "-p", "0").code == 0

@@ -181,7 +181,7 @@ class _Sender:
 
     def _open_journal(self) -> Journal | None:
         try:
-            return Journal(self._node, self._options.topic, self._options.once, self._form)
+            return Journal(self._node, self._options.topic, self._options.once, self._form, is_csv=self._options.csv)
         except Forbidden as error:
             if error.code == "unauthorized":
                 raise

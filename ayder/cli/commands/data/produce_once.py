@@ -6,8 +6,8 @@ A rerun repeats the pending request with the same records and idempotency key, s
 
 from __future__ import annotations
 
-import hashlib
 import os
+import re
 from collections.abc import Iterator
 from itertools import chain
 from typing import Final, NamedTuple
@@ -24,6 +24,7 @@ __all__ = ["NAMESPACE", "Journal", "RequestId", "changed_input", "complete_recor
 NAMESPACE: Final = "ayder-once"
 _TTL_MS: Final = 7 * 86_400_000
 """The default of ``topics.idempotency_window_ms``, so that a name is forgotten together with its idempotency keys."""
+_ROW_ENDING: Final = re.compile(rb'(?:null|")?\}\Z')
 
 
 class RequestId(NamedTuple):
@@ -46,13 +47,18 @@ class _State(NamedTuple):
     batch: int = 0
     skipped: int = 0
     fragment: int = 0
-    """The size of the last record if its line was unterminated, and otherwise 0."""
+    """The size of the last record, without ``ending``, if its line was unterminated, and otherwise 0."""
+    ending: str = ""
+    """The JSON syntax that was added after the last cell of an unterminated CSV row."""
 
 
 class Journal:
     """The progress of one ``--once`` name on one topic."""
 
-    def __init__(self, node: Node, topic: str, name: str, form: RecordForm) -> None:
+    def __init__(self, node: Node, topic: str, name: str, form: RecordForm, *, is_csv: bool) -> None:
+        import hashlib  # noqa: PLC0415  (slow to import, and only --once needs it)
+
+        self._is_csv = is_csv
         key = f"{topic} {hashlib.sha256(os.fsencode(name)).hexdigest()[:32]}"
         self._checkpoint = Checkpoint(node, NAMESPACE, key, topic, _TTL_MS)
         loaded = self._checkpoint.loaded
@@ -110,15 +116,18 @@ class Journal:
 
     def _as_sent(self, tail: list[bytes]) -> list[bytes]:
         """Return these records as an earlier run sent them: unchanged, or with the last one cut off."""
-        sent = [*tail[:-1], tail[-1][: self._state.fragment or None]]
+        sent = [*tail[:-1], tail[-1][: self._state.fragment or None] + self._state.ending.encode()]
         if self._digest_with(sent) != self._state.digest:
             raise changed_input(f"in the first {records_text(self._state.records)} or in the options")
         return sent
 
     def begin(self, part: Batch, request: RequestId) -> None:
         """Save that a request is about to be sent, and that all earlier ones are stored."""
-        fragment = len(part.lines[-1]) if part.is_unterminated else 0
-        self._state = _State(self._count + len(part.lines), self._digest_with(part.lines), len(part.lines), *request, fragment)
+        last = part.lines[-1] if part.is_unterminated else b""
+        found = _ROW_ENDING.search(last) if self._is_csv else None
+        ending = found[0].decode() if found else ""
+        count, digest = len(part.lines), self._digest_with(part.lines)
+        self._state = _State(self._count + count, digest, count, *request, len(last) - len(ending), ending)
         self.save()
 
     def stored(self, part: Batch) -> None:
