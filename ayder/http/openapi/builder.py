@@ -166,6 +166,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             *_PRODUCE_QUERY,
             query("format", text("csv: the body is a CSV file, and each row becomes a record")),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
+            query("key_field", text("JSON field or CSV column that holds each record's key")),
         ),
         errors=(*_PRODUCE_ERRORS, _E.INVALID_JSON),
     ),

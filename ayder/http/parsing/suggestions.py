@@ -17,10 +17,10 @@ __all__ = ["PARAMETERS", "is_typo", "suggest_parameters", "suggest_path"]
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding epoch format forward from"
     b" group idempotency_key key lease_ms limit max_bytes offset partition prefix raw_key receipt redirect since sizes skip_lost"
-    b" timeout_ms timing topic ttl_ms values version wait_ms watch worker durable linearizable_timeout_ms".split()
+    b" timeout_ms timing topic ttl_ms key_field values version wait_ms watch worker durable linearizable_timeout_ms".split()
 )
 """All query parameters, followed by those that only the C implementation has. None of them is treated as a typo."""
-_UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key ttl_ms".split())
+_UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
 _MIN_LETTERS: Final = 5
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1

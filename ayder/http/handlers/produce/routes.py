@@ -17,9 +17,10 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.formats.csv_numbers import DECIMALS, Decimals
 from ayder.formats.csv_rows import delimiter_of
+from ayder.formats.record_files import COMPRESSED_MAGIC
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
-from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, parse_records, split_lines
+from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, keyed_records, parse_records, split_lines
 from ayder.http.handlers.produce.options import (
     ProduceHead,
     by_partition,
@@ -32,7 +33,7 @@ from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatc
 from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
 from ayder.http.handlers.produce.submission import Submission, choose_partition, require_no_epoch
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
-from ayder.http.parsing.params import Query
+from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
@@ -42,8 +43,6 @@ from ayder.model.work_meter import WorkMeter
 __all__ = ["ROUTES"]
 
 _TYPED_RECORDS = b"application/vnd.ayder.records+ndjson"
-_COMPRESSED_MAGIC = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
-"""Magic numbers of gzip and zstd files. Without this check, such a body would be split at every byte that happens to be LF."""
 _LARGE_TYPED_BYTES = 256 << 10
 _LARGE_LINES_BYTES = 1 << 20
 """Body size above which lines are always parsed in a thread. Smaller bodies move to one only if they are slow to parse."""
@@ -110,21 +109,26 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
     content_type = (request.header(b"content-type") or b"").split(b";")[0].strip().lower()
     head = produce_head(context, request, parameters[0])
     topics = context.config.topics
-    if request.body.startswith(_COMPRESSED_MAGIC):
+    if request.body.startswith(COMPRESSED_MAGIC):
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
             "the body is a compressed file, not lines of text; decompress it, or send a gzip file with Content-Encoding: gzip",
             parameter="body",
         )
+    key_field = Query(request.query).text("key_field") if b"key_field=" in request.query else ""
     if b"format=" in request.query and (query := Query(request.query)).text("format").lower() == "csv":
         decimals = cast("Decimals | None", query.text("decimal", choices=DECIMALS) or None)
-        return Work(partial(_produce_csv, context, request, head, decimals))
+        return Work(partial(_produce_csv, context, request, head, decimals, key_field))
     if content_type != _TYPED_RECORDS:
         split = partial(split_lines, request.body, topics.max_batch_records, content_type)
+        if key_field:
+            return Work(partial(_produce_keyed, context, request, head, split, key_field))
         lines = parse_if_quick(split) if len(request.body) <= _LARGE_LINES_BYTES else None
         if lines is None:
             return Work(partial(_produce_many_lines, context, request, head, split))
         return _LinesSubmission(context, request, head, lines).respond(head.options.partition)
+    if key_field:
+        raise invalid("key_field", 'does not apply to typed records; set "key" in each line instead')
 
     def parse(meter: WorkMeter) -> list[TypedRecord]:
         return parse_records(
@@ -142,10 +146,14 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _produce_large(
-    context: Context, request: Request, head: ProduceHead, parse: Callable[[WorkMeter], list[TypedRecord]]
+    context: Context,
+    request: Request,
+    head: ProduceHead,
+    parse: Callable[[WorkMeter], list[TypedRecord]],
+    threads: trio.CapacityLimiter = Threads.PARSING,
 ) -> Response:
     """Produce a typed batch that is parsed and encoded in a thread."""
-    records = await parse_in_thread(parse, request.reservation)
+    records = await parse_in_thread(parse, request.reservation, threads)
     require_ready(context)
     submission = _TypedSubmission(context, request, head, records)
     topic = context.broker.state.catalogue.by_name.get(head.topic)
@@ -169,10 +177,30 @@ async def _produce_many_lines(
     return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
 
 
-async def _produce_csv(context: Context, request: Request, head: ProduceHead, decimals: Decimals | None) -> Response:
+async def _produce_keyed(
+    context: Context,
+    request: Request,
+    head: ProduceHead,
+    split: Callable[[WorkMeter], Lines],
+    key_field: str,
+    threads: trio.CapacityLimiter = Threads.PARSING,
+) -> Response:
+    """Produce a file's records with the keys in their field ``key_field``, which makes them a typed batch."""
+
+    def parse(meter: WorkMeter) -> list[TypedRecord]:
+        return keyed_records(split(meter), key_field, context.config.topics.max_key_bytes, meter)
+
+    return await _produce_large(context, request, head, parse, threads)
+
+
+async def _produce_csv(
+    context: Context, request: Request, head: ProduceHead, decimals: Decimals | None, key_field: str
+) -> Response:
     """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
     config = context.config
     convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    if key_field:
+        return await _produce_keyed(context, request, head, convert, key_field, Threads.CSV)
     return await _produce_many_lines(context, request, head, convert, Threads.CSV)
 
 
