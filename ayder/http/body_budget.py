@@ -5,12 +5,17 @@ bytes, re-encoded text, parsed records) counts from the moment it is produced un
 
 One request may exceed the limit while all others together use at most an eighth of it. Otherwise a request that expands to more
 than the whole budget would get a retryable 503 forever. Other limits bound the size of a single request.
+
+Public endpoints, such as webhooks, read a body before they know its sender. Their bodies get only a quarter of the budget, so
+that unauthenticated clients cannot shut out the others.
 """
 
 from __future__ import annotations
 
 import threading
 
+from ayder.http.messages import Request
+from ayder.http.router import Match
 from ayder.model.errors import AyderError, ErrorCode
 
 __all__ = ["BodyBudget", "Reservation"]
@@ -23,6 +28,19 @@ class BodyBudget:
         self.limit = limit
         self.held = 0
         self._lock = threading.Lock()
+        self._public: BodyBudget | None = None
+
+    def for_request(self, request: Request) -> BodyBudget:
+        """Return the budget that a routed request's body counts against."""
+        if not isinstance(request.route, Match) or request.route.route.scope is not None:
+            return self
+        if self._public is None:
+            self._public = _Share(self)
+        return self._public
+
+    def fits(self, size: int, own: int) -> bool:
+        """Return whether a request that holds ``own`` bytes may receive ``size`` more."""
+        return self.held + size <= self.limit
 
     def add(self, size: int) -> None:
         """Count bytes that are already in memory; a negative size releases them."""
@@ -39,6 +57,29 @@ class BodyBudget:
                 return False
             self.held += size
             return True
+
+
+class _Share(BodyBudget):
+    """A part of another budget. A body that is larger than the share is accepted while it is the only one."""
+
+    def __init__(self, whole: BodyBudget) -> None:
+        super().__init__(whole.limit // 4)
+        self._whole = whole
+
+    def fits(self, size: int, own: int) -> bool:
+        return (self.held + size <= self.limit or self.held == own) and self._whole.fits(size, own)
+
+    def add(self, size: int) -> None:
+        super().add(size)
+        self._whole.add(size)
+
+    def try_add(self, size: int, own: int) -> bool:
+        if not super().try_add(size, own):
+            return False
+        if self._whole.try_add(size, own):
+            return True
+        super().add(-size)
+        return False
 
 
 class Reservation:

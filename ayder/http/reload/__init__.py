@@ -1,1 +1,1 @@
-"""Reloads tokens and TLS certificates while the node is running."""
+"""Reloads tokens, TLS certificates and webhooks while the node is running."""

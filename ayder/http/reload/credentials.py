@@ -1,4 +1,4 @@
-"""Reloads tokens and certificates while the node runs, whenever their files change.
+"""Reloads tokens, certificates and other credentials while the node runs, whenever their files change.
 
 Every few seconds, and immediately on request, a worker thread calls ``stat`` on each credential's files. If any has changed,
 the credential is read and validated as a whole, then applied atomically on the event loop. The old credential stays in effect
@@ -34,6 +34,7 @@ POLL_INTERVAL_S: Final = 5.0
 _EXPIRY_WARNING_S: Final = 7 * 86_400
 """A warning is reported when a certificate expires within this number of seconds."""
 _MAX_CERTIFICATE_CHARACTERS: Final = 1 << 20
+_RELOADED: Final = ("auth.tokens", "auth.anonymous_scopes", "webhooks.in", "webhooks.out")
 
 
 class Credential(ABC):
@@ -50,6 +51,15 @@ class Credential(ABC):
     def files(self) -> Sequence[str]:
         """The paths of the credential's files; empty if the credential is not in use yet."""
 
+    @property
+    def in_use(self) -> bool:
+        """Whether there is anything to reload."""
+        return bool(self.files)
+
+    def invalidate(self) -> None:
+        """Make the next check read the files even if they have not changed."""
+        self._seen = None
+
     @abstractmethod
     def read(self) -> Callable[[], bool]:
         """Read and validate the files, or raise an exception that explains why they are unusable. Runs in a worker thread.
@@ -63,7 +73,7 @@ class Credential(ABC):
 
     async def check(self) -> None:
         """Reload the files if they have changed, or if the last reload failed."""
-        if not self.files:
+        if not self.in_use:
             return
         present = await trio.to_thread.run_sync(_fingerprints, self.files)
         if present == self._seen and not self.error:
@@ -100,24 +110,29 @@ class CredentialReloader:
     def __init__(self, metrics: Metrics) -> None:
         self._parts: list[Credential] = []
         self._poked = trio.Event()
+        self._reads_all = False
         metrics.supply("ayder_renewals_failing", lambda: sum(bool(one.error) for one in self._parts))
 
     def add(self, part: Credential) -> None:
         """Start monitoring a credential."""
         self._parts.append(part)
-        self.poke()
+        self._poked.set()
 
     def warnings(self) -> list[str]:
         """Return the warnings of all credentials, for ``/ready``."""
         return [warning for part in self._parts for warning in part.warnings()]
 
     def poke(self) -> None:
-        """Trigger an immediate check."""
+        """Trigger an immediate check that also reads unchanged files."""
+        self._reads_all = True
         self._poked.set()
 
     async def check(self) -> None:
         """Check every credential once."""
+        reads_all, self._reads_all = self._reads_all, False
         for part in list(self._parts):
+            if reads_all:
+                part.invalidate()
             await part.check()
 
     async def run(self) -> None:
@@ -131,11 +146,15 @@ class CredentialReloader:
 
 # -- tokens -----------------------------------------------------------------------------------------------------------
 class Tokens(Credential):
-    """The configured tokens (or else the generated one) and the anonymous scopes. Other settings need a restart."""
+    """The configured tokens (or else the generated one) and the anonymous scopes.
+
+    This credential reads the settings file. It passes the new settings to ``listeners``, which reload their own parts.
+    """
 
     def __init__(self, config: Config, started_with: StartedWith, authenticator: Authenticator) -> None:
         super().__init__("tokens")
         self._config, self._started_with, self._authenticator = config, started_with, authenticator
+        self.listeners: list[Callable[[Config], None]] = []
 
     @property
     def files(self) -> Sequence[str]:
@@ -146,9 +165,11 @@ class Tokens(Credential):
         return lambda: self._use(found)
 
     def _use(self, found: Config) -> bool:
-        waiting = [path for path in _changed(self._config, found) if path not in ("auth.tokens", "auth.anonymous_scopes")]
+        waiting = [path for path in _changed(self._config, found) if path not in _RELOADED]
         if waiting:
             logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(waiting)})
+        for listener in self.listeners:
+            listener(found)
         return self._authenticator.reload(found.auth, local_only=found.dev_is_local)
 
 

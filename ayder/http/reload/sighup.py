@@ -1,4 +1,4 @@
-"""SIGHUP handling for ``ayder serve``: reload tokens and certificates, or shut down if the terminal was closed.
+"""SIGHUP handling for ``ayder serve``: reload tokens, certificates and webhooks, or shut down if the terminal was closed.
 
 A process that was started with the signal ignored, for example by ``nohup``, keeps ignoring it.
 """

@@ -1,0 +1,113 @@
+"""The ``[webhooks]`` section of the settings. It holds the paths of secret files, never the secrets.
+
+Error messages do not repeat values, because a failed reload is reported by the public ``/ready`` endpoint.
+"""
+
+import re
+from urllib.parse import urlsplit
+
+import attrs
+
+from ayder.config.declaration import count, milliseconds, setting
+from ayder.model.records import NAME, TOPIC_NAME
+
+__all__ = ["HEADER_NAME", "InboundHookConfig", "OutboundHookConfig", "WebhooksConfig"]
+
+HEADER_NAME = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}"
+"""Pattern for an HTTP field name (RFC 9110 section 5.1) that is short enough to name a record header."""
+
+_MAX_HOOKS = 1000
+_MAX_SECRETS = 4
+_NEVER_KEPT = re.compile(r"(proxy-)?authorization|(set-)?cookie|ayder-.*", re.IGNORECASE)
+_ORIGIN = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(?=[/?]|\Z)")
+
+
+def _hook_name(value: str) -> str | None:
+    return None if re.fullmatch(NAME, value) else f"must match {NAME}"
+
+
+def _topic_or_group(value: str) -> str | None:
+    return None if re.fullmatch(TOPIC_NAME, value) else f"must match {TOPIC_NAME}"
+
+
+def _secret_files(paths: tuple[str, ...]) -> str | None:
+    if any(path.startswith("whsec_") for path in paths):
+        return "must list the paths of files, not secrets; write the secret to a file"
+    return None if 0 < len(paths) <= _MAX_SECRETS and all(paths) else f"must list 1 to {_MAX_SECRETS} paths"
+
+
+def _kept_headers(names: tuple[str, ...]) -> str | None:
+    if not all(re.fullmatch(HEADER_NAME, name) for name in names):
+        return "must list HTTP header names"
+    return "must not list credentials, cookies or ayder-* headers" if any(map(_NEVER_KEPT.fullmatch, names)) else None
+
+
+def _receiver_url(value: str) -> str | None:
+    if re.match(r"https?://[^/?]*@", value):
+        return "must not contain a user name or password; use authorization_file"
+    origin = _ORIGIN.match(value)
+    if origin is None or not re.fullmatch(r"[!-~]+", value) or "#" in value:
+        return "must have the form http[s]://HOST[:PORT]/PATH, with spaces and non-ASCII characters percent-encoded"
+    try:
+        is_valid = urlsplit(value).port != 0
+    except ValueError:
+        is_valid = False
+    return None if is_valid else "has an invalid host or port"
+
+
+@attrs.frozen(kw_only=True)
+class InboundHookConfig:
+    """An endpoint, `POST /hooks/NAME`, that verifies a sender's requests and appends them to a topic."""
+
+    name: str = setting(attrs.NOTHING, "name of the hook in its URL", check=_hook_name)
+    topic: str = setting(attrs.NOTHING, "topic that receives the events", check=_topic_or_group)
+    scheme: str = setting(attrs.NOTHING, "how requests are authenticated", one_of=("github", "stripe", "standard", "url"))
+    secret_files: tuple[str, ...] = setting(
+        attrs.NOTHING, "files with one secret each; a request may use any of the secrets", check=_secret_files
+    )
+    keep_headers: tuple[str, ...] = setting((), "additional request headers to store as record headers", check=_kept_headers)
+
+
+@attrs.frozen(kw_only=True)
+class OutboundHookConfig:
+    """A queue whose records the leader sends to a URL, signed according to Standard Webhooks."""
+
+    topic: str = setting(attrs.NOTHING, "topic to deliver", check=_topic_or_group)
+    group: str = setting(attrs.NOTHING, "group of the queue that tracks the deliveries", check=_topic_or_group)
+    url: str = setting(attrs.NOTHING, "URL that receives one POST request per record", check=_receiver_url, shown=False)
+    secret_files: tuple[str, ...] = setting(
+        attrs.NOTHING, "files with one secret each; every request is signed with all of the secrets", check=_secret_files
+    )
+    authorization_file: str = setting("", "file with the value of an `Authorization` header to send")
+    concurrency: int = count(8, "maximum requests in progress", at_most=256)
+    timeout_ms: int = milliseconds(15_000, "time allowed for one request, including connecting", at_most=600_000)
+
+    @property
+    def origin(self) -> str:
+        """The URL's scheme, host and port. Only this part is ever shown, because a path or query may hold a secret."""
+        parts = urlsplit(self.url)
+        return f"{parts.scheme}://{parts.netloc}"
+
+
+def _inbound(hooks: tuple[InboundHookConfig, ...]) -> str | None:
+    if len(hooks) > _MAX_HOOKS:
+        return f"must have at most {_MAX_HOOKS} entries"
+    return "two entries have the same name" if len({hook.name for hook in hooks}) < len(hooks) else None
+
+
+def _outbound(hooks: tuple[OutboundHookConfig, ...]) -> str | None:
+    if len(hooks) > _MAX_HOOKS:
+        return f"must have at most {_MAX_HOOKS} entries"
+    is_shared = len({(hook.topic, hook.group) for hook in hooks}) < len(hooks)
+    return "two entries have the same topic and group; give each URL its own group" if is_shared else None
+
+
+@attrs.frozen(kw_only=True)
+class WebhooksConfig:
+    """Inbound and outbound [webhooks](../guides/webhooks.md). Give every node the same entries; they are reloaded like tokens."""
+
+    in_: tuple[InboundHookConfig, ...] = setting((), "inbound hooks, one table each", check=_inbound)
+    out: tuple[OutboundHookConfig, ...] = setting((), "outbound hooks, one table each", check=_outbound)
+
+
+setattr(WebhooksConfig, "in", property(lambda config: config.in_))  # generic code reads a setting by its name in the file

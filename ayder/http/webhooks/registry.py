@@ -1,0 +1,194 @@
+"""A node's webhooks: their current settings, their counters, and the deliveries that run while the node leads."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.broker.rocket_topics import ROCKET
+from ayder.http.webhooks.delivery import Delivery
+from ayder.http.webhooks.secret_files import Hooks, InboundHook, OutboundHook
+from ayder.node.node import Node
+
+__all__ = ["Inbound", "Webhooks"]
+
+_INTERVAL_S: Final = 1.0
+_STOP_S: Final = 3.0
+_ALWAYS_KEPT: Final = frozenset((b"content-type", b"x-github-delivery", b"x-github-event"))
+_FAILING: Final = ("down", "gone", "error")
+
+
+@attrs.define(eq=False)
+class Inbound:
+    """An inbound hook, with this node's counts of accepted events by result and of rejected requests by reason."""
+
+    hook: InboundHook
+    accepted: Counter[str] = attrs.Factory(lambda: Counter(stored=0, duplicate=0))
+    rejected: Counter[str] = attrs.Factory(Counter)
+    kept_headers: frozenset[bytes] = attrs.field(init=False)
+
+    def __attrs_post_init__(self) -> None:
+        self.kept_headers = _ALWAYS_KEPT | {name.lower().encode() for name in self.hook.config.keep_headers}
+
+
+class Webhooks:
+    """The hooks of one node. The caller must start ``run`` as a task."""
+
+    def __init__(self, node: Node, hooks: Hooks) -> None:
+        self._node = node
+        self._hooks = Hooks()
+        self.inbound: dict[str, Inbound] = {}
+        self._counts: dict[tuple[str, str], Counter[str]] = {}
+        self._deliveries: dict[tuple[str, str], Delivery] = {}
+        self._changed = trio.Event()
+        self._is_stopping = False
+        self.use(hooks)
+        node.standing_listeners.append(self._poke)
+        node.driver.answerable_listeners.append(self._poke)
+        node.warning_sources.append(self.warnings)
+        self._supply_metrics()
+
+    def use(self, hooks: Hooks) -> bool:
+        """Replace all hooks and resume deliveries that a 410 has stopped. Return whether any hook changed."""
+        is_changed, self._hooks = hooks != self._hooks, hooks
+        self.inbound = {
+            name: attrs.evolve(self.inbound[name], hook=hook) if name in self.inbound else Inbound(hook)
+            for name, hook in hooks.inbound.items()
+        }
+        self._counts = {key: self._counts.get(key) or Counter(delivered=0, failed=0) for key in hooks.outbound}
+        for delivery in self._deliveries.values():
+            if delivery.health.is_gone:
+                delivery.stop()
+        self._poke()
+        return is_changed
+
+    # -- deliveries -----------------------------------------------------------------------------------------------
+    async def run(self) -> None:
+        """Start and stop deliveries as the settings and the node's role change, until cancelled."""
+        async with trio.open_nursery() as nursery:
+            while True:
+                self._changed = trio.Event()
+                self._reconcile(nursery)
+                with trio.move_on_after(_INTERVAL_S if self._hooks.outbound else float("inf")):
+                    await self._changed.wait()
+
+    async def stop(self) -> None:
+        """Stop all deliveries and wait until they have settled their leases, which only a leader can do."""
+        self._is_stopping = True
+        for delivery in self._deliveries.values():
+            delivery.stop()
+        with trio.move_on_after(_STOP_S):
+            while self._deliveries:
+                await trio.sleep(0.01)
+
+    def _poke(self) -> None:
+        self._changed.set()
+
+    def _reconcile(self, nursery: trio.Nursery) -> None:
+        node = self._node
+        is_serving = node.driver.ready and not (self._is_stopping or node.broker.shutting_down)
+        wanted = self._hooks.outbound if is_serving else {}
+        for key, delivery in self._deliveries.items():
+            delivery.close_idle_connections()
+            if wanted.get(key) != delivery.hook or delivery.term != node.driver.consensus.current_term:
+                delivery.stop()
+        for key, hook in wanted.items():
+            node.group_reads(hook.config.group)  # also during an outage, or the queue could be deleted as idle
+            if key not in self._deliveries:
+                self._deliveries[key] = Delivery(node, hook, self._counts[key])
+                nursery.start_soon(self._deliver, key)
+
+    async def _deliver(self, key: tuple[str, str]) -> None:
+        try:
+            await self._deliveries[key].run()
+        finally:
+            del self._deliveries[key]
+            self._poke()
+
+    # -- status ---------------------------------------------------------------------------------------------------
+    def status(self) -> dict[str, object]:
+        """Return the JSON fields that describe all hooks."""
+        return {
+            "node_id": self._node.config.raft.node_id,
+            "in": [self._inbound_status(inbound) for inbound in self.inbound.values()],
+            "out": [self._outbound_status(hook) for hook in self._hooks.outbound.values()],
+        }
+
+    def queue_status(self, topic: str, group: str) -> dict[str, object]:
+        """Return the field that a queue's description gains if the queue is delivered to a URL."""
+        return {"webhook": self._delivery_status((topic, group))} if (topic, group) in self._hooks.outbound else {}
+
+    def _inbound_status(self, inbound: Inbound) -> dict[str, object]:
+        config = inbound.hook.config
+        counts = {"stored": inbound.accepted["stored"], "duplicates": inbound.accepted["duplicate"], "rejected": inbound.rejected}
+        return {
+            "name": config.name,
+            "topic": config.topic,
+            "scheme": config.scheme,
+            **counts,
+            "error": self._topic_error(inbound),
+        }
+
+    def _topic_error(self, inbound: Inbound) -> str | None:
+        topic = self._node.broker.state.catalogue.by_name.get(inbound.hook.config.topic)
+        if topic is None:
+            return None if self._node.config.topics.auto_create else "the topic does not exist, and topics.auto_create is off"
+        return "the topic is a rocket topic, which is not durable" if topic.storage == ROCKET else None
+
+    def _outbound_status(self, hook: OutboundHook) -> dict[str, object]:
+        config, state = hook.config, self._node.broker.state
+        topic = state.catalogue.by_name.get(config.topic)
+        queue = None if topic is None else self._node.queues.find(topic, config.group)
+        pending = 0
+        if topic is not None and queue is not None:
+            for partition in topic.partitions:
+                records = queue.in_flight[partition.uid]
+                pending += max(0, partition.next_offset - records.frontier) + records.size
+        queued = {"pending": pending, "dead": 0 if queue is None else queue.dead}
+        names = {"topic": config.topic, "group": config.group, "receiver": config.origin}
+        return {**names, **queued, **self._delivery_status((config.topic, config.group))}
+
+    def _delivery_status(self, key: tuple[str, str]) -> dict[str, object]:
+        delivery = self._deliveries.get(key)
+        last = None if delivery is None else delivery.health.last
+        error = "" if delivery is None else delivery.problem or ("" if last is None else last.error)
+        last_status = None if last is None else last.status
+        return {"state": self._state(key), **self._counts[key], "last_status": last_status, "last_error": error or None}
+
+    def _state(self, key: tuple[str, str]) -> str:
+        delivery = self._deliveries.get(key)
+        if delivery is None or not self._node.driver.ready:
+            return "standby"
+        if key[0] not in self._node.broker.state.catalogue.by_name:
+            return "no_topic"
+        health = delivery.health
+        if delivery.problem or health.is_gone:
+            return "gone" if health.is_gone else "error"
+        return "down" if health.is_down else "retrying" if health.failures else "active"
+
+    def warnings(self) -> Iterator[str]:
+        """Yield the warnings for ``/ready``. Rejected signatures cause none, because anyone can send those."""
+        if failing := sum(self._state(key) in _FAILING for key in self._deliveries):
+            yield f"outbound webhooks that cannot deliver: {failing}; `ayder webhook ls` shows why"
+        if self._node.driver.ready and (failing := sum(self._topic_error(one) is not None for one in self.inbound.values())):
+            yield f"inbound webhooks that cannot store events: {failing}; `ayder webhook ls` shows why"
+
+    def _supply_metrics(self) -> None:
+        supply = self._node.metrics.supply_series
+        supply(
+            "ayder_webhook_events",
+            lambda: {(name, result): n for name, one in self.inbound.items() for result, n in one.accepted.items()},
+        )
+        supply(
+            "ayder_webhook_rejections",
+            lambda: {(name, reason): n for name, one in self.inbound.items() for reason, n in one.rejected.items()},
+        )
+        supply(
+            "ayder_webhook_deliveries",
+            lambda: {(*key, result): n for key, counts in self._counts.items() for result, n in counts.items()},
+        )
+        supply("ayder_webhook_failing", lambda: {key: int(self._state(key) in _FAILING) for key in self._deliveries})

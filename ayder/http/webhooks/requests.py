@@ -1,0 +1,95 @@
+"""Turns a leased record into a signed request, and the receiver's response into a ``Result``."""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from datetime import UTC
+from email.utils import parsedate_to_datetime
+from typing import Final
+
+import attrs
+import msgspec
+
+from ayder.broker.queues.dead_letters import LeasedRecord, leased_records
+from ayder.broker.record_reader import Page
+from ayder.config.webhook_settings import HEADER_NAME
+from ayder.formats.json_depth import nests_too_deeply
+from ayder.http.messages import Response
+from ayder.http.webhooks.receiver_health import MAX_RETRY_AFTER_S, Result
+from ayder.http.webhooks.secret_files import OutboundHook
+from ayder.http.webhooks.signatures import sign
+from ayder.model.records import topic_of
+
+__all__ = ["Event", "event_of", "request_headers", "result_of"]
+
+_SENT_HEADERS: Final = frozenset(("content-type", "traceparent", "tracestate", "x-github-event"))
+_is_field_name = re.compile(HEADER_NAME).fullmatch
+_is_field_value = re.compile(rb"[\t\x20-\x7e\x80-\xff]*").fullmatch
+_decode_raw = msgspec.json.Decoder(msgspec.Raw).decode
+
+
+@attrs.frozen(slots=True)
+class Event:
+    """A leased record, with the ``webhook-id`` that it has in every attempt and on every node."""
+
+    record: LeasedRecord
+    webhook_id: bytes
+
+    @property
+    def range(self) -> tuple[int, int, int, int]:
+        """The record as a range for the queue coordinator."""
+        return self.record.partition, self.record.offset, 1, self.record.lease
+
+
+def event_of(cluster_name: str, page: Page, lease: int) -> Event:
+    """Return the event for a page of one record.
+
+    The timestamp is part of the id because a restored or recreated cluster reuses topic ids and offsets for other records.
+    """
+    (record,), piece = leased_records(page, lease), page.slices[0]
+    own = piece.cached.run.timestamps(piece.first, piece.last)
+    parts = (cluster_name, topic_of(page.uid), record.partition, record.offset, own[0] if own else piece.cached.timestamp_ms)
+    return Event(record, b"msg_" + hashlib.blake2b("/".join(map(str, parts)).encode(), digest_size=16).hexdigest().encode())
+
+
+def request_headers(hook: OutboundHook, event: Event, now_s: int) -> list[tuple[bytes, bytes]]:
+    """Return the headers of one attempt. Record headers can hold any bytes, so those that HTTP cannot carry are omitted."""
+    headers = {b"user-agent": b"ayder"}
+    for name, value in event.record.headers:
+        lower = name.lower()
+        if (lower in _SENT_HEADERS or lower.startswith("ce-")) and _is_field_name(name) and _is_field_value(value):
+            headers.setdefault(lower.encode(), value.strip())
+    if not headers.get(b"content-type"):
+        headers[b"content-type"] = b"application/json" if _is_json(event.record.value) else b"application/octet-stream"
+    if hook.authorization:
+        headers[b"authorization"] = hook.authorization
+    return [*headers.items(), *sign(hook.keys, event.webhook_id, now_s, event.record.value)]
+
+
+def _is_json(value: bytes) -> bool:
+    try:
+        return not nests_too_deeply(value) and _decode_raw(value) is not None
+    except (msgspec.MsgspecError, UnicodeDecodeError):
+        return False
+
+
+def result_of(response: Response, now_s: int) -> Result:
+    """Classify a response. Its body is never quoted, because it may echo the request's credentials."""
+    if 200 <= response.status < 300:
+        return Result(response.status)
+    hint = "; redirects are not followed" if 300 <= response.status < 400 else ""
+    retry_after_s = _retry_after_s(dict(response.headers).get(b"retry-after", b"").decode("latin-1").strip(), now_s)
+    error = f"the receiver responded with {response.status}{hint}"
+    return Result(response.status, error, retry_after_s=min(max(retry_after_s, 0), MAX_RETRY_AFTER_S))
+
+
+def _retry_after_s(value: str, now_s: int) -> float:
+    """Parse a number of seconds or an HTTP date (RFC 9110 section 10.2.3). Return 0 for anything else."""
+    if value.isascii() and value.isdigit():
+        return float(value)
+    try:
+        date = parsedate_to_datetime(value)
+    except (ValueError, OverflowError):
+        return 0
+    return date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now_s

@@ -1,0 +1,119 @@
+"""Reads and validates the secret files of webhooks.
+
+Errors name the setting, not the path or the content: they appear in ``/ready``, and a path may be a misplaced secret.
+"""
+
+from __future__ import annotations
+
+import base64
+import re
+from collections.abc import Callable
+from typing import Final
+
+import attrs
+
+from ayder.config.loading import ConfigError
+from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig, WebhooksConfig
+from ayder.formats.text_encoding import decode_text
+
+__all__ = ["Hooks", "InboundHook", "OutboundHook", "read_hooks", "secret_paths"]
+
+_MAX_FILE_BYTES: Final = 16 << 10
+_MIN_SECRET_BYTES: Final = 16
+
+
+@attrs.frozen
+class InboundHook:
+    """An inbound hook's settings and secrets."""
+
+    config: InboundHookConfig
+    keys: tuple[bytes, ...] = attrs.field(repr=False)
+
+
+@attrs.frozen
+class OutboundHook:
+    """An outbound hook's settings and secrets. ``authorization`` is empty if no such header is sent."""
+
+    config: OutboundHookConfig
+    keys: tuple[bytes, ...] = attrs.field(repr=False)
+    authorization: bytes = attrs.field(repr=False)
+
+
+@attrs.frozen
+class Hooks:
+    """All hooks of a node: inbound ones by name, and outbound ones by topic and group."""
+
+    inbound: dict[str, InboundHook] = attrs.Factory(dict)
+    outbound: dict[tuple[str, str], OutboundHook] = attrs.Factory(dict)
+
+
+def secret_paths(config: WebhooksConfig) -> list[str]:
+    """Return the paths of all files that ``read_hooks`` reads."""
+    inbound = [path for hook in config.in_ for path in hook.secret_files]
+    return inbound + [path for hook in config.out for path in (*hook.secret_files, hook.authorization_file) if path]
+
+
+def read_hooks(config: WebhooksConfig) -> Hooks:
+    """Read the secrets of all hooks. Blocks, and raises ``ConfigError`` with every unusable file."""
+    hooks, mistakes = Hooks(), list[str]()
+
+    def read(setting: str, path: str, parse: Callable[[str], bytes]) -> bytes:
+        try:
+            return parse(_read_line(path))
+        except OSError as error:
+            mistakes.append(f"{setting}: the file cannot be read: {error.strerror}")
+        except ValueError as error:
+            mistakes.append(f"{setting}: {error}")
+        return b""
+
+    def keys(entry: str, paths: tuple[str, ...], scheme: str) -> tuple[bytes, ...]:
+        parse = {"standard": _standard_key, "url": _url_secret}.get(scheme, str.encode)
+        return tuple(read(f"{entry}.secret_files[{number}]", path, parse) for number, path in enumerate(paths))
+
+    for at, inbound in enumerate(config.in_):
+        hooks.inbound[inbound.name] = InboundHook(inbound, keys(f"webhooks.in[{at}]", inbound.secret_files, inbound.scheme))
+    for at, outbound in enumerate(config.out):
+        entry, path = f"webhooks.out[{at}]", outbound.authorization_file
+        authorization = read(f"{entry}.authorization_file", path, _authorization) if path else b""
+        hook = OutboundHook(outbound, keys(entry, outbound.secret_files, "standard"), authorization)
+        hooks.outbound[outbound.topic, outbound.group] = hook
+    if mistakes:
+        raise ConfigError(mistakes)
+    return hooks
+
+
+def _read_line(path: str) -> str:
+    with open(path, "rb") as file:
+        data = file.read(_MAX_FILE_BYTES + 1)
+    try:
+        lines = decode_text(data).strip().splitlines()
+    except ValueError:
+        lines = []
+    if len(lines) != 1 or len(data) > _MAX_FILE_BYTES:
+        raise ValueError(f"the file must contain one line of text, of at most {_MAX_FILE_BYTES} bytes")
+    return lines[0]
+
+
+def _standard_key(secret: str) -> bytes:
+    encoded = secret.removeprefix("whsec_").rstrip("=")
+    try:
+        key = base64.b64decode(encoded + "=" * (-len(encoded) % 4), validate=True)
+    except ValueError:
+        key = b""
+    if len(key) < _MIN_SECRET_BYTES:
+        raise ValueError(f"the secret must be at least {_MIN_SECRET_BYTES} bytes in base64, optionally prefixed with whsec_")
+    return key
+
+
+def _url_secret(secret: str) -> bytes:
+    if len(secret) < _MIN_SECRET_BYTES or not re.fullmatch(r"[A-Za-z0-9._~=+-]+", secret):
+        raise ValueError(
+            f"the secret must have at least {_MIN_SECRET_BYTES} characters, all of them letters, digits or . _ ~ = + -"
+        )
+    return secret.encode()
+
+
+def _authorization(value: str) -> bytes:
+    if not (value.isascii() and value.isprintable()):
+        raise ValueError("the header's value must be printable ASCII, such as Bearer TOKEN")
+    return value.encode()

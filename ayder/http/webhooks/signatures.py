@@ -1,0 +1,141 @@
+"""The signature schemes of GitHub, Stripe and Standard Webhooks, and secret URLs.
+
+Signatures cover the body's bytes as received, and are compared in constant time. If a request has several, one must match;
+those of unknown versions are ignored.
+
+References: https://www.standardwebhooks.com, https://docs.stripe.com/webhooks#verify-manually,
+https://docs.github.com/en/webhooks/using-webhooks/validating-webhook-deliveries
+"""
+
+from __future__ import annotations
+
+import base64
+import hashlib
+import hmac
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Final, NamedTuple
+
+import msgspec
+
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["SCHEMES", "Message", "sign"]
+
+_TOLERANCE_S: Final = 300
+_MAX_TIME_DIGITS: Final = 18
+
+
+class Unverified(AyderError):
+    """A request that does not prove that it comes from the hook's sender. ``reason`` also labels a metric."""
+
+    def __init__(self, reason: str, message: str) -> None:
+        super().__init__(ErrorCode.UNAUTHORIZED, f"{message}; nothing was stored", reason=reason)
+
+
+class Message(NamedTuple):
+    """The parts of a request that the schemes examine. Header names are in lower case."""
+
+    headers: Mapping[bytes, bytes]
+    body: bytes
+    url_secret: bytes
+    now_s: int
+    """Wall-clock time. Log time would be wrong here, because it can lag behind the sender's clock."""
+
+
+def sign(keys: Sequence[bytes], message_id: bytes, now_s: int, body: bytes) -> list[tuple[bytes, bytes]]:
+    """Return the Standard Webhooks headers of a request, with one signature per key."""
+    timestamp = b"%d" % now_s
+    signatures = b" ".join(_standard_signature(key, message_id, timestamp, body) for key in keys)
+    return [(b"webhook-id", message_id), (b"webhook-timestamp", timestamp), (b"webhook-signature", signatures)]
+
+
+def _standard_signature(key: bytes, message_id: bytes, timestamp: bytes, body: bytes) -> bytes:
+    return b"v1," + base64.b64encode(_mac(key, b"%b.%b." % (message_id, timestamp), body))
+
+
+def _mac(key: bytes, prefix: bytes, body: bytes) -> bytes:
+    mac = hmac.new(key, prefix, hashlib.sha256)
+    mac.update(body)
+    return mac.digest()
+
+
+def _header(message: Message, name: bytes) -> bytes:
+    value = message.headers.get(name)
+    if not value:
+        raise Unverified("missing_signature", f"the request has no {name.decode()} header")
+    return value
+
+
+def _require_match(expected: Iterable[bytes], given: Sequence[bytes], what: str = "the signature") -> None:
+    for right in expected:
+        for candidate in given:
+            if hmac.compare_digest(right, candidate):
+                return
+    raise Unverified("bad_signature", f"{what} does not match any secret of this hook")
+
+
+def _require_recent(timestamp: bytes, now_s: int) -> None:
+    if not timestamp.isdigit() or len(timestamp) > _MAX_TIME_DIGITS or abs(int(timestamp) - now_s) > _TOLERANCE_S:
+        raise Unverified("bad_timestamp", f"the timestamp must be a Unix time within {_TOLERANCE_S} seconds of this node's clock")
+
+
+class _Event(msgspec.Struct):
+    """The fields of a JSON body that identify an event."""
+
+    id: str = ""
+    source: object = None
+
+
+_decode_event = msgspec.json.Decoder(_Event).decode
+
+
+def _event(body: bytes) -> _Event:
+    try:
+        return _decode_event(body)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return _Event()
+
+
+def _github(keys: Sequence[bytes], message: Message) -> bytes:
+    given = _header(message, b"x-hub-signature-256").lower().replace(b",", b" ").split()
+    _require_match((b"sha256=" + _mac(key, b"", message.body).hex().encode() for key in keys), given)
+    return message.headers.get(b"x-github-delivery", b"")
+
+
+def _stripe(keys: Sequence[bytes], message: Message) -> bytes:
+    fields = [field.strip().partition(b"=") for field in _header(message, b"stripe-signature").split(b",")]
+    timestamp = next((value for name, _, value in fields if name == b"t"), b"")
+    given = [value.lower() for name, _, value in fields if name == b"v1"]
+    _require_match((_mac(key, timestamp + b".", message.body).hex().encode() for key in keys), given)
+    _require_recent(timestamp, message.now_s)
+    return _event(message.body).id.encode()
+
+
+def _standard(keys: Sequence[bytes], message: Message) -> bytes:
+    # Senders that use Svix, where the standard originated, give the same headers another prefix.
+    prefix = b"svix-" if b"svix-signature" in message.headers and b"webhook-signature" not in message.headers else b"webhook-"
+    given = _header(message, prefix + b"signature").replace(b", ", b" ").split()
+    message_id, timestamp = _header(message, prefix + b"id"), _header(message, prefix + b"timestamp")
+    _require_match((_standard_signature(key, message_id, timestamp, message.body) for key in keys), given)
+    _require_recent(timestamp, message.now_s)
+    return message_id
+
+
+def _url(keys: Sequence[bytes], message: Message) -> bytes:
+    if not message.url_secret:
+        raise Unverified("missing_signature", "the URL must end with the hook's secret")
+    _require_match(keys, (message.url_secret,), "the last segment of the URL")
+    source, event_id = message.headers.get(b"ce-source"), message.headers.get(b"ce-id")
+    if message.headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents+json"):
+        event = _event(message.body)
+        source, event_id = event.source.encode() if isinstance(event.source, str) else None, event.id.encode()
+    return b"%d:%b%b" % (len(source), source, event_id) if source and event_id else b""
+
+
+SCHEMES: Final[dict[str, Callable[[Sequence[bytes], Message], bytes]]] = {
+    "github": _github,
+    "stripe": _stripe,
+    "standard": _standard,
+    "url": _url,
+}
+"""Each scheme's verifier. It returns the delivery id, or ``b""`` if the request has none, and raises ``Unverified``."""

@@ -1,0 +1,29 @@
+"""Declares the labelled metrics whose series a component supplies at each scrape (``Metrics.supply_series``)."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final, NamedTuple
+
+__all__ = ["LABELLED", "LabelledMetric", "Series"]
+
+Series = Mapping[tuple[str, ...], float]
+"""A metric's values by label values."""
+
+
+class LabelledMetric(NamedTuple):
+    """A counter or gauge with labels. The exported name of a counter ends in ``_total``."""
+
+    help: str
+    labels: tuple[str, ...]
+    is_counter: bool = True
+
+
+LABELLED: Final = {
+    "ayder_webhook_events": LabelledMetric("Events accepted by inbound webhooks", ("hook", "result")),
+    "ayder_webhook_rejections": LabelledMetric("Requests to inbound webhooks that got an error", ("hook", "reason")),
+    "ayder_webhook_deliveries": LabelledMetric("Requests of outbound webhooks", ("topic", "group", "result")),
+    "ayder_webhook_failing": LabelledMetric(
+        "1 while an outbound webhook cannot deliver (leader only)", ("topic", "group"), is_counter=False
+    ),
+}

@@ -1,0 +1,46 @@
+"""Webhooks on three nodes in one process: forwarding, elections and a new leader's deliveries."""
+
+from __future__ import annotations
+
+import trio
+
+from ayder.http.webhooks import delivery
+from tests.http.webhooks.hooks import SECRET, inline, receiving, records, secret_file, send, signed
+from tests.support.three_nodes import name_of, three_nodes, until
+
+
+async def test_any_node_accepts_events_and_a_new_leader_continues_to_deliver(tmp_path, monkeypatch):
+    monkeypatch.setattr(delivery, "_LEASE_MARGIN_MS", 0)
+    monkeypatch.setattr(delivery, "_RETRY_S", 0.01)
+    files = [secret_file(tmp_path, "secret", SECRET)]
+    bodies = [b'{"n":%d}' % number for number in range(30)]
+    async with receiving() as receiver:
+        settings = {
+            "webhooks__in": inline(name="a", topic="t", scheme="standard", secret_files=files),
+            "webhooks__out": inline(topic="t", group="g", url=receiver.url, secret_files=files, timeout_ms=500),
+        }
+        async with three_nodes(**settings) as cluster:
+
+            async def send_all(some):
+                clients = list(cluster.clients.values())
+                for number, body in enumerate(some):
+                    reply = await send(clients[number % len(clients)], "/hooks/a", body, signed(body.hex(), body))
+                    assert reply.status == 200, reply
+
+            await send_all(bodies[:10])
+            await until(lambda: len(receiver.calls) >= 10)
+            follower = cluster.followers[0]
+            assert (await send(follower, "/hooks/a", b"{}", signed("x", b"[]"))).status == 401
+            local = await follower.get("/broker/webhooks?consistency=local")
+            assert (local["in"][0]["rejected"], local["out"][0]["state"]) == ({"bad_signature": 1}, "standby")
+            receiver.answer = lambda _call: trio.sleep_forever()
+            await send_all(bodies[10:20])
+            await until(lambda: len(receiver.calls) > 10)
+            await cluster.stop(name_of(cluster.leader))
+            accepted = set(bodies[:10])
+            receiver.answer = lambda call: accepted.add(call.body) or 200
+            await until(lambda: follower.node.driver.consensus.leader_id in (None, *cluster.clients))
+            await send_all(bodies)  # the first of these waits for the election
+            await until(lambda: accepted == set(bodies))
+            assert sorted(one["value"].encode() for one in await records(cluster.leader, "t")) == sorted(bodies)
+    assert len({(call.body, call.headers["webhook-id"]) for call in receiver.calls}) == len(bodies)
