@@ -48,7 +48,7 @@ must '"duplicate":true' "$(github "$(cat "$work/github")")"
 echo "3. an event with a wrong signature is rejected"
 must '"error":"unauthorized"' "$(github guessed)"
 
-echo "4. add an outbound hook; the node reloads its settings within five seconds"
+echo "4. add an outbound hook, and make the node reload its settings now instead of within five seconds"
 cat >>"$work/ayder.toml" <<END
 
 [[webhooks.out]]
@@ -57,6 +57,7 @@ group = "service"
 url = "$url/hooks/service"
 secret_files = ["$work/service"]
 END
+kill -HUP $node
 
 echo "5. the event arrives with a valid signature, a webhook-id and its event type"
 must '"x-github-event":"issues"' "$(call "$url/broker/topics/received/records?from=earliest&wait_ms=30000")"

@@ -70,7 +70,8 @@ def outbound(directory: Path, seconds: float, backlog: int) -> None:
                 count = last["delivered"] - first
                 print(
                     f"outbound, concurrency {concurrency:2}: {count / (time.perf_counter() - started):>6,.0f}/s, "
-                    f"{(node.cpu_s() - cpu_s) * 1e6 / count:.0f} µs of CPU each, {node.rss_mb():.0f} MB, {last['pending']:,} waiting",
+                    f"{(node.cpu_s() - cpu_s) * 1e6 / count:.0f} µs of CPU each, {node.rss_mb():.0f} MB, "
+                    f"{last['pending']:,} waiting",
                     flush=True,
                 )
 

@@ -128,7 +128,7 @@ def test_the_guide(tmp_path, monkeypatch):
         assert re.search(rf"^orders\s+billing\s+{url}\s+active\s+0\s+1\s+0\s+0$", printed, re.MULTILINE), printed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_example():
     assert "5. the event arrives" in shell(f"sh {ROOT}/examples/webhooks/23-webhooks.sh", AYDER=AYDER)
 

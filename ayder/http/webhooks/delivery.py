@@ -63,6 +63,7 @@ class Delivery:
         self.problem = ""
         """Why the queue cannot be read; empty if it can."""
         self.term = node.driver.consensus.current_term
+        self.finished = trio.Event()
         self._node = node
         self._counts = counts
         config = hook.config
@@ -142,7 +143,8 @@ class Delivery:
             if self._may_send(is_probe):  # another request may have failed while this worker was waiting for a record
                 result = await self._send(lease.event)
         finally:
-            with trio.move_on_after(_SETTLE_S, shield=True):
+            # Any other cancellation means that the whole node is ending, and cannot commit anything.
+            with trio.move_on_after(_SETTLE_S, shield=self._is_stopping):
                 await self._settle(lease, result)
 
     def _may_send(self, is_probe: bool) -> bool:

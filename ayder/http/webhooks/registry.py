@@ -79,11 +79,12 @@ class Webhooks:
     async def stop(self) -> None:
         """Stop all deliveries and wait until they have settled their leases, which only a leader can do."""
         self._is_stopping = True
-        for delivery in self._deliveries.values():
+        deliveries = list(self._deliveries.values())
+        for delivery in deliveries:
             delivery.stop()
         with trio.move_on_after(_STOP_S):
-            while self._deliveries:
-                await trio.sleep(0.01)
+            for delivery in deliveries:
+                await delivery.finished.wait()
 
     def _poke(self) -> None:
         self._changed.set()
@@ -106,7 +107,7 @@ class Webhooks:
         try:
             await self._deliveries[key].run()
         finally:
-            del self._deliveries[key]
+            self._deliveries.pop(key).finished.set()
             self._poke()
 
     # -- status ---------------------------------------------------------------------------------------------------

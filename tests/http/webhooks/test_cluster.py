@@ -33,12 +33,13 @@ async def test_any_node_accepts_events_and_a_new_leader_continues_to_deliver(tmp
             assert (await send(follower, "/hooks/a", b"{}", signed("x", b"[]"))).status == 401
             local = await follower.get("/broker/webhooks?consistency=local")
             assert (local["in"][0]["rejected"], local["out"][0]["state"]) == ({"bad_signature": 1}, "standby")
+            await cluster.leader.call("PUT", "/broker/queue/t/g", {"backoff_ms": [0]}, ok=200)
             receiver.answer = lambda _call: trio.sleep_forever()
             await send_all(bodies[10:20])
             await until(lambda: len(receiver.calls) > 10)
-            await cluster.stop(name_of(cluster.leader))
             accepted = set(bodies[:10])
             receiver.answer = lambda call: accepted.add(call.body) or 200
+            await cluster.stop(name_of(cluster.leader))
             await until(lambda: follower.node.driver.consensus.leader_id in (None, *cluster.clients))
             await send_all(bodies)  # the first of these waits for the election
             await until(lambda: accepted == set(bodies))
