@@ -43,7 +43,6 @@ _PROBE_WAIT_MS: Final = 500
 _RETRY_S: Final = 1.0
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
-_SETTLE_S: Final = 2.0
 
 
 @attrs.frozen(slots=True)
@@ -67,19 +66,18 @@ class Delivery:
         self._node = node
         self._counts = counts
         config = hook.config
-        self._pool = ConnectionPool(
-            config.url, client_context, node.driver.poller, connect_timeout_s=config.timeout_ms / 2000
-        )  # a shorter timeout for connecting tells an unreachable receiver from a slow one
+        # Connecting times out first, which tells an unreachable receiver from a slow one.
+        self._pool = ConnectionPool(config.url, client_context, node.driver.poller, connect_timeout_s=config.timeout_ms / 2000)
         self._target = b"/" + config.url[len(config.origin) :].removeprefix("/").encode()
         self._labels = {"topic": config.topic, "group": config.group}
         self._probing = trio.Lock()
-        self._scope = trio.CancelScope()
-        self._waiting: set[trio.CancelScope] = set()
+        self._waits: dict[trio.CancelScope, float] = {}
+        """The waits that ``stop`` cancels, each with its grace period in seconds."""
         self._is_stopping = False
 
     async def run(self) -> None:
         """Deliver records until stopped."""
-        with closing(self._pool), self._scope:
+        with closing(self._pool):
             async with trio.open_nursery() as nursery:
                 for number in range(self.hook.config.concurrency):
                     # The names are the same on every node, so a new leader takes over the workers' partitions at once.
@@ -88,24 +86,23 @@ class Delivery:
     def stop(self) -> None:
         """Lease no more records. Those whose requests do not finish soon return to the queue without using an attempt."""
         self._is_stopping = True
-        self._scope.deadline = min(self._scope.deadline, trio.current_time() + _STOP_GRACE_S)
-        for scope in self._waiting:
-            scope.cancel()
+        for scope, grace_s in self._waits.items():
+            scope.deadline = min(scope.deadline, trio.current_time() + grace_s)
 
     def close_idle_connections(self) -> None:
         """Close the connections that are too old to be reused."""
         self._pool.close_expired()
 
     @contextmanager
-    def _until_stopped(self) -> Iterator[None]:
+    def _until_stopped(self, grace_s: float = 0.0) -> Iterator[None]:
         with trio.CancelScope() as scope:
             if self._is_stopping:
                 scope.cancel()
-            self._waiting.add(scope)
+            self._waits[scope] = grace_s
             try:
                 yield
             finally:
-                self._waiting.remove(scope)
+                del self._waits[scope]
 
     async def _work(self, worker: str) -> None:
         while not self._is_stopping:
@@ -139,13 +136,10 @@ class Delivery:
         if lease is None:
             return
         result = None
-        try:
-            if self._may_send(is_probe):  # another request may have failed while this worker was waiting for a record
+        if self._may_send(is_probe):  # another request may have failed while this worker was waiting for a record
+            with self._until_stopped(_STOP_GRACE_S):
                 result = await self._send(lease.event)
-        finally:
-            # Any other cancellation means that the whole node is ending, and cannot commit anything.
-            with trio.move_on_after(_SETTLE_S, shield=self._is_stopping):
-                await self._settle(lease, result)
+        await self._settle(lease, result)
 
     def _may_send(self, is_probe: bool) -> bool:
         health = self.health
