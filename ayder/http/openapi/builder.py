@@ -16,7 +16,7 @@ import msgspec
 from ayder import __version__
 from ayder.formats.csv_numbers import DECIMALS
 from ayder.http.errors import STATUS
-from ayder.http.handlers import erase, topics, transactions
+from ayder.http.handlers import erase, tickets, topics, transactions
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
@@ -161,9 +161,11 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
-        reply="BatchReceipt", raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson"),
+        reply="BatchReceipt",
+        # Client generators that do not know NDJSON need application/octet-stream, which is read in the same way.
+        raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
         parameters=(
-            *_PRODUCE_QUERY,
+            *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
             query("format", text("csv: the body is a CSV file, and each row becomes a record")),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
         ),
@@ -172,6 +174,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/consume/{topic}/{group}/{partition}"): _READ,
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
+    ("POST", "/tickets"): OperationSpec(
+        reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+    ),
     ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
@@ -429,7 +434,7 @@ def _operation(route: Route, entry: OperationSpec, body_schema: Schema | None) -
     if body_schema is not None:
         operation["requestBody"] = {"required": entry.body_required, "content": {_JSON: {"schema": body_schema}}}
     elif entry.raw_bodies:
-        content: Schema = {kind: {} for kind in entry.raw_bodies}
+        content: Schema = {kind: {"schema": {"type": "string", "format": "binary"}} for kind in entry.raw_bodies}
         operation["requestBody"] = {"required": entry.body_required, "content": content}
     return operation
 
