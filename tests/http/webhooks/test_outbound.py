@@ -15,11 +15,13 @@ import trustme
 from standardwebhooks import Webhook
 
 from ayder.http.messages import Response
+from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
 from ayder.http.upstream.pool import ConnectionPool
 from ayder.http.upstream.trust import client_context
 from ayder.http.webhooks import delivery, receiver_health
 from ayder.http.webhooks.receiver_health import ReceiverHealth, Result
 from ayder.http.webhooks.requests import result_of
+from tests.http.json_schema import matches
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, receiving, records, secret_file, send
 from tests.support.ports import free_ports
 from tests.support.three_nodes import until
@@ -90,6 +92,7 @@ async def test_cloud_events_pass_through_unchanged(tmp_path, out, monkeypatch):
         for body, headers in events.items():
             await send(node.client, f"/hooks/a/{URL_SECRET}", body, headers)
         await until(lambda: len(receiver.calls) == 2)
+        assert matches(WEBHOOK_RESPONSES["Webhooks"], await node.client.get("/broker/webhooks"), {})
     assert all(events[call.body].items() <= call.headers.items() for call in receiver.calls)
 
 
