@@ -56,6 +56,10 @@ groups:
         expr: ayder_group_lag_records > 1000 and deriv(ayder_group_lag_records[30m]) > 0
         for: 30m
         annotations: {summary: "consumer lag of {{ $labels.group }} on {{ $labels.topic }} is growing"}
+      - alert: AyderWebhookFailing
+        expr: ayder_webhook_failing > 0
+        for: 5m
+        annotations: {summary: "the webhook of {{ $labels.group }} on {{ $labels.topic }} cannot deliver; run ayder webhook ls"}
       - alert: AyderDeadLetters
         expr: increase(ayder_queue_dead_records_total[15m]) > 0
         annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}

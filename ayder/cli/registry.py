@@ -22,6 +22,7 @@ CLIENT_COMMANDS: Final = {
         "topic": "list, create, show, change, trim and delete topics",
         "group": "list, show, reset and delete consumer groups",
         "queue": "show, configure and purge work queues, and redrive dead letters",
+        "webhook": "show the status of inbound and outbound webhooks",
         "kv": "read, write, list, lock and watch keys in the KV store",
         "schema": "list, show, register, check and delete schemas",
         "stream": "create, try, show, pause and delete continuous queries",

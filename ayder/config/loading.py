@@ -6,9 +6,12 @@ errors are reported together, each with its path and source, and the source of e
 
 import difflib
 import json
+import operator
 import re
 import tomllib
 from collections.abc import Iterator, Mapping
+from functools import partial
+from types import GenericAlias
 from typing import Any
 
 import attrs
@@ -27,6 +30,7 @@ from ayder.config.settings import (
     is_loopback,
     settings,
 )
+from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
 
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
 
@@ -84,7 +88,8 @@ class Sources:
 TYPES: dict[str, Any] = {}
 for _section in SECTIONS.values():
     attrs.resolve_types(_section)
-for _entry in (TokenConfig, MemberConfig):
+_ENTRIES: tuple[type[Any], ...] = (TokenConfig, MemberConfig, InboundHookConfig, OutboundHookConfig)
+for _entry in _ENTRIES:
     attrs.resolve_types(_entry)
 TYPES.update((f"{section}.{attribute.name}", attribute.type) for section, attribute in settings())
 
@@ -318,7 +323,7 @@ def _table_hook(cls: type[Any]) -> Any:
                 attribute.validator(None, attribute, structured)
             return structured
 
-        return override(struct_hook=hook)
+        return override(struct_hook=hook, rename=attribute.name.removesuffix("_"))
 
     overrides = {attribute.name: checked(attribute) for attribute in attrs.fields(cls)}
     structure = make_dict_structure_fn(cls, CONVERTER, _cattrs_forbid_extra_keys=True, **overrides)
@@ -338,14 +343,14 @@ def _converter() -> cattrs.Converter:
     converter.register_structure_hook(bool, _exactly(bool, "true or false"))
     converter.register_structure_hook(str, _exactly(str, "a string"))
     converter.register_structure_hook_func(lambda kind: kind == LISTS_OF_TEXT, _structure_texts)
-    converter.register_structure_hook_func(lambda kind: kind == tuple[TokenConfig, ...], _structure_tables(TokenConfig))
-    converter.register_structure_hook_func(lambda kind: kind == tuple[MemberConfig, ...], _structure_tables(MemberConfig))
+    for entry in _ENTRIES:
+        converter.register_structure_hook_func(partial(operator.eq, GenericAlias(tuple, (entry, ...))), _structure_tables(entry))
     converter.register_structure_hook_func(lambda kind: kind == int | None, _structure_optional_int)
     return converter
 
 
 CONVERTER = _converter()
-_TABLES: tuple[type[Any], ...] = (TokenConfig, MemberConfig, *SECTIONS.values())
+_TABLES: tuple[type[Any], ...] = (*_ENTRIES, *SECTIONS.values())
 for _table in _TABLES:
     CONVERTER.register_structure_hook(_table, _table_hook(_table))
 CONVERTER.register_structure_hook(
@@ -376,7 +381,7 @@ def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[st
     lines = []
     for text in cattrs.transform_error(error, path="", format_exception=_format_error):
         what, _, path = text.rpartition(" @ ")
-        path = path.lstrip(".")
+        path = path.lstrip(".").replace("webhooks.in_", "webhooks.in")
         without_value, _, with_value = what.partition(OR_WITH_VALUE)
         _, unknown, names = what.partition(UNKNOWN)
         for name in names.split(", "):

@@ -14,6 +14,7 @@ import attrs
 
 from ayder.config.misplaced_tokens import shown_name
 from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, settings
+from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
 
 __all__ = ["effective_settings", "printable_tokens", "rewrite_tables", "settings_tables"]
 
@@ -49,16 +50,22 @@ def _as_toml(value: Any) -> str:
         return "[" + ", ".join(_as_toml(part) for part in value) + "]"
     if isinstance(value, TokenConfig):
         return f"{{ name = {_as_toml(value.name)}, scopes = {_as_toml(value.scopes)} }}"
+    if isinstance(value, InboundHookConfig):
+        return f'{{ name = "{value.name}", topic = "{value.topic}", scheme = "{value.scheme}" }}'
+    if isinstance(value, OutboundHookConfig):
+        return f'{{ topic = "{value.topic}", group = "{value.group}", url = "{value.origin}/..." }}'
     if isinstance(value, MemberConfig):
         return "{ " + ", ".join(f"{name} = {_as_toml(part)}" for name, part in attrs.asdict(value).items()) + " }"
     return str(value)
 
 
 def settings_tables() -> str:
-    """Return the reference tables in Markdown: one per section, and one each for token and node entries."""
+    """Return the reference tables in Markdown: one per section, and one for each kind of list entry."""
     parts = [_table(f"## `[{name}]`", section) for name, section in SECTIONS.items()]
     parts.append(_table("### One entry of `auth.tokens`", TokenConfig))
     parts.append(_table("### One entry of `cluster.nodes`", MemberConfig))
+    parts.append(_table("### One entry of `webhooks.in`", InboundHookConfig))
+    parts.append(_table("### One entry of `webhooks.out`", OutboundHookConfig))
     return "\n".join(parts)
 
 
@@ -73,7 +80,8 @@ def _table(heading: str, section: type[Any]) -> str:
     ]
     for attribute in attrs.fields(section):
         default = "(required)" if attribute.default is attrs.NOTHING else _default(attribute)
-        lines.append(f"| `{attribute.name}` | {default} | {_limits(attribute.metadata)} | {attribute.metadata['help']} |")
+        name = attribute.name.removesuffix("_")
+        lines.append(f"| `{name}` | {default} | {_limits(attribute.metadata)} | {attribute.metadata['help']} |")
     return "\n".join(lines) + "\n"
 
 

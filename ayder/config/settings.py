@@ -28,6 +28,7 @@ from ayder.config.declaration import (
     size,
 )  # fmt: skip
 from ayder.config.topics_settings import TopicsConfig
+from ayder.config.webhook_settings import WebhooksConfig
 
 __all__ = [
     "SCOPE",
@@ -414,6 +415,7 @@ class Config:
     kv: KvConfig = attrs.Factory(KvConfig)
     auth: AuthConfig = attrs.Factory(AuthConfig)
     archive: ArchiveConfig = attrs.Factory(ArchiveConfig)
+    webhooks: WebhooksConfig = attrs.Factory(WebhooksConfig)
     logging: LoggingConfig = attrs.Factory(LoggingConfig)
     origins: Mapping[str, str] = attrs.field(factory=dict, eq=False, repr=False)
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False, repr=False)
@@ -464,12 +466,13 @@ SECTIONS: dict[str, type[Any]] = {
     "kv": KvConfig,
     "auth": AuthConfig,
     "archive": ArchiveConfig,
+    "webhooks": WebhooksConfig,
     "logging": LoggingConfig,
 }
 
 
 def settings() -> Iterator[tuple[str, "attrs.Attribute[Any]"]]:
-    """Yield every setting as (section name, attribute), in declaration order."""
+    """Yield every setting as (section name, attribute), in declaration order. ``in_`` is yielded as ``in``."""
     for name, section in SECTIONS.items():
         for attribute in attrs.fields(section):
-            yield name, attribute
+            yield name, attribute.evolve(name=attribute.name.removesuffix("_"))

@@ -36,6 +36,7 @@ if TYPE_CHECKING:
     from ayder.http.fan_out.limiter import StreamLimiter
     from ayder.http.fan_out.records import FanOut
     from ayder.http.middleware.rate_limits import RateLimiter
+    from ayder.http.webhooks.registry import Webhooks
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
     from ayder.node.conversion import ClusterConversion
@@ -142,6 +143,7 @@ class Context:
     watchers: Watchers
     stream_limiter: StreamLimiter
     node: NodeServices
+    webhooks: Webhooks
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
 
 

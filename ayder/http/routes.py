@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ayder.http.context import Context
-from ayder.http.handlers import erase, schemas, tickets, topics, transactions
+from ayder.http.handlers import erase, schemas, tickets, topics, transactions, webhooks
 from ayder.http.handlers.admin import checkup, cluster, console, membership, operations
 from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.consume import partition as consume_partition
@@ -51,6 +51,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *groups.ROUTES,
         *queues.ROUTES,
         *queue_settings.ROUTES,
+        *webhooks.ROUTES,
         *queries.ROUTES,
         *continuous.ROUTES,
         *kv.ROUTES,

@@ -29,6 +29,9 @@ from ayder.http.frontends.pool import FrontendPool
 from ayder.http.middleware.rate_limits import RateLimiter
 from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
 from ayder.http.reload.sighup import handle_sighup, has_terminal, sighup_receiver
+from ayder.http.reload.webhooks import WebhookSecrets
+from ayder.http.webhooks.registry import Webhooks
+from ayder.http.webhooks.secret_files import read_hooks
 from ayder.node.logs import set_up_logging
 from ayder.node.node import Node, open_node
 from ayder.runtime.gc_freeze import freeze_survivors
@@ -51,6 +54,7 @@ class ServedNode:
         node.broker.erased.holders.append(self._fan_out.forget)
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics)
+        self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
@@ -66,8 +70,12 @@ class ServedNode:
     def _make_application(self) -> HttpApplication:
         node, config, broker = self._node, self._node.config, self._node.broker
         authenticator = Authenticator(config.auth, local_only=config.dev_is_local, origins=config.http.cors_origins)
+        webhook_secrets = WebhookSecrets(config, self.webhooks)
         if config.started_with is not None:
-            self.reloader.add(Tokens(config, config.started_with, authenticator))
+            tokens = Tokens(config, config.started_with, authenticator)
+            tokens.listeners.append(webhook_secrets.configure)
+            self.reloader.add(tokens)
+        self.reloader.add(webhook_secrets)
         table = routes.table(with_console=config.http.console)
         exposed = prefix_warnings(config.auth.skip_prefixes, table)
         for warning in exposed:
@@ -82,7 +90,7 @@ class ServedNode:
             authenticator=authenticator, prefix_warnings=exposed,
             rate_limiter=RateLimiter(enabled=config.auth.rate_limits),
             metrics=node.metrics, fan_out=self._fan_out,
-            stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node,
+            stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node, webhooks=self.webhooks,
         )  # fmt: skip
         return HttpApplication(context, table)
 
@@ -91,6 +99,7 @@ class ServedNode:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.reloader.run)
             nursery.start_soon(self.application.forwarder.run)
+            nursery.start_soon(self.webhooks.run)
 
     def _leader_changed(self) -> None:
         leader_id = self._node.driver.consensus.leader_id
@@ -116,6 +125,7 @@ class ServedNode:
 
     async def begin_stop(self) -> None:
         """Transfer leadership, then reject or redirect new requests and respond to ``/ready`` with 503."""
+        await self.webhooks.stop()
         await self._node.hand_over()
         self._node.begin_stop()
         self.application.forwarder.end_event_streams()

@@ -18,6 +18,7 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from ayder.node.histogram import Histogram
+from ayder.node.labelled_metrics import LABELLED, Series
 
 __all__ = [
     "CONTENT_TYPE",
@@ -103,6 +104,8 @@ class Sample:
     """Queue metrics, by (group, topic)."""
     peers: dict[str, PeerSample] = attrs.field(factory=dict)
     """Peer metrics, by node id."""
+    series: dict[str, Series] = attrs.field(factory=dict)
+    """Values of the metrics in ``LABELLED``."""
     requests: dict[tuple[str, int], Histogram] = attrs.field(factory=dict)
     append: Histogram = attrs.field(factory=lambda: Histogram(LATENCY_BOUNDS))
     block_bytes: Histogram = attrs.field(factory=lambda: Histogram(SIZE_BOUNDS))
@@ -207,6 +210,7 @@ class Metrics:
         self._block_bytes = Histogram(SIZE_BOUNDS)
         self._out: dict[int, list[int]] = {}
         self._suppliers: dict[str, Callable[[], float]] = {}
+        self._series_suppliers: dict[str, Callable[[], Series]] = {}
         self._process = ProcessCollector(registry=None)
 
     def observe_request(self, route: str, status: int, seconds: float, count: int = 1) -> None:
@@ -271,11 +275,17 @@ class Metrics:
         assert name in GAUGES, name
         self._suppliers[name] = read
 
+    def supply_series(self, name: str, read: Callable[[], Series]) -> None:
+        """Register the function that gives a copy of the series of a metric in ``LABELLED`` at each scrape."""
+        assert name in LABELLED, name
+        self._series_suppliers[name] = read
+
     def sample(self, sample: Sample) -> Sample:
         """Add copies of the counters and the values of the registered gauges to ``sample``."""
         sample.requests = {key: histogram.copy() for key, histogram in self._requests.items()}
         sample.append = self._append.copy()
         sample.block_bytes = self._block_bytes.copy()
+        sample.series = {name: read() for name, read in self._series_suppliers.items()}
         for name, read in self._suppliers.items():
             sample.gauges[name] = read()
         return sample
@@ -324,6 +334,12 @@ class _Families(Collector):
         yield from self._peers()
         yield from self._topics()
         yield from self._queues()
+        for name, series in self._sample.series.items():
+            metric = LABELLED[name]
+            family = (CounterMetricFamily if metric.is_counter else GaugeMetricFamily)(name, metric.help, labels=metric.labels)
+            for labels, value in series.items():
+                family.add_metric(labels, value)
+            yield family
 
     def _http(self) -> Iterator[Metric]:
         requests = self._sample.requests

@@ -18,6 +18,7 @@ PUBLISHED = {
     "restart": "restart",
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",
+    "webhooks": "webhooks",
     "client": "client",
     "fan_out": "fan_out --seconds 5",
     "streams": "streams --rounds 1",

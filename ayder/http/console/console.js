@@ -16,12 +16,14 @@ import { queuesView } from "./queues.js";
 import { schemasView } from "./schemas.js";
 import { streamsView } from "./streams.js";
 import { topicsView } from "./topics.js";
+import { webhooksView } from "./webhooks.js";
 
 const VIEWS = {
   overview: ["Overview", overview],
   topics: ["Topics", topicsView],
   groups: ["Groups", groupsView],
   queues: ["Queues", queuesView],
+  webhooks: ["Webhooks", webhooksView],
   keys: ["KV store", keysView],
   schemas: ["Schemas", schemasView],
   query: ["Query", queryView],

@@ -47,7 +47,8 @@ class BodyFormats:
         if request.method not in ("POST", "PUT"):
             return match
         headers, route = request.headers, match.route
-        if route.body is not Body.CONTROL and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
+        drops_type = route.body is not Body.CONTROL and route.scope is not None  # a webhook stores it, so a form stays readable
+        if drops_type and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
             raise AyderError(
                 ErrorCode.UNSUPPORTED_MEDIA_TYPE,
                 "multipart/form-data is not supported, because the form's framing would be stored with the data; send "

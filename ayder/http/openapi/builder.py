@@ -23,6 +23,7 @@ from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings
 from ayder.http.openapi.response_schemas import RESPONSES, Schema, header, integer, query, reference, text
+from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
@@ -147,6 +148,11 @@ _KV_PUT: Final = OperationSpec(
     reply="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
     parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
     errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
+)  # fmt: skip
+_HOOK: Final = OperationSpec(
+    reply="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
+    errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
+            _E.MEMORY_FULL),
 )  # fmt: skip
 _PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
@@ -379,6 +385,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         reply="Transferred", body=cluster.TransferBody, body_required=False,
         errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
+    ("POST", "/hooks/{name}"): _HOOK,
+    ("POST", "/hooks/{name}/{secret}"): _HOOK,
+    ("GET", "/broker/webhooks"): OperationSpec(reply="Webhooks", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
     ("GET", "/openapi.json"): OperationSpec(other_replies=("application/json",)),
     ("GET", "/console"): OperationSpec(other_replies=("text/html",), not_modified=True),
     ("GET", "/console/{file}"): OperationSpec(
@@ -405,7 +414,7 @@ def document(routes: Iterable[Route]) -> Schema:
         "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
         "paths": paths,
         "components": {
-            "schemas": {**components, **RESPONSES},
+            "schemas": {**components, **RESPONSES, **WEBHOOK_RESPONSES},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

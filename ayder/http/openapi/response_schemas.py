@@ -325,7 +325,8 @@ RESPONSES: Final[dict[str, Schema]] = {
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
         }))},
-        {"workers": _with("For queues ordered by partition: the worker assigned to each partition", _list(_nullable(text())))},
+        {"workers": _with("For queues ordered by partition: the worker assigned to each partition", _list(_nullable(text()))),
+         "webhook": reference("WebhookDelivery")},
     ),
     "Redriven": _fields({
         **_OK, "redriven": integer(minimum=0), "looked_at": integer("Number of dead letters examined", minimum=0),

@@ -13,7 +13,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.system.cluster.local import Cluster, wait_for
-from tests.system.limits import cases_broker, cases_produce, cases_queues, cases_schemas, cases_streams  # noqa: F401 - CASES
+from tests.system.limits import cases_broker, cases_produce, cases_queues, cases_schemas, cases_streams, cases_webhooks  # noqa: F401
 from tests.system.limits.api import TIMEOUT_S, Api
 from tests.system.limits.generator import MAX_TOPICS, MIB, Case, Expect, Probe, body_probes, edge_probes
 
@@ -110,7 +110,7 @@ class Runner:
 
 @contextlib.contextmanager
 def three_nodes(directory: Path, seed: int) -> Iterator[Runner]:
-    with Cluster(directory, **SETTINGS) as cluster:
+    with Cluster(directory, **SETTINGS, **cases_webhooks.settings(directory)) as cluster:
         cluster.election_timeouts_ms = dict.fromkeys(cluster.names, _ELECTION_TIMEOUT_MS)
         cluster.start()
         for node in cluster.nodes.values():

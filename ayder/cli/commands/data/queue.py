@@ -27,6 +27,8 @@ def _show(options: Options) -> int:
         f" waiting {amount(response['delayed'])}, dead letters so far {amount(response['dead'])}"
     )
     print(_settings(response))
+    if hook := response.get("webhook"):
+        print(f"webhook: {hook['state']}" + (f"; {hook['last_error']}" if hook["last_error"] else ""))
     if response["records"]:
         rows = [
             (one["partition"], one["offset"], one["attempt"], one["state"], f"{math.ceil(one['ends_in_ms'] / 1000)}s")

@@ -230,6 +230,10 @@ def _check_config(options: argparse.Namespace) -> int:
 
         for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
             print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
+    if config.webhooks.in_ or config.webhooks.out:
+        from ayder.http.webhooks.secret_files import read_hooks  # noqa: PLC0415  (slow, and only needed here)
+
+        read_hooks(config.webhooks)
     try:
         print("\n".join(report.effective_settings(config)), flush=True)
     except BrokenPipeError:  # `ayder check-config | head`

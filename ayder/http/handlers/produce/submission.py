@@ -63,6 +63,9 @@ class Submission(ABC):
 
     __slots__ = ("_context", "_head", "_request")
 
+    new_topic_storage = ""
+    """The storage of a topic that the request creates. Empty selects ``topics.default_storage``."""
+
     def __init__(self, context: Context, request: Request, head: ProduceHead) -> None:
         self._context = context
         self._request = request
@@ -138,7 +141,7 @@ class Submission(ABC):
     async def _create_and_submit(self) -> Response:
         broker, name = self._context.broker, self._head.topic
         if name not in broker.state.catalogue.by_name:
-            command = broker.creation_of(name, self._context.config.topics.default_partitions)
+            command = broker.creation_of(name, self._context.config.topics.default_partitions, storage=self.new_topic_storage)
             try:
                 await broker.execute(command, timeout_ms=self._head.options.ack.timeout_ns // 1_000_000 or None)
             except AyderError as error:

@@ -134,7 +134,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [queue.in_flight[partition.uid].owner or None for partition in topic.partitions]}
     body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats), **owners}
-    return json_response({**body, "records": records})
+    return json_response({**body, **context.webhooks.queue_status(topic.name, queue.group), "records": records})
 
 
 # -- redrive and purge --------------------------------------------------------------------------------------------
