@@ -29,6 +29,7 @@ from ayder.config.declaration import (
 )  # fmt: skip
 from ayder.config.streams_settings import StreamsConfig
 from ayder.config.topics_settings import TopicsConfig
+from ayder.config.webhook_settings import WebhooksConfig
 
 __all__ = [
     "SCOPE",
@@ -416,6 +417,7 @@ class Config:
     streams: StreamsConfig = attrs.Factory(StreamsConfig)
     auth: AuthConfig = attrs.Factory(AuthConfig)
     archive: ArchiveConfig = attrs.Factory(ArchiveConfig)
+    webhooks: WebhooksConfig = attrs.Factory(WebhooksConfig)
     logging: LoggingConfig = attrs.Factory(LoggingConfig)
     origins: Mapping[str, str] = attrs.field(factory=dict, eq=False, repr=False)
     warnings: tuple[str, ...] = attrs.field(default=(), eq=False, repr=False)
@@ -467,12 +469,13 @@ SECTIONS: dict[str, type[Any]] = {
     "streams": StreamsConfig,
     "auth": AuthConfig,
     "archive": ArchiveConfig,
+    "webhooks": WebhooksConfig,
     "logging": LoggingConfig,
 }
 
 
 def settings() -> Iterator[tuple[str, "attrs.Attribute[Any]"]]:
-    """Yield every setting as (section name, attribute), in declaration order."""
+    """Yield every setting as (section name, attribute), in declaration order. ``in_`` is yielded as ``in``."""
     for name, section in SECTIONS.items():
         for attribute in attrs.fields(section):
-            yield name, attribute
+            yield name, attribute.evolve(name=attribute.name.removesuffix("_"))

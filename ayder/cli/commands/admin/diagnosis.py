@@ -30,6 +30,7 @@ _CERTIFICATE_S: Final = 14 * 86_400
 _MIN_FREE_FRACTION: Final = 0.1
 _SOON_S: Final = 7 * 86_400
 _PAGES: Final = {
+    "webhooks": "webhooks",
     "disk is full": "full-disk",
     "clock": "time",
     "timestamps": "time",
