@@ -30,8 +30,8 @@ from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_headers
 
 __all__ = [
-    "BINARY", "NDJSON", "binary_parts", "encode_messages", "open_message_with", "open_messages", "page_fields", "render",
-    "render_binary", "render_json", "render_ndjson",
+    "BINARY", "NDJSON", "binary_parts", "encode_messages", "open_message_with", "open_messages", "page_fields",
+    "record_headers", "render", "render_binary", "render_json", "render_ndjson", "timestamps_of",
 ]  # fmt: skip
 
 NDJSON = b"application/x-ndjson"
@@ -126,9 +126,9 @@ def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
     """Return the JSON of one record without its closing brace, with ``value`` in place of the record's own value."""
     run, at = record.cached.run, record.first
     offset, partition = record.cached.base_offset + at, partition_of(run.uid)
-    (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), _stamps(record)
+    (key,), (headers,), (stamp,) = run.keys(at, at + 1), run.headers(at, at + 1), timestamps_of(record)
     if b64:
-        return _encoder.encode(_Base64Message(offset, partition, value, stamp, key, _headers(headers)))[:-1]
+        return _encoder.encode(_Base64Message(offset, partition, value, stamp, key, record_headers(headers)))[:-1]
     return _encoder.encode(_text_message(offset, partition, value, key, headers, stamp))[:-1]
 
 
@@ -192,12 +192,12 @@ def _base64_messages(slices: list[Slice]) -> list[_Base64Message]:
             continue
         if run.flags == TIMESTAMPS:
             offsets = range(base + first, base + last)
-            messages += map(_Base64Message, offsets, repeat(partition), values, _stamps(piece))
+            messages += map(_Base64Message, offsets, repeat(partition), values, timestamps_of(piece))
             continue
         for i, (value, key, headers, stamp) in enumerate(
-            zip(values, run.keys(first, last), run.headers(first, last), _stamps(piece), strict=True), base + first
+            zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True), base + first
         ):
-            messages.append(_Base64Message(i, partition, value, stamp, key, _headers(headers)))
+            messages.append(_Base64Message(i, partition, value, stamp, key, record_headers(headers)))
     return messages
 
 
@@ -219,14 +219,14 @@ def _text_messages(slices: list[Slice]) -> list[_TextMessage]:
             except UnicodeDecodeError:
                 pass  # some values in this run are not UTF-8, so check each one
         for i, (value, key, headers, stamp) in enumerate(
-            zip(values, run.keys(first, last), run.headers(first, last), _stamps(piece), strict=True), base + first
+            zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True), base + first
         ):
             messages.append(_text_message(i, partition, value, key, headers, stamp))
     return messages
 
 
 def _text_message(offset: int, partition: int, value: bytes, key: bytes, headers: bytes, stamp: int) -> _TextMessage:
-    message = _TextMessage(offset, partition, "", stamp, headers=_headers(headers))
+    message = _TextMessage(offset, partition, "", stamp, headers=record_headers(headers))
     try:
         message.value = value.decode()
     except UnicodeDecodeError:
@@ -238,7 +238,8 @@ def _text_message(offset: int, partition: int, value: bytes, key: bytes, headers
     return message
 
 
-def _stamps(piece: Slice) -> list[int]:
+def timestamps_of(piece: Slice) -> list[int]:
+    """Return each record's timestamp in milliseconds: its own, or else the time at which it was stored."""
     cached = piece.cached
     own = cached.run.timestamps(piece.first, piece.last)
     if own is None:
@@ -246,7 +247,8 @@ def _stamps(piece: Slice) -> list[int]:
     return [cached.timestamp_ms if stamp < 0 else stamp for stamp in own]
 
 
-def _headers(blob: bytes) -> dict[str, str] | None:
+def record_headers(blob: bytes) -> dict[str, str] | None:
+    """Decode one record's headers to text, or return ``None`` if it has none."""
     if not blob:
         return None
     return {name: _header_text(value) for name, value in decode_headers(blob)}

@@ -8,18 +8,19 @@ when the client disconnects. See guarantees C-1 to C-5.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import TypeVar
 
 import attrs
 import trio
 
+from ayder.broker.record_filter import KeySearch
 from ayder.broker.record_reader import Page
 from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
-from ayder.broker.topic_reader import TopicPage
+from ayder.broker.topic_reader import TopicPage, wait_for_records
 from ayder.formats.rfc3339 import parse_time
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
@@ -32,14 +33,18 @@ from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
 from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import check_name
+from ayder.model.records import TopicPosition, check_name
 
-__all__ = ["ROUTES", "ReadOptions", "long_poll", "page_response", "page_type", "position_of", "read_options"]
+__all__ = [
+    "ROUTES", "ReadOptions", "key_parameter", "long_poll", "page_response", "page_type", "position_of", "read_options",
+    "require_retained", "search_topic",
+]  # fmt: skip
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
 DEFAULT_PAGE_BYTES = 1 << 20
 MAX_PAGE_BYTES = 16 << 20
+_MAX_KEY_BYTES = 1 << 16
 _CACHE_ENTRIES = 1024
 _PARTITION = re.compile(rb"[0-9]{1,9}")
 
@@ -56,6 +61,13 @@ class ReadOptions:
     b64: bool
     local: bool
     epoch: str
+    key: bytes = b""
+    """If not empty, only records with this key are returned."""
+
+    def require_no_key(self) -> None:
+        """Reject ``key`` for an event stream, whose subscribers all receive the same bytes."""
+        if self.key:
+            raise invalid("key", "is not supported for event streams; poll with wait_ms instead")
 
 
 _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
@@ -78,11 +90,19 @@ def read_options(raw: bytes) -> ReadOptions:
         b64=query.text("encoding") == "b64",
         local=wants_local(query),
         epoch=query.text("epoch"),
+        key=key_parameter(query),
     )
     if offset is not None and query.text("from"):
         raise invalid("from", "cannot be combined with offset")
-    _cached_options.add(raw, options)
+    if not options.key:  # an erased key must not stay in memory
+        _cached_options.add(raw, options)
     return options
+
+
+def key_parameter(query: Query) -> bytes:
+    """Return the record key to filter by, or ``b""`` if the request has none."""
+    query.require_value("key", "omit it to read all records")
+    return query.raw("key", max_bytes=_MAX_KEY_BYTES)
 
 
 @attrs.define(slots=True, eq=False)
@@ -139,12 +159,15 @@ def _read_here(
     if group is not None and context.config.topics.group_idle_ms:
         context.node.group_reads(group)
     if accept and wants_stream(accept):
+        options.require_no_key()
         if not broker.driver.ready:
             raise broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         resumed = resume_offset(request)
         if resumed is not None and (resumed[1] or topic.storage == ROCKET):
             require_epoch(resumed[1], partition)
         return Work(lambda: _tail(reader, None if resumed is None else resumed[0]))
+    if options.key:
+        return Work(lambda: _search(reader))
     start = _start_in_memory(reader)
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
@@ -164,6 +187,41 @@ async def _fetch(reader: _Reader) -> Response:
         lambda deadline: fetcher.wait_for_records(partition, max(start, partition.log_start_offset), deadline),
     )
     return await response_of(_response(reader, start, page))
+
+
+async def _search(reader: _Reader) -> Response:
+    """Respond with the records that have the requested key. Each round of a long poll continues where the last one ended."""
+    start = at = await _start(reader)
+    options, partition, fetcher = reader.options, reader.partition, reader.context.fetcher
+    first_scanned = start
+
+    async def read() -> Page:
+        nonlocal at, first_scanned
+        page = await KeySearch(fetcher, options.key, options.limit, options.max_bytes).in_partition(partition, at)
+        if page.start_offset > at:
+            first_scanned = page.start_offset
+        page.start_offset, at = first_scanned, page.next_offset  # a later start would be reported as a gap
+        return page
+
+    page = await long_poll(
+        reader.context, options.wait_ms, partition, read, lambda deadline: fetcher.wait_for_records(partition, at, deadline)
+    )
+    return await response_of(_response(reader, start, page))
+
+
+async def search_topic(context: Context, partitions: Sequence[Partition], at: TopicPosition, options: ReadOptions) -> TopicPage:
+    """Return a page of the records in any partition that have ``options.key``, waiting for one if the request is a long poll."""
+    fetcher = context.fetcher
+
+    async def read() -> TopicPage:
+        nonlocal at
+        page = await KeySearch(fetcher, options.key, options.limit, options.max_bytes).in_topic(partitions, at)
+        at = page.reached
+        return page
+
+    return await long_poll(
+        context, options.wait_ms, partitions[0], read, lambda deadline: wait_for_records(fetcher, partitions, at, deadline)
+    )
 
 
 P = TypeVar("P", Page, TopicPage)
@@ -208,7 +266,7 @@ def _start_in_memory(reader: _Reader) -> int | None:
     options, partition = reader.options, reader.partition
     if options.offset is not None:
         if not reader.skips:
-            _require_retained(partition, options.offset)
+            require_retained(partition, options.offset)
         return options.offset
     if not options.start:
         return partition.log_start_offset if reader.committed is None else reader.committed + 1
@@ -251,7 +309,8 @@ def _parse_time(text: str) -> int:
         ) from None
 
 
-def _require_retained(partition: Partition, offset: int) -> None:
+def require_retained(partition: Partition, offset: int) -> None:
+    """Raise ``AyderError`` (offset_out_of_range) if the record at ``offset`` has been deleted."""
     if offset < partition.log_start_offset:
         raise AyderError(
             ErrorCode.OFFSET_OUT_OF_RANGE,
@@ -271,7 +330,7 @@ def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
         require_epoch(epoch, partition)  # the epoch may have ended during a long poll
     skipped = page.start_offset if page.start_offset > requested else None
     if skipped is not None and options.offset is not None and not reader.skips:
-        _require_retained(reader.partition, options.offset)  # retention moved the log start during this read
+        require_retained(reader.partition, options.offset)  # retention moved the log start during this read
     content_type, fields = page_type(reader.accept), b""
     headers: Headers = ()
     if content_type != JSON:

@@ -1,0 +1,154 @@
+"""Selects records by key and timestamp, and reads pages that contain only the selected records."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import attrs
+
+from ayder.broker.record_reader import Fetcher, Page, Slice
+from ayder.broker.state.partition import Partition
+from ayder.broker.time_slices import TimeSlice
+from ayder.broker.topic_reader import Skipped, TopicPage
+from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.records import TopicPosition
+from ayder.model.runs import HEADERS, KEYS
+
+__all__ = ["FilteredPage", "KeySearch", "RecordFilter"]
+
+_STEP_RECORDS: Final = 5000
+_STEP_BYTES: Final = 1 << 20
+_MAX_SCANNED_RECORDS: Final = 1_000_000
+_MAX_SCANNED_BYTES: Final = 256 << 20
+_MAX_HELD_BYTES: Final = 16 << 20
+"""Maximum size of the runs that one page refers to. A single matching record keeps its whole run in memory."""
+
+
+@attrs.frozen(slots=True)
+class RecordFilter:
+    """Conditions that a record must meet. Erased records never do."""
+
+    key: bytes = b""
+    """The required key; empty for any key."""
+    since_ms: int | None = None
+    until_ms: int | None = None
+    """The exclusive upper bound on the timestamp."""
+
+    def select(self, piece: Slice) -> Iterator[Slice]:
+        """Yield each range of consecutive matching records."""
+        indexes = self._indexes(piece)
+        if len(indexes) == piece.last - piece.first:
+            yield piece
+            return
+        start = 0
+        for at, index in enumerate(indexes, 1):
+            if at == len(indexes) or indexes[at] != index + 1:
+                yield Slice(piece.cached, indexes[start], index + 1)
+                start = at
+
+    def _indexes(self, piece: Slice) -> Sequence[int]:
+        run, first, last = piece.cached.run, piece.first, piece.last
+        found: Sequence[int] = range(first, last)
+        if self.key:
+            if not run.flags & KEYS or self.key not in bytes(run.blob_columns(KEYS, first, last)[1]):
+                return ()
+            found = [index for index, key in enumerate(run.keys(first, last), first) if key == self.key]
+        elif run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
+            headers = enumerate(run.headers(first, last), first)
+            found = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
+        if self.since_ms is None and self.until_ms is None:
+            return found
+        default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)
+        if own is None:
+            return found if self._covers(default_ms) else ()
+        return [index for index in found if self._covers(default_ms if own[index - first] < 0 else own[index - first])]
+
+    def _covers(self, time_ms: int) -> bool:
+        return (self.since_ms is None or self.since_ms <= time_ms) and (self.until_ms is None or time_ms < self.until_ms)
+
+
+class FilteredPage(Page):
+    """A page whose slices omit some of the records between its start and ``next_offset``."""
+
+    __slots__ = ()
+
+    @property
+    def count(self) -> int:
+        """Number of records in the page."""
+        return sum([piece.last - piece.first for piece in self.slices])
+
+
+class KeySearch:
+    """Reads one page of the records that have a key.
+
+    The search stops when the page is full or a fixed amount has been scanned, so a page can be empty although more records
+    follow. Its position is always after the last record that was scanned.
+    """
+
+    def __init__(self, fetcher: Fetcher, key: bytes, limit: int, max_bytes: int) -> None:
+        self._fetcher = fetcher
+        self._filter = RecordFilter(key)
+        self._limit = limit
+        self._max_bytes = max_bytes
+        self._time_slice = TimeSlice()
+        self._count = self._bytes = self._held_bytes = self._scanned_records = self._scanned_bytes = 0
+        self._is_full = False
+
+    @property
+    def _is_finished(self) -> bool:
+        return self._is_full or self._scanned_records >= _MAX_SCANNED_RECORDS or self._scanned_bytes >= _MAX_SCANNED_BYTES
+
+    async def in_partition(self, partition: Partition, offset: int) -> Page:
+        """Search one partition from ``offset``. Raises like ``Fetcher.fetch``."""
+        start, end = max(offset, partition.log_start_offset), partition.next_offset
+        found = FilteredPage(partition.uid, start, start, partition.log_start_offset, end, [])
+        while found.next_offset < end and not self._is_finished:
+            page = await self._fetcher.fetch(partition, found.next_offset, _STEP_RECORDS, _STEP_BYTES)
+            if page.start_offset > found.next_offset or page.is_empty:
+                break  # retention has overtaken the search; the next read reports the gap
+            found.next_offset, found.high_watermark = self._add_matches(page, found.slices), page.high_watermark
+            if self._time_slice.is_over:
+                await self._time_slice.next()
+        return found
+
+    async def in_topic(self, partitions: Sequence[Partition], position: TopicPosition) -> TopicPage:
+        """Search all partitions: a key can be in several, if producers chose the partition or partitions were added."""
+        count = len(partitions)
+        offsets, parts, skipped, turn = position.within(count), [], [], 0
+        for number in [(position.turn + place) % count for place in range(count)]:
+            if self._is_finished:
+                turn = number
+                break
+            page = await self.in_partition(partitions[number], offsets[number])
+            if page.start_offset > offsets[number]:
+                skipped.append(Skipped(number, offsets[number], page.start_offset))
+            offsets[number] = page.next_offset
+            if page.slices:
+                parts.append(page)
+        has_more = any(offset < partition.next_offset for offset, partition in zip(offsets, partitions, strict=False))
+        return TopicPage(parts, skipped, TopicPosition(tuple(offsets), turn if has_more else 0), has_more)
+
+    def _add_matches(self, page: Page, matches: list[Slice]) -> int:
+        """Append the matching records of ``page`` while they fit, and return the offset at which to continue."""
+        for piece in page.slices:
+            cached = piece.cached
+            self._scanned_records += piece.last - piece.first
+            self._scanned_bytes += piece.weight
+            for index in (index for one in self._filter.select(piece) for index in range(one.first, one.last)):
+                record = Slice(cached, index, index + 1)
+                if self._count and self._bytes + record.weight > self._max_bytes:
+                    self._is_full = True
+                    return cached.base_offset + index
+                if not matches or matches[-1].cached is not cached:
+                    self._held_bytes += cached.length
+                matches.append(record)
+                self._count += 1
+                self._bytes += record.weight
+                if self._count == self._limit:
+                    self._is_full = True
+                    return cached.base_offset + index + 1
+            if self._held_bytes > _MAX_HELD_BYTES:
+                self._is_full = True
+                return cached.base_offset + piece.last
+        return page.next_offset

@@ -1,0 +1,100 @@
+"""Encodes records as the NDJSON lines of an export. Every record becomes exactly one line of valid JSON."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from ayder.broker.record_reader import Slice
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.encoding.large_pages import is_slow, render_in_thread
+from ayder.http.encoding.pages import NDJSON, open_messages, record_headers, timestamps_of
+from ayder.model.records import partition_of
+from ayder.schemas.decoding import MAX_VALUE_BYTES
+from ayder.schemas.errors import Undecodable
+from ayder.schemas.topic_values import TopicValues, is_single_line_json
+
+__all__ = ["decoded_lines", "stored_lines"]
+
+_MAX_REASON_CHARACTERS: Final = 500
+_encoder = msgspec.json.Encoder()
+
+
+class _Line(msgspec.Struct, omit_defaults=True, gc=False):
+    """A line with metadata. It has either ``value``, or ``error`` and one of the two forms of the stored value."""
+
+    partition: int
+    offset: int
+    timestamp_ms: int
+    key: str | None
+    value: msgspec.Raw | None = None
+    key_b64: bytes = b""
+    headers: dict[str, str] | None = None
+    value_text: str | None = None
+    value_b64: bytes | None = None
+    error: str | None = None
+
+
+class _Failure(msgspec.Struct, omit_defaults=True, gc=False, rename=lambda name: f"_{name}"):
+    """The line for a value that cannot be decoded. It is an object, because data frame libraries reject mixed lines."""
+
+    error: str
+    value: str | None = None
+    value_b64: bytes | None = None
+
+
+async def stored_lines(slices: list[Slice]) -> bytes:
+    """Encode records as an NDJSON page does, without decoding their values."""
+    if is_slow(slices, b64=False):
+        return await render_in_thread(slices, NDJSON, b64=False)
+    return b"}\n".join([*open_messages(slices, b64=False), b""])
+
+
+async def decoded_lines(slices: list[Slice], decoder: TopicValues, *, metadata: bool) -> bytes:
+    """Encode the decoded values of records, alone or with their metadata."""
+    values = [value for piece in slices for value in piece.cached.run.values(piece.first, piece.last)]
+    failures: dict[int, _Failure] = {}
+    if decoder.has_schema or not is_single_line_json(values):
+        time_slice = TimeSlice()
+        for index, value in enumerate(values):
+            try:
+                values[index] = await decoder.to_json(value)
+            except Undecodable as error:
+                failures[index] = _failure(value, error)
+            if time_slice.is_over:
+                await time_slice.next()
+    if not metadata:
+        for index, failure in failures.items():
+            values[index] = _encoder.encode(failure)
+        return b"\n".join([*values, b""])
+    lines = [line for piece in slices for line in _metadata(piece)]
+    for line, value in zip(lines, values, strict=True):
+        line.value = msgspec.Raw(value)
+    for index, failure in failures.items():
+        line = lines[index]
+        line.value, line.value_text, line.value_b64, line.error = None, failure.value, failure.value_b64, failure.error
+    return _encoder.encode_lines(lines)
+
+
+def _failure(value: bytes, error: Undecodable) -> _Failure:
+    text = _text(value) if len(value) <= MAX_VALUE_BYTES else None  # escaping a larger one could block the event loop
+    return _Failure(str(error)[:_MAX_REASON_CHARACTERS], text, value if text is None else None)
+
+
+def _metadata(piece: Slice) -> list[_Line]:
+    run, first, last = piece.cached.run, piece.first, piece.last
+    partition = partition_of(run.uid)
+    columns = zip(timestamps_of(piece), run.keys(first, last), run.headers(first, last), strict=True)
+    lines = []
+    for offset, (timestamp_ms, key, headers) in enumerate(columns, piece.cached.base_offset + first):
+        text = _text(key) if key else None
+        lines.append(_Line(partition, offset, timestamp_ms, text, None, b"" if text else key, record_headers(headers)))
+    return lines
+
+
+def _text(data: bytes) -> str | None:
+    try:
+        return data.decode()
+    except UnicodeDecodeError:
+        return None

@@ -1,0 +1,253 @@
+"""Handlers that export a topic as one NDJSON response, and describe the fields of its values.
+
+An export ends at the offsets that the partitions had when the request arrived. It holds one page at a time and reads the
+partitions in turn, oldest records first, which keeps it ahead of retention.
+
+Invariant: a response that ends normally contains every selected record. After a failure, the body ends with a line that is not
+JSON and the transfer is aborted, so that the failure is visible even through a proxy that hides the missing last chunk.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import UTC
+from functools import partial
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.broker.record_filter import RecordFilter
+from ayder.broker.record_reader import Slice
+from ayder.broker.rocket import require_epoch
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.broker.topic_reader import TopicRead, end_of
+from ayder.formats.rfc3339 import parse_time
+from ayder.http.auth import TokenValidity
+from ayder.http.context import Context, read_with_consistency, topic_cursors
+from ayder.http.encoding.export_lines import decoded_lines, stored_lines
+from ayder.http.encoding.pages import NDJSON
+from ayder.http.handlers.consume.partition import key_parameter, position_of, require_retained
+from ayder.http.messages import Answer, ChunkSender, Request, Response, Work, json_response
+from ayder.http.middleware.revocation import until_revoked
+from ayder.http.parsing.cursors import TopicCursors
+from ayder.http.parsing.params import Query, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import TopicPosition, check_name
+from ayder.schemas.codecs import run_schema_work
+from ayder.schemas.field_types import type_of
+from ayder.schemas.topic_values import TopicValues, registered_for
+
+__all__ = ["ROUTES"]
+
+_PAGE_RECORDS: Final = 2000
+_PAGE_BYTES: Final = 256 << 10
+_MAX_CURSOR_BYTES: Final = 1 << 20
+_MIN_EPOCH_DIGITS: Final = 12
+"""A shorter number is probably in seconds, or a date such as 20260131, and would silently select the wrong records."""
+
+
+@attrs.frozen(slots=True)
+class _Options:
+    """The query parameters of an export."""
+
+    records: RecordFilter
+    partition: int | None
+    offset: int | None
+    end_offset: int | None
+    start: str
+    cursor: bytes
+    limit: int | None
+    metadata: bool
+    raw: bool
+    epoch: str
+
+
+def _options(query: Query) -> _Options:
+    for name in ("to", "start", "end"):
+        query.refuse(name, "there is no such parameter; use since and until for a time range")
+    query.refuse("group", "an export does not use consumer groups; use cursor to continue from an earlier export")
+    options = _Options(
+        RecordFilter(key_parameter(query), _time(query, "since"), _time(query, "until")),
+        partition=query.integer("partition"),
+        offset=query.integer("offset"),
+        end_offset=query.integer("end_offset"),
+        start=query.text("from"),
+        cursor=query.raw("cursor", max_bytes=_MAX_CURSOR_BYTES),
+        limit=query.integer("limit", least=1),
+        metadata=query.flag("metadata"),
+        raw=query.flag("raw"),
+        epoch=query.text("epoch"),
+    )
+    query.text("format", choices=("ndjson", "jsonl"))
+    if options.partition is None and (options.offset is not None or options.end_offset is not None):
+        raise invalid("partition", "is required with offset and end_offset")
+    if (options.offset is not None) + bool(options.start) + bool(options.cursor) > 1:
+        raise invalid("from" if options.start else "cursor", "only one of from, offset and cursor may be given")
+    return options
+
+
+def _time(query: Query, name: str) -> int | None:
+    query.require_value(name, "omit it for an open-ended range")
+    text = query.text(name)
+    if not text:
+        return None
+    try:
+        if not text.isdecimal():
+            return parse_time(text, default_zone=None if ":" in text else UTC)
+        if text == "0" or len(text) >= _MIN_EPOCH_DIGITS:
+            return int(text)
+    except ValueError:
+        pass
+    forms = "a time with a zone (2026-01-31T12:00:00Z; write + as %2B), a date, or milliseconds since the Unix epoch"
+    raise invalid(name, f"must be {forms}")
+
+
+def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics/{topic}/export``."""
+    query, name = Query(request.query), check_name("topic", parameters[0].decode("utf-8", "replace"))
+    options = _options(query)
+
+    def read() -> Work:
+        topic = context.broker.topic(name)
+        return Work(partial(_Export(context, topic, topic_cursors(context, topic), options).respond, request.principal.rights))
+
+    return read_with_consistency(context, query, read)
+
+
+class _Export:
+    """The state of one export."""
+
+    def __init__(self, context: Context, topic: Topic, cursors: TopicCursors, options: _Options) -> None:
+        if options.epoch:
+            require_epoch(options.epoch, cursors.partitions[0])
+        self._context = context
+        self._topic = topic
+        self._cursors = cursors
+        self._options = options
+        self._decoder = TopicValues(context.schemas, None if options.raw else topic.schema)
+        self._partitions: Sequence[Partition] = tuple(cursors.partitions)
+        self._ends = list(end_of(self._partitions))
+        if options.partition is not None:
+            context.broker.partition(topic, options.partition)
+            if options.end_offset is not None:
+                self._require_stored(options.partition, options.end_offset)
+                self._ends[options.partition] = options.end_offset
+        self._position = TopicPosition(())
+        self._records_left = options.limit
+        self._has_more = True
+
+    async def respond(self, rights: TokenValidity) -> Response:
+        """Read the first page, so that most failures get an error status, and return the streamed response."""
+        options = self._options
+        self._position = TopicPosition(tuple([await self._start_of(number, at) for number, at in enumerate(self._given_start())]))
+        first = await self._next_lines(may_skip=options.offset is None and not options.cursor)
+        headers = [(b"accept-ranges", b"none"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
+        if options.partition is None and options.limit is None:
+            headers.append((b"ayder-next-cursor", self._cursors.cursor(TopicPosition(tuple(self._ends)))))
+        return Response(200, content_type=NDJSON, headers=tuple(headers), stream=partial(self._send, rights, first))
+
+    def _given_start(self) -> Sequence[int | None]:
+        options, count = self._options, len(self._partitions)
+        return self._cursors.position(options.cursor).within(count)[:count] if options.cursor else [options.offset] * count
+
+    async def _start_of(self, number: int, given: int | None) -> int:
+        partition, options = self._partitions[number], self._options
+        if options.partition not in (None, number):
+            return self._ends[number]
+        if given is None:
+            return await position_of(self._context, partition, options.start or "earliest")
+        require_retained(partition, given)
+        self._require_stored(number, given)
+        return given
+
+    def _require_stored(self, number: int, offset: int) -> None:
+        end = self._partitions[number].next_offset
+        if offset > end:
+            raise AyderError(
+                ErrorCode.OFFSET_BEYOND_END, f"offset {offset} is beyond the end of partition {number}",
+                partition=number, offset=offset, high_watermark=end,
+            )  # fmt: skip
+
+    async def _send(self, rights: TokenValidity, lines: bytes, send: ChunkSender) -> None:
+        try:
+            with until_revoked(rights):
+                await send(lines)
+                while self._has_more:
+                    await trio.lowlevel.checkpoint()  # sending nothing does not yield, and a filter may match nothing
+                    await send(await self._next_lines(may_skip=False))
+        except AyderError as error:
+            await send(f"ayder: the export is incomplete: {error.message} ({error.code.wire})\n".encode())
+            raise
+
+    async def _next_lines(self, *, may_skip: bool) -> bytes:
+        """Read and encode the next page. Unless ``may_skip`` is set, fail if retention has deleted unread records."""
+        context = self._context
+        while True:
+            mask = context.broker.erased.mask
+            self._require_live()
+            page = await TopicRead(self._partitions, self._position, self._ends, _PAGE_RECORDS, _PAGE_BYTES).fetch(
+                context.fetcher
+            )
+            self._require_live()
+            for number, offset, log_start in () if may_skip else page.skipped:
+                if offset < self._ends[number]:
+                    raise AyderError(
+                        ErrorCode.OFFSET_OUT_OF_RANGE, f"records of partition {number} were deleted before they were exported",
+                        partition=number, offset=offset, log_start_offset=log_start,
+                    )  # fmt: skip
+            slices = [one for part in page.parts for piece in part.slices for one in self._options.records.select(piece)]
+            slices, count = _first_records(slices, self._records_left)
+            lines = await self._encode(slices)
+            if mask is context.broker.erased.mask:  # otherwise some of these records may have been erased meanwhile
+                break
+        if self._records_left is not None:
+            self._records_left -= count
+        self._position, self._has_more = page.reached, page.truncated and self._records_left != 0
+        context.metrics.records_out(self._topic.topic_id, count, len(lines))
+        return lines
+
+    async def _encode(self, slices: list[Slice]) -> bytes:
+        if self._options.raw:
+            return await stored_lines(slices)
+        return await decoded_lines(slices, self._decoder, metadata=self._options.metadata)
+
+    def _require_live(self) -> None:
+        if not self._context.fetcher.is_live(self._partitions[0]):
+            if self._cursors.epoch:
+                raise AyderError(ErrorCode.EPOCH_CHANGED, "the rocket topic's epoch ended during the export")
+            raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted or replaced during the export")
+
+
+def _first_records(slices: list[Slice], limit: int | None) -> tuple[list[Slice], int]:
+    """Return the slices that hold the first ``limit`` records, and the number of records in them."""
+    count = 0
+    for at, piece in enumerate(slices):
+        count += piece.last - piece.first
+        if limit is not None and count >= limit:
+            return [*slices[:at], Slice(piece.cached, piece.first, piece.last - (count - limit))], limit
+    return slices, count
+
+
+def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/topics/{topic}/value-type``: describe the values that an export decodes with the topic's schema."""
+    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+
+    async def describe() -> Response:
+        schema, found = context.broker.topic(name).schema, None
+        if schema is not None:
+            content = registered_for(context.schemas, schema).content
+            found = await run_schema_work(partial(type_of, content), content.text)
+        return json_response({"ok": True, "topic": name, "type": found})
+
+    return read_with_consistency(context, Query(request.query), lambda: Work(describe))
+
+
+_CONSUME: Final = Scope("consume", 0)
+ROUTES = (
+    # Data frame libraries and DuckDB do not look for the leader.
+    Route("GET", "/broker/topics/{topic}/export", export, _CONSUME, summary="Export a topic as NDJSON", always_forward=True),
+    Route("GET", "/broker/topics/{topic}/value-type", value_type, _CONSUME, summary="Get the type of a topic's decoded values"),
+)

@@ -1,0 +1,153 @@
+"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one.
+
+Setting or changing a topic's schema does not rewrite its records. A value that the current schema cannot decode is therefore
+tried with the earlier versions and then as plain JSON.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+
+from ayder.formats.lenient_json import describe_value_error, readable
+from ayder.model.commands import TopicSchema
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.schemas.codecs import SlowCodec, build_codec
+from ayder.schemas.confluent import schema_id_of
+from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
+from ayder.schemas.errors import SpecRefused, Undecodable
+from ayder.schemas.field_types import protobuf_field_names
+from ayder.schemas.registry import SchemaRegistry
+from ayder.schemas.subjects import Registered
+
+__all__ = ["TopicValues", "is_single_line_json", "registered_for"]
+
+_MAX_EARLIER_VERSIONS: Final = 16
+_MAX_SCHEMA_IDS: Final = 64
+_NOT_JSON: Final = (msgspec.DecodeError, RecursionError, ValueError)
+_validate = msgspec.json.Decoder(msgspec.Raw).decode
+_encode = msgspec.json.Encoder(decimal_format="number").encode
+
+
+def registered_for(registry: SchemaRegistry, schema: TopicSchema) -> Registered:
+    """Return the version that a topic's schema setting refers to. Raises ``AyderError`` (schema_not_found)."""
+    found = registry.find(schema.name, schema.version or None)
+    if found is None:
+        raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}", schema=schema.name)
+    return found
+
+
+def is_single_line_json(values: list[bytes]) -> bool:
+    """Return whether every value is already a valid NDJSON line. No Python loop runs over the values."""
+    joined = b" ".join(values)
+    if b"\n" in joined or b"\r" in joined:
+        return False
+    try:
+        joined.decode()  # msgspec does not check the encoding of strings that it skips
+        list(map(_validate, values))
+    except _NOT_JSON:
+        return False
+    return True
+
+
+class TopicValues:
+    """Decodes the values of one topic. An instance must be used by only one task."""
+
+    def __init__(self, registry: SchemaRegistry, schema: TopicSchema | None) -> None:
+        """Raises ``AyderError`` (schema_not_found)."""
+        self._registry = registry
+        self._schema = schema
+        self._reader = None if schema is None else registered_for(registry, schema)
+        self._codecs: list[Codec] | None = None
+        self._by_id: dict[int, Codec | None] = {}
+
+    @property
+    def has_schema(self) -> bool:
+        """Whether the topic has a schema, so that even JSON values must be decoded to fill in their defaults."""
+        return self._schema is not None
+
+    async def to_json(self, value: bytes) -> bytes:
+        """Return the value as one line of JSON, or raise ``Undecodable`` with the first decoder's reason."""
+        if self._codecs is None:
+            self._codecs = await self._build_codecs()
+        reason = ""
+        for codec in self._codecs:
+            try:
+                return await _decode(codec, value)
+            except Undecodable as error:
+                reason = reason or str(error)
+        if value.startswith(b"\0") and (framed := await self._framed_codec(value)) is not None:
+            try:
+                return await _decode(framed, value)
+            except Undecodable as error:
+                reason = reason or str(error)
+        try:
+            # A short binary value, such as the Avro encoding of 24, can happen to be a JSON number.
+            if not reason or value.lstrip().startswith(b"{"):
+                return _single_line(value)
+        except _NOT_JSON as error:
+            reason = reason or "not JSON" + (f": {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "")
+        raise Undecodable(reason)
+
+    async def _build_codecs(self) -> list[Codec]:
+        """Return the codecs for the topic's schema, in the order in which to try them."""
+        schema, reader = self._schema, self._reader
+        if schema is None or reader is None:
+            return []
+        decode = Decode(
+            type=reader.content.type,
+            schema=reader.name,
+            version=reader.version,
+            encoding="binary" if schema.encoding == "binary" else "json",
+            framing="confluent" if schema.framing == "confluent" else "none",
+            apply_defaults=True,
+        )
+        decodes = [decode]
+        if decode.type == "avro" and decode.framing == "none":  # nothing in such a value identifies its writer's schema
+            subject = self._registry.directory().subjects.get(reader.name)
+            earlier = [one.version for one in (subject.versions if subject else ()) if one.version < reader.version]
+            writers = [self._registry.find(reader.name, version) for version in reversed(earlier[-_MAX_EARLIER_VERSIONS:])]
+            decodes += [msgspec.structs.replace(decode, writer_schema_text=one.content.text) for one in writers if one]
+        return [codec for one in decodes if (codec := await self._build(one, reader)) is not None]
+
+    async def _framed_codec(self, value: bytes) -> Codec | None:
+        """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
+        try:
+            number = schema_id_of(value)
+        except Undecodable:
+            return None
+        if number not in self._by_id and len(self._by_id) < _MAX_SCHEMA_IDS and (found := self._registry.with_id(number)):
+            decode = Decode(
+                type=found.content.type, schema=found.name, version=found.version, framing="confluent", apply_defaults=True
+            )
+            self._by_id[number] = await self._build(decode, found)
+        return self._by_id.get(number)
+
+    async def _build(self, decode: Decode, reader: Registered) -> Codec | None:
+        """Build a codec. Return ``None`` if the schemas are incompatible or have been deleted."""
+        options = ReadOptions(unknown_fields=False, names=protobuf_field_names(reader.content))
+        with suppress(SpecRefused):
+            return await build_codec(decode, "schema", self._registry, options)
+        return None
+
+
+async def _decode(codec: Codec, value: bytes) -> bytes:
+    if isinstance(codec, SlowCodec) and codec.first_slow((value,)) is not None:
+        await codec.prepare(value)
+    return _encode(codec.decode(value))
+
+
+def _single_line(value: bytes) -> bytes:
+    """Return a JSON value without line breaks, after the repairs that queries also make. Numbers keep their digits."""
+    try:
+        value.decode()
+        _validate(value)
+    except _NOT_JSON:
+        if len(value) > MAX_VALUE_BYTES:  # repairing it would block the event loop
+            raise
+        value = readable(value)
+        value.decode()
+        _validate(value)
+    return msgspec.json.format(value, indent=-1) if b"\n" in value or b"\r" in value else value
