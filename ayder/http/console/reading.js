@@ -1,8 +1,9 @@
 // Paginated readers that merge the records of one or more partitions by timestamp.
 
-import { get } from "./api.js";
+import { get, getLines } from "./api.js";
 
 const PAGE = 50;
+const MAX_KEY_MATCHES = 2000;
 
 /** Fetch a page of records. If retention has deleted the requested offset, start at the log start instead. */
 async function fetchPage(topic, partition, query, signal) {
@@ -63,20 +64,59 @@ class Backwards {
   static precedes = (a, b) => a.timestamp_ms > b.timestamp_ms;
 }
 
+/** Export the records of one partition that have a key. If retention has deleted `offset`, start at the log start instead. */
+async function exportKey({ topic, partition, key }, query, signal) {
+  try {
+    return await getLines(["broker", "topics", topic, "export"], { query: { partition, key, raw: 1, ...query }, signal });
+  } catch (error) {
+    if (error.status !== 416) throw error;
+    return exportKey({ topic, partition, key }, { ...query, from: null, offset: error.payload.log_start_offset }, signal);
+  }
+}
+
+/** Like `Forwards`, but the node selects the records that have `key`. */
+class KeyForwards extends Forwards {
+  async fill(signal) {
+    this.buffer = await exportKey(this, { ...this.begin, limit: this.size }, signal);
+    this.ended = this.buffer.length < this.size;
+    if (!this.ended) this.begin = { offset: this.buffer.at(-1).offset + 1 };
+  }
+}
+
+/** Like `Backwards`, but the node selects the records that have `key`. The range of offsets grows while it has no match. */
+class KeyBackwards extends Backwards {
+  span = MAX_KEY_MATCHES;
+
+  async fill(signal) {
+    while (!this.buffer.length && !this.ended) {
+      const offset = Math.max(this.start, this.end - this.span);
+      const found = await exportKey(this, { offset, end_offset: this.end, limit: MAX_KEY_MATCHES + 1 }, signal);
+      if (found.length > MAX_KEY_MATCHES) {
+        this.span = Math.max(MAX_KEY_MATCHES, Math.floor((this.end - offset) / 4)); // the newest matches were cut off
+        continue;
+      }
+      if (!found.length) this.span *= 8;
+      this.buffer = found.reverse();
+      this.end = offset;
+    }
+  }
+}
+
 /**
  * Merges several partitions by timestamp, fetching `size` records at a time.
  *
  * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "time" forwards from
- * `at`.
+ * `at`. If `key` is not empty, only records with that key are read.
  */
 export class MergedRecords {
-  constructor(topic, partitions, { from, at, size = PAGE }) {
-    const kind = from === "latest" ? Backwards : Forwards;
+  constructor(topic, partitions, { from, at, key = "", size = PAGE }) {
+    const [backwards, forwards] = key ? [KeyBackwards, KeyForwards] : [Backwards, Forwards];
+    const kind = from === "latest" ? backwards : forwards;
     const begin = { earliest: { from: "earliest" }, offset: { offset: at }, time: { from: `time:${at}` } }[from];
     this.precedes = kind.precedes;
     this.sources = partitions
       .filter((item) => item.high_watermark > item.log_start_offset)
-      .map((item) => new kind(topic, item, size, begin));
+      .map((item) => Object.assign(new kind(topic, item, size, begin), { key }));
   }
 
   get ended() {
@@ -93,10 +133,10 @@ export class MergedRecords {
   }
 }
 
-/** Polls partitions for new records. */
+/** Polls partitions for new records. If `key` is not empty, only records with that key are returned. */
 export class Tail {
-  constructor(topic, partitions) {
-    this.topic = topic;
+  constructor(topic, partitions, key = "") {
+    Object.assign(this, { topic, key });
     this.next = new Map(partitions.map((item) => [item.partition, item.high_watermark]));
   }
 
@@ -109,12 +149,8 @@ export class Tail {
     const grown = partitions.filter((item) => item.high_watermark > this.next.get(item.partition)); // false if not followed
     const pages = await Promise.all(
       grown.map(async ({ partition, high_watermark: end }) => {
-        const page = await fetchPage(
-          this.topic,
-          partition,
-          { offset: Math.max(this.next.get(partition), end - PAGE), limit: PAGE },
-          signal,
-        );
+        const offset = Math.max(this.next.get(partition), this.key ? 0 : end - PAGE);
+        const page = await fetchPage(this.topic, partition, { offset, limit: PAGE, key: this.key }, signal);
         this.next.set(partition, page.next_offset);
         return page.messages;
       }),

@@ -45,6 +45,7 @@ class Records {
       title: "Searches keys, values and headers",
       spellcheck: "false",
     });
+    this.key = h("input", { type: "text", title: "Finds all records with exactly this key", spellcheck: "false" });
     this.live = h("input", { type: "checkbox", role: "switch" });
     this.list = h("div.records", { "aria-label": "Records" });
     this.state = h("p.quiet", { "aria-live": "polite" });
@@ -60,6 +61,7 @@ class Records {
       field("Show", this.from),
       this.offsetField,
       this.timeField,
+      field("Key", this.key),
       field("Contains", this.search),
       h("label.switch", {}, this.live, "Live"),
     );
@@ -77,6 +79,7 @@ class Records {
       from: this.from,
       offset: this.offset,
       time: this.time,
+      key: this.key,
       contains: this.search,
     })) {
       if (query.has(name)) control.value = query.get(name);
@@ -91,6 +94,7 @@ class Records {
     if (this.from.value !== "latest") query.set("from", this.from.value);
     if (this.from.value === "offset") query.set("offset", this.offset.value);
     if (this.from.value === "time") query.set("time", this.time.value);
+    if (this.key.value) query.set("key", this.key.value);
     if (this.search.value) query.set("contains", this.search.value);
     if (this.live.checked) query.set("live", "1");
     return `#/topics/${encodeURIComponent(this.topic)}${query.size ? `?${query}` : ""}`;
@@ -113,8 +117,9 @@ class Records {
       const partitions = await this.#selectedPartitions(signal);
       this.reader = this.#createReader(partitions);
       this.list.replaceChildren();
+      if (this.key.value) show(this.state, "Searching …");
       await this.#read(signal);
-      if (this.live.checked) await this.#follow(new Tail(this.topic, partitions), signal);
+      if (this.live.checked) await this.#follow(new Tail(this.topic, partitions, this.key.value), signal);
     });
   }
 
@@ -126,7 +131,7 @@ class Records {
   /** Create a reader at the selected start position. */
   #createReader(partitions, size) {
     const at = this.from.value === "time" ? new Date(this.time.value).toISOString() : this.offset.value;
-    return new MergedRecords(this.topic, partitions, { from: this.from.value, at, size });
+    return new MergedRecords(this.topic, partitions, { from: this.from.value, at, key: this.key.value, size });
   }
 
   /** Run `task` until it finishes, the controls change or the view closes, and display any error. */
@@ -156,7 +161,8 @@ class Records {
     const shown = this.list.childElementCount;
     const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
     const first = h("a", { href: `#/topics/${encodeURIComponent(this.topic)}/produce` }, "Produce one");
-    show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : ["No records found. ", first]);
+    const none = this.key.value ? "No records have this key." : ["No records found. ", first];
+    show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : none);
     this.save.hidden = !shown;
     this.more.hidden = this.reader.ended;
   }

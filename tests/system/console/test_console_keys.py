@@ -1,0 +1,34 @@
+"""Finding records by key in the console."""
+
+from __future__ import annotations
+
+from tests.system.console.helpers import go, sign_in
+from tests.system.console.test_console_in_browser import pytestmark as browser_marks
+
+pytestmark = browser_marks
+SHOWN = "[...document.querySelectorAll('.record .preview')].map((one) => one.textContent)"
+
+
+def test_records_are_found_by_key_however_old(browser, node):
+    node.produce("by-key", {"value": "oldest", "key": "ann", "partition": 0}, {"value": "other", "key": "anna", "partition": 0})
+    node.produce("by-key", *({"value": f"v{n}", "key": "busy", "partition": 0} for n in range(6000)))
+    node.call("POST", "/broker/topics/by-key/produce-ndjson?partition=0", b"filler\n" * 9000)
+    node.produce("by-key", {"value": "newest", "key": "ann", "partition": 0})
+    sign_in(browser, node)
+    go(browser, "#/topics/by-key")
+    browser.until(f"{SHOWN}.length === 50")
+    browser.fill("Key", "ann")
+    browser.press("Enter")
+    browser.until(f"{SHOWN}.join() === 'newest,oldest'")
+    go(browser, "#/topics/by-key?key=busy")
+    browser.until(f"{SHOWN}.length === 50 && {SHOWN}[0] === 'v5999'")
+    go(browser, "#/topics/by-key?key=busy&from=earliest")
+    browser.until(f"{SHOWN}.length === 50 && {SHOWN}[0] === 'v0'")
+    browser.click("button", "Load more")
+    browser.until(f"{SHOWN}.length === 100 && {SHOWN}[99] === 'v99'")
+    go(browser, "#/topics/by-key?key=nobody")
+    browser.see("No records have this key.")
+    go(browser, "#/topics/by-key?key=ann&live=1")
+    browser.see("Live: 2 records shown.")
+    node.produce("by-key", {"value": "live", "key": "ann", "partition": 0}, *[{"value": "x", "partition": 0}] * 60)
+    browser.until(f"{SHOWN}.join() === 'live,newest,oldest'")
