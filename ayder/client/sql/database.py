@@ -1,0 +1,234 @@
+"""An in-memory DuckDB database in which topics are views, created when a statement first needs them."""
+
+from __future__ import annotations
+
+import json
+import re
+import tempfile
+from collections.abc import Callable, Collection, Iterator
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+import duckdb
+import pyarrow as pa
+
+from ayder.client.errors import Forbidden, Invalid, NotFound, Refused
+from ayder.client.plans import Plan
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.session import path_segment
+from ayder.client.sql.topic_copy import Progress, TopicCopy
+from ayder.client.sql.value_types import MAX_COLUMNS, quoted, sql_type
+from ayder.client.sql.worker import Worker
+
+__all__ = ["Database"]
+
+T = TypeVar("T")
+Relation = duckdb.DuckDBPyRelation
+
+_METADATA: Final = ("_key", "_partition", "_offset", "_timestamp")
+_NAMED_METADATA: Final = re.compile(r"(?<!\w)_*(_(?:key|partition|offset|timestamp|value))\b")
+_MISSING_TABLE: Final = re.compile(r'Table with name (\S+) does not exist!|No files found that match the pattern "([\w.:-]+)"')
+"""DuckDB names the table that it lacks. It takes a name such as ``events.json`` for a file."""
+_CONFIG: Final = {"autoinstall_known_extensions": False, "python_enable_replacements": False}
+_COPY_FORMATS: Final = {"json": "FORMAT json", "csv": "FORMAT csv, HEADER", "parquet": "FORMAT parquet"}
+
+
+class Database:
+    """Runs statements over topics. Its methods are plans, which raise ``Invalid`` (invalid_sql) for DuckDB's errors."""
+
+    def __init__(self, policy: RetryPolicy, worker: Worker, progress: Progress | None) -> None:
+        self.omissions: list[Invalid] = []
+        """For each topic that has undecodable records, the error that describes them."""
+        self._policy = policy
+        self._worker = worker
+        self._progress = progress
+        self._topics: list[str] = []
+        self._is_streaming = False
+        self._directory = tempfile.TemporaryDirectory(prefix="ayder-sql-")
+        self._connection = duckdb.connect(config={**_CONFIG, "temp_directory": f"{self._directory.name}/spill"})
+        self._connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+
+    def interrupt(self) -> None:
+        """Stop the statement that is running, if any. Any thread may call this."""
+        self._is_streaming = False
+        self._connection.interrupt()
+
+    def close(self) -> None:
+        """Free the copies of the topics, unless a stream is still reading them."""
+        if not self._is_streaming:
+            self._connection.close()
+        self._directory.cleanup()
+
+    def _run(self, work: Callable[[], T]) -> Plan[T]:
+        try:
+            return (yield from self._worker.run(work))
+        except duckdb.Error as error:
+            raise Invalid(str(error), code="invalid_sql") from error
+
+    # -- statements -----------------------------------------------------------------------------------------------
+    def execute(self, query: str, parameters: object = None) -> Plan[Relation | None]:
+        """Run the statements. Return the last one's rows, which may not have been computed yet, or ``None`` if it has none."""
+        statements = yield from self._run(partial(self._connection.extract_statements, query))
+        if not statements:
+            raise Invalid("the query is empty", code="invalid_sql")
+        for statement in statements[:-1]:
+            yield from self._with_topics(query, partial(self._connection.execute, statement))
+        return (yield from self._with_topics(query, partial(self._connection.sql, statements[-1], params=parameters)))
+
+    def _with_topics(self, query: str, work: Callable[[], T]) -> Plan[T]:
+        """Run ``work``, loading each missing table and trying again. DuckDB looks up tables before a statement has any effect."""
+        while True:
+            try:
+                return (yield from self._run(work))
+            except Invalid as error:
+                missing = _MISSING_TABLE.search(error.message)
+                name = missing and (missing[1] or missing[2])
+                if not name or name.lower() in map(str.lower, self._topics):
+                    raise
+                sql_error = error
+            try:
+                name = yield from self._topic_called(name, query)
+                yield from self._load(name, _NAMED_METADATA.findall(query.lower()))
+            except NotFound as error:
+                raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
+
+    def _topic_called(self, name: str, query: str) -> Plan[str]:
+        """Return the topic that a table name refers to. SQL ignores case but topic names do not, so an exact match wins."""
+        spellings = {name, *re.findall(rf"(?<![\w.:-]){re.escape(name)}(?![\w:-])", query, re.IGNORECASE)}
+        found = []
+        for spelling in sorted(spellings):
+            with suppress(NotFound, Forbidden):
+                yield from self._policy.execute(Call("GET", f"/broker/topics/{path_segment(spelling)}", json_of, changes=False))
+                found.append(spelling)
+        if not found:
+            with suppress(Forbidden):
+                found = yield from self._topics_ignoring_case(name)
+        if len(found) > 1:
+            raise Invalid(f"SQL cannot tell the topics {' and '.join(found)} apart: it ignores case", code="invalid_sql")
+        return found[0] if found else name
+
+    def _topics_ignoring_case(self, name: str) -> Plan[list[str]]:
+        found: list[str] = []
+        after = None
+        while True:
+            listing = Call("GET", "/broker/topics", json_of, {"limit": 1000, "after": after}, changes=False)
+            page = yield from self._policy.execute(listing)
+            found += [one["topic"] for one in page["topics"] if one["topic"].lower() == name.lower()]
+            if (after := page["next_after"]) is None:
+                return found
+
+    def _load(self, name: str, metadata: Collection[str]) -> Plan[None]:
+        copy = TopicCopy(self._policy, self._worker, name, metadata)
+        try:
+            records = yield from copy.download(self._progress)
+        except OSError as error:
+            raise Refused(f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk") from error
+        source = f"records of {name}"  # no topic has a space in its name
+        yield from self._run(partial(self._connection.register, source, records))
+        yield from self._run(partial(self._connection.execute, f"CREATE VIEW {quoted(name)} AS {_select(copy, source)}"))
+        self._topics.append(name)
+        if copy.omission is not None:
+            self.omissions.append(copy.omission)
+
+    # -- results --------------------------------------------------------------------------------------------------
+    def table(self, relation: Relation | None) -> Plan[pa.Table]:
+        """Return the rows as an Arrow table."""
+        if relation is None:
+            return pa.table({})
+        return (yield from self._run(partial(_with_plain_integers, relation, lambda rows: rows.to_arrow_table())))
+
+    def text_rows(self, relation: Relation) -> Plan[list[tuple[str | None, ...]]]:
+        """Return the rows with every value converted to text."""
+        return self._run(lambda: _converted(relation, lambda column, _: f"{column}::VARCHAR").fetchall())
+
+    def write(self, relation: Relation, file_format: str) -> Plan[Path]:
+        """Write the rows to a file, which exists until the database is closed. The format is json, csv or parquet."""
+        path = Path(self._directory.name, "result")
+
+        def copy(rows: Relation) -> None:
+            if file_format == "json":  # JSON has no NaN or infinity
+                finite = "CASE WHEN isfinite({0}) THEN {0} END"
+                rows = _converted(rows, lambda column, kind: finite.format(column) if kind in ("DOUBLE", "FLOAT") else column)
+            rows.create_view("query result")
+            self._connection.execute(f'COPY "query result" TO {_literal(str(path))} ({_COPY_FORMATS[file_format]})')
+
+        yield from self._run(partial(_with_plain_integers, relation, copy))
+        return path
+
+    def stream(self, topic: str, *, metadata: bool) -> Plan[pa.RecordBatchReader]:
+        """Return a topic's rows as a stream, which keeps the database open until it is dropped."""
+        yield from self._load(topic, _METADATA if metadata else ())
+        connection = self._connection
+        reader = yield from self._run(lambda: pa.RecordBatchReader.from_stream(connection.sql(f"FROM {quoted(topic)}")))
+
+        def batches() -> Iterator[pa.RecordBatch]:
+            with connection:
+                yield from reader
+
+        self._is_streaming = True
+        return pa.RecordBatchReader.from_batches(reader.schema, batches())
+
+
+def _select(copy: TopicCopy, source: str) -> str:
+    """Return the query that turns a topic's JSON objects into columns."""
+    kind = copy.inference.type
+    fields = kind.get("struct") if isinstance(kind, dict) else None
+    if fields is None and "_value" not in copy.metadata:
+        text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
+        raise Invalid(text, code="invalid_sql")
+    columns, structure, taken = [], {}, set[str]()
+    for name, field in (fields or {}).items():
+        if name and name.lower() not in taken:
+            structure[name] = sql_type(field)
+            value = f"parsed.{quoted(name)}"
+        else:  # ``from_json`` rejects an empty name, and names that differ only in case
+            pointer = "/" + name.replace("~", "~0").replace("/", "~1")
+            value = f"from_json(json_extract(json, {_literal(pointer)}), {_literal(json.dumps(sql_type(field)))})"
+        label = name or "_"
+        while label.lower() in taken:
+            label += "_1"
+        taken.add(label.lower())
+        columns.append(f"{value} AS {quoted(label)}")
+    for name in copy.metadata:
+        label = name
+        while label in taken:
+            label = f"_{label}"
+        columns.append(f"{_metadata_value(name, is_binary=name in copy.binary_columns)} AS {label}")
+    parsed = f", from_json(json, {_literal(json.dumps(structure))}) AS parsed" if structure else ""
+    return f"SELECT {', '.join(columns) or 'json AS _value'} FROM (SELECT *{parsed} FROM {quoted(source)})"  # noqa: S608
+
+
+def _metadata_value(name: str, *, is_binary: bool) -> str:
+    match name:
+        case "_key":
+            return "nullif(_key, ''::BLOB)" if is_binary else "nullif(decode(_key), '')"
+        case "_value":
+            return "coalesce(encode(json), _value)" if is_binary else "coalesce(json, decode(_value))"
+        case "_timestamp":
+            return "try(epoch_ms(_timestamp)::TIMESTAMP AT TIME ZONE 'UTC')"
+    return name
+
+
+def _with_plain_integers(relation: Relation, use: Callable[[Relation], T]) -> T:
+    """Call ``use`` with 128-bit integers narrowed to 64 bits if they fit, and otherwise as decimals.
+
+    Every sum of integers has that type, which Arrow lacks and which Parquet files would store as a rounded double.
+    """
+    if "HUGEINT" not in map(str, relation.types):
+        return use(relation)
+    try:
+        return use(_converted(relation, lambda column, kind: f"{column}::BIGINT" if kind == "HUGEINT" else column))
+    except duckdb.ConversionException:
+        return use(_converted(relation, lambda column, kind: f"{column}::DECIMAL(38, 0)" if kind == "HUGEINT" else column))
+
+
+def _converted(relation: Relation, expression: Callable[[str, str], str]) -> Relation:
+    """Replace each column with ``expression(reference, type)``. References are positions, because names may repeat."""
+    columns = enumerate(zip(relation.columns, relation.types, strict=True), 1)
+    return relation.project(", ".join(f"{expression(f'#{at}', str(kind))} AS {quoted(name)}" for at, (name, kind) in columns))
+
+
+def _literal(text: str) -> str:
+    return "'{}'".format(text.replace("'", "''"))

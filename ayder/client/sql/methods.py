@@ -1,0 +1,128 @@
+"""The client's SQL methods. DuckDB and PyArrow are imported only when one of them is called."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Mapping, Sequence
+from importlib import import_module
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from ayder.client.blocking_backend import BlockingBackend
+from ayder.client.errors import Invalid
+from ayder.client.plans import Plan, W, call
+from ayder.client.session import Resource, Session
+
+if TYPE_CHECKING:
+    import pyarrow as pa
+
+    from ayder.client.sql.database import Database
+    from ayder.client.sql.topic_copy import Progress
+
+__all__ = ["MissingExtra", "SqlMethods", "with_database"]
+
+T = TypeVar("T")
+
+logger = logging.getLogger("ayder.client")
+
+
+class MissingExtra(ImportError):
+    """DuckDB or PyArrow is not installed."""
+
+
+class SqlMethods(Resource[W]):
+    """The methods of a client that need the ``sql`` extra."""
+
+    @call
+    def sql(
+        self,
+        query: str,
+        parameters: Sequence[object] | Mapping[str, object] | None = None,
+        *,
+        skip_undecodable: bool = False,
+        progress: Progress | None = None,
+    ) -> Plan[pa.Table]:
+        """Run a DuckDB query in this process, with topics as tables and the fields of their values as columns.
+
+        The columns ``_key``, ``_partition``, ``_offset``, ``_timestamp`` and ``_value`` exist if the query names them. Each
+        topic is first copied to a temporary file, up to its current end.
+
+        Args:
+            query: The SQL text. If it has several statements, the last one gives the result.
+            parameters: The values of the last statement's ``?`` or ``$name`` placeholders.
+            skip_undecodable: Whether to omit records that do not decode to an object, and log a warning, instead of failing.
+            progress: A function that is called with the number of records and bytes in each downloaded page.
+
+        Returns:
+            A ``pyarrow.Table``. Convert it with ``to_pylist()``, ``to_pandas()`` or ``polars.from_arrow``.
+
+        Raises:
+            Invalid: The query failed (``invalid_sql``), or a topic has undecodable records (``undecodable``).
+            NotFound: A topic does not exist.
+            ImportError: The ``sql`` extra is not installed.
+        """
+
+        def run(database: Database) -> Plan[pa.Table]:
+            relation = yield from database.execute(query, parameters)
+            _report(database.omissions, is_allowed=skip_undecodable)
+            return (yield from database.table(relation))
+
+        return with_database(self, run, progress)
+
+    @call
+    def arrow(
+        self, topic: str, *, metadata: bool = False, skip_undecodable: bool = False, progress: Progress | None = None
+    ) -> Plan[pa.RecordBatchReader]:
+        """Return a topic as an Arrow stream with one column per field, for pandas, Polars and other libraries.
+
+        The topic is first copied to a temporary file, up to its current end. Batches are converted as they are read.
+
+        Args:
+            topic: The topic's name.
+            metadata: Whether to add the columns ``_key``, ``_partition``, ``_offset`` and ``_timestamp``.
+
+        The other arguments and the exceptions are those of ``sql``.
+        """
+
+        def run(database: Database) -> Plan[pa.RecordBatchReader]:
+            reader = yield from database.stream(topic, metadata=metadata)
+            _report(database.omissions, is_allowed=skip_undecodable)
+            return reader
+
+        return with_database(self, run, progress)
+
+
+def with_database(client: Resource[Any], run: Callable[[Database], Plan[T]], progress: Progress | None) -> Plan[T]:
+    """Run a plan with a new database whose tables are the client's topics. Raises ``MissingExtra``."""
+    from ayder.client.sql.worker import Worker  # noqa: PLC0415 - it would slow down the start of every command
+
+    session: Session = client._session  # noqa: SLF001
+    worker = Worker(may_block=isinstance(session.backend, BlockingBackend))
+    database: Database | None = None
+    try:
+        module = yield from worker.run_brief(_import_database)
+        database = yield from worker.run_brief(lambda: module.Database(session.policy, worker, progress))
+        assert database is not None
+        return (yield from run(database))
+    except BaseException:
+        if database is not None:
+            database.interrupt()
+        raise
+    finally:
+        worker.close(database.close if database is not None else lambda: None)
+
+
+def _import_database() -> Any:
+    for name in ("duckdb", "pyarrow"):
+        try:
+            import_module(name)
+        except ImportError as error:
+            raise MissingExtra(f"SQL needs the `sql` extra: pip install 'ayder[sql]' ({error})", name=name) from error
+    return import_module("ayder.client.sql.database")
+
+
+def _report(omissions: list[Invalid], *, is_allowed: bool) -> None:
+    for error in omissions:
+        if not is_allowed:
+            advice = "pass skip_undecodable=True to omit them, or select _value to read them"
+            raise Invalid(f"{error.message}; {advice}", code=error.code, details=error.details)
+        logger.warning("%s; they were omitted", error.message)

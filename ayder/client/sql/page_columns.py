@@ -1,0 +1,115 @@
+"""Converts a binary page to Arrow arrays, without a Python loop over its records."""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from functools import cached_property
+from itertools import accumulate
+from typing import Final
+
+import pyarrow as pa
+import pyarrow.compute as pc
+
+__all__ = ["PageColumns"]
+
+_FRAME: Final = struct.Struct("<IIQqIBBHIII")
+_KEYS, _HEADERS, _TIMES = 1, 2, 4
+_ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
+
+
+def _integers(values: list[int]) -> pa.Array:
+    """Build an array from a buffer, because ``pa.array`` imports pandas if it is installed, which takes half a second."""
+    return pa.Array.from_buffers(pa.int64(), len(values), [None, pa.py_buffer(array("q", values))])
+
+
+class _Blobs:
+    """The values, keys or headers of all frames."""
+
+    def __init__(self) -> None:
+        self.ends: list[bytes] = []
+        self.data: list[bytes] = []
+        self.starts: list[int] = []
+        """For each frame, the number to subtract from its ends."""
+
+    def add(self, ends: bytes, data: bytes, start: int) -> None:
+        self.ends.append(ends)
+        self.data.append(data)
+        self.starts.append(start)
+
+
+class PageColumns:
+    """The records of one binary page. Each column is built when it is first used."""
+
+    def __init__(self, page: bytes) -> None:
+        self._values, self._keys, self._headers = _Blobs(), _Blobs(), _Blobs()
+        self._times: list[bytes] = []
+        self._frames: list[tuple[int, int, int, int]] = []
+        """The record count, base offset, default timestamp and gap of each frame."""
+        at = 0
+        while at < len(page):
+            at = self._add_frame(page, at)
+        self._first_rows = list(accumulate((frame[0] for frame in self._frames), initial=0))
+        self.count = self._first_rows[-1]
+
+    def _add_frame(self, page: bytes, at: int) -> int:
+        length, _, base, time_ms, count, flags, gap, _, values_start, keys_start, headers_start = _FRAME.unpack_from(page, at)
+        end, at = at + 4 + length, at + _FRAME.size
+
+        def take(size: int) -> bytes:
+            nonlocal at
+            at += size
+            return page[at - size : at]
+
+        value_ends = take(4 * count)
+        key_ends = take(4 * count) if flags & _KEYS else bytes(4 * count)
+        header_ends = take(4 * count) if flags & _HEADERS else bytes(4 * count)
+        self._times.append(take(8 * count) if flags & _TIMES else b"\xff" * (8 * count))
+        self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
+        self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
+        self._values.add(value_ends, page[at:end].replace(b"\n", b"") if gap else page[at:end], values_start)
+        self._frames.append((count, base, time_ms, gap))
+        return int(end)
+
+    def _per_record(self, per_frame: list[int]) -> pa.Array:
+        """Repeat one number per frame for each of the frame's records."""
+        return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(_integers(self._first_rows[1:]), _integers(per_frame)))
+
+    @cached_property
+    def _indexes(self) -> pa.Array:
+        """Each record's index within its frame."""
+        row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))
+        return pc.subtract(row_numbers, self._per_record([first + 1 for first in self._first_rows[:-1]]))
+
+    def _binary(self, blobs: _Blobs, gaps: pa.Array | None = None) -> pa.Array:
+        ends = pa.Array.from_buffers(pa.uint32(), self.count, [None, pa.py_buffer(b"".join(blobs.ends))])
+        positions = accumulate(map(len, blobs.data), initial=0)
+        ends = pc.add(ends, self._per_record([at - start for at, start in zip(positions, blobs.starts, strict=False)]))
+        offsets = pa.concat_arrays([_integers([0]), ends if gaps is None else pc.subtract(ends, gaps)]).cast(pa.int32())
+        return pa.Array.from_buffers(pa.binary(), self.count, [None, offsets.buffers()[1], pa.py_buffer(b"".join(blobs.data))])
+
+    @cached_property
+    def values(self) -> pa.Array:
+        """The stored values."""
+        return self._binary(self._values, pc.multiply(self._indexes, self._per_record([frame[3] for frame in self._frames])))
+
+    @cached_property
+    def offsets(self) -> pa.Array:
+        """The records' offsets."""
+        return pc.add(self._indexes, self._per_record([frame[1] for frame in self._frames]))
+
+    def keys(self) -> pa.Array:
+        """Return the keys, which are empty for records that have none."""
+        return self._binary(self._keys)
+
+    def timestamps_ms(self) -> pa.Array:
+        """Return the producers' timestamps, or else the times at which the records were stored."""
+        own = pa.Array.from_buffers(pa.int64(), self.count, [None, pa.py_buffer(b"".join(self._times))])
+        return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame[2] for frame in self._frames]), own)
+
+    def erased(self) -> set[int]:
+        """Return the indexes of the erased records."""
+        if not any(_ERASED_HEADERS in headers for headers in self._headers.data):
+            return set()
+        pairs = zip(self._binary(self._headers).to_pylist(), self.values.to_pylist(), strict=True)
+        return {index for index, pair in enumerate(pairs) if pair == (_ERASED_HEADERS, b"")}

@@ -1,0 +1,188 @@
+"""Infers one type that fits all the JSON values of a topic.
+
+Types have the form that ``GET /broker/topics/{topic}/value-type`` returns. Sampling would miss a field that appears late and
+round a late fraction in an integer column, so every value is checked. That is fast because the current type is compiled to a
+msgspec decoder, and only the values that it rejects are inspected in Python.
+"""
+
+from __future__ import annotations
+
+import datetime
+import re
+from collections import deque
+from collections.abc import Sequence
+from functools import reduce
+from typing import Annotated, Any, Final, TypeAlias
+
+import msgspec
+
+__all__ = ["MAX_COLUMNS", "TypeInference", "ValueType", "quoted", "sql_type"]
+
+ValueType: TypeAlias = str | dict[str, Any]
+
+MAX_COLUMNS: Final = 5000
+_MAX_NESTED_FIELDS: Final = 200
+"""A nested object with more distinct keys than this is a map, as in DuckDB's ``read_json``."""
+_MAX_DEPTH: Final = 24
+_INT64: Final = range(-(1 << 63), 1 << 63)
+_INT128: Final = range(1 - 10**38, 10**38)  # Arrow holds it as a decimal with 38 digits
+_INTEGER: Final = Annotated[int, msgspec.Meta(ge=_INT64.start, le=_INT64.stop - 1)]
+_SCALARS: Final[dict[str, tuple[str, Any]]] = {
+    "null": ("JSON", None),
+    "boolean": ("BOOLEAN", bool),
+    "int64": ("BIGINT", _INTEGER),
+    "uint64": ("UBIGINT", Annotated[int, msgspec.Meta(ge=0, le=_INT64.stop - 1)]),
+    "int128": ("HUGEINT", _INTEGER),
+    "double": ("DOUBLE", float),
+    "string": ("VARCHAR", str),
+    "date": ("DATE", datetime.date),
+    "time": ("TIME", Annotated[datetime.time, msgspec.Meta(tz=False)]),
+    "timestamp": ("TIMESTAMPTZ", Annotated[datetime.datetime, msgspec.Meta(tz=True)]),
+    "local_timestamp": ("TIMESTAMP", Annotated[datetime.datetime, msgspec.Meta(tz=False)]),
+}
+"""The SQL type of each scalar type, and a msgspec type that accepts only values that fit it."""
+_NUMBERS: Final = ("int64", "uint64", "int128", "double")
+_STRINGS: Final = ("date", "timestamp", "local_timestamp", "time", "string")
+_NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
+"""How Protobuf writes the doubles that JSON lacks."""
+_MAY_BE_TIME: Final = re.compile(r"[0-9]{2}[0-9:][-0-9:.+TZ ]{5,40}")
+_UNSUPPORTED_IN_NAME: Final = re.compile(r'["\\\x00-\x1f]')
+_MAX_PRECISION: Final = 38
+_REJECTED: Final = (msgspec.DecodeError, RecursionError, ValueError)
+_decode_any = msgspec.json.Decoder(float_hook=float).decode
+
+
+class TypeInference:
+    """Widens a type until it fits every value that it is shown."""
+
+    def __init__(self, declared: ValueType | None = None) -> None:
+        """Start from the type of the topic's schema, if it has one."""
+        self.type: ValueType = declared if isinstance(declared, dict) and "struct" in declared else {"struct": {}}
+        self._compile()
+
+    def _compile(self) -> None:
+        self._check = msgspec.json.Decoder(_decoded_as(self.type)).decode
+        self.has_timestamps = "timestamp'" in repr(self.type)
+
+    def add(self, values: Sequence[bytes], *, thorough: bool = False) -> list[int]:
+        """Widen the type to fit these values, and return the indexes of those that are not JSON objects.
+
+        With ``thorough``, every value is inspected. Use it for input that msgspec accepts but DuckDB does not.
+        """
+        if not thorough:
+            try:
+                deque(map(self._check, values), maxlen=0)
+            except _REJECTED:
+                pass
+            else:
+                return []
+        rejected, inspected = [], 0
+        for index, value in enumerate(values):
+            if not thorough and self._fits(value):
+                continue
+            try:
+                found = _decode_any(value)
+            except _REJECTED:
+                found = None
+            if type(found) is not dict:
+                rejected.append(index)
+                continue
+            self.type = _widened(self.type, found, 0)
+            inspected += 1
+            if inspected.bit_count() == 1:  # compiling is slow, and some topics have new fields in every record
+                self._compile()
+        self._compile()
+        return rejected
+
+    def _fits(self, value: bytes) -> bool:
+        try:
+            self._check(value)
+        except _REJECTED:
+            return False
+        return True
+
+
+def _widened(known: ValueType, value: Any, depth: int) -> ValueType:
+    """Return a type that fits ``value`` and all the values of ``known``, which may be modified."""
+    if value is None or known == "json":
+        return known
+    if not isinstance(value, dict | list):
+        return _widened_scalar(known, value) if isinstance(known, str) else "json"
+    if known == "null":
+        known = {"struct": {}} if isinstance(value, dict) else {"list": "null"}
+    if isinstance(known, str) or depth >= _MAX_DEPTH or isinstance(value, list) != ("list" in known):
+        return "json"
+    if isinstance(value, dict) and "struct" in known:
+        fields = known["struct"]
+        for name, item in value.items():
+            fields[name] = _widened(fields.get(name, "null"), item, depth + 1)
+        if len(fields) <= (_MAX_NESTED_FIELDS if depth else MAX_COLUMNS):
+            return known
+        first, *others = [kind for kind in fields.values() if kind != "null"] or ["null"]
+        return {"map": first if all(kind == first for kind in others) else "json"}
+    ((container, kind),) = known.items()
+    items = value if isinstance(value, list) else value.values()
+    return {container: reduce(lambda so_far, item: _widened(so_far, item, depth + 1), items, kind)}
+
+
+def _widened_scalar(known: str, value: Any) -> str:
+    if isinstance(value, str):
+        if known == "string" or (known == "double" and value in _NOT_FINITE):
+            return known
+        found = _string_type(value)
+        return found if known in ("null", found) else "string" if known in _STRINGS else "json"
+    if isinstance(value, bool):
+        return "boolean" if known in ("null", "boolean") else "json"
+    if known.startswith("decimal") or (known == "uint64" and isinstance(value, int) and 0 <= value < 1 << 64):
+        return known
+    found = "double" if isinstance(value, float) or value not in _INT128 else "int64" if value in _INT64 else "int128"
+    if known in ("null", found):
+        return found
+    return "json" if known not in _NUMBERS else "double" if "double" in (known, found) else "int128"
+
+
+def _string_type(text: str) -> str:
+    for name in _STRINGS[:-1] if _MAY_BE_TIME.fullmatch(text) else ():
+        try:
+            msgspec.convert(text, _SCALARS[name][1])
+        except msgspec.ValidationError:
+            continue
+        return name
+    return "string"
+
+
+def _decoded_as(kind: ValueType) -> Any:
+    """Return the msgspec type that accepts the values of ``kind`` other than null."""
+    if isinstance(kind, str):
+        return float if kind.startswith("decimal") else _SCALARS[kind][1] if kind in _SCALARS else msgspec.Raw
+    ((container, inner),) = kind.items()
+    if container != "struct":
+        item = _nullable(inner)
+        return list[item] if container == "list" else dict[str, item]  # type: ignore[valid-type]
+    names = {f"f{number}": name for number, name in enumerate(inner) if not _UNSUPPORTED_IN_NAME.search(name)}
+    fields = [(attribute, _nullable(inner[name]), None) for attribute, name in names.items()]
+    return msgspec.defstruct("Value", fields, rename=names, forbid_unknown_fields=True, gc=False)
+
+
+def _nullable(kind: ValueType) -> Any:
+    found = _decoded_as(kind)
+    return found if found in (None, msgspec.Raw) else found | None
+
+
+def sql_type(kind: ValueType) -> str:
+    """Return the DuckDB type for the values of ``kind``."""
+    if isinstance(kind, str):
+        if decimal := re.fullmatch(r"decimal\((\d+),\d+\)", kind):
+            return kind.upper() if int(decimal[1]) <= _MAX_PRECISION else "DOUBLE"
+        return _SCALARS[kind][0] if kind in _SCALARS else "JSON"
+    ((container, inner),) = kind.items()
+    if container != "struct":
+        return f"{sql_type(inner)}[]" if container == "list" else f"MAP(VARCHAR, {sql_type(inner)})"
+    if not inner or "" in inner or len({name.lower() for name in inner}) < len(inner):
+        return "JSON"  # a struct needs fields whose names differ in more than case
+    return f"STRUCT({', '.join(f'{quoted(name)} {sql_type(field)}' for name, field in inner.items())})"
+
+
+def quoted(name: str) -> str:
+    """Quote an SQL identifier."""
+    return '"{}"'.format(name.replace('"', '""'))

@@ -1,0 +1,41 @@
+"""Runs blocking work on behalf of a plan, so that it does not block an event loop or delay Ctrl-C."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from typing import Final, TypeVar
+
+from ayder.client.plans import Pause, Plan
+
+__all__ = ["Worker"]
+
+T = TypeVar("T")
+_FIRST_POLL_S: Final = 0.0005
+_MAX_POLL_S: Final = 0.02
+
+
+class Worker:
+    """One thread that runs functions in order. Plans poll for the results, which works with every backend."""
+
+    def __init__(self, *, may_block: bool) -> None:
+        """Set ``may_block`` if the plan has a thread of its own, so that brief work need not change threads."""
+        self._may_block = may_block
+        self._executor = ThreadPoolExecutor(1, "ayder sql")
+
+    def run(self, work: Callable[[], T]) -> Plan[T]:
+        """Return ``work()``. If the plan is cancelled, the work continues until it ends or is interrupted."""
+        future, seconds = self._executor.submit(work), _FIRST_POLL_S
+        while not future.done():
+            yield Pause(seconds)
+            seconds = min(1.5 * seconds, _MAX_POLL_S)
+        return future.result()
+
+    def run_brief(self, work: Callable[[], T]) -> Plan[T]:
+        """Return the result of work that takes at most a fraction of a second."""
+        return work() if self._may_block else (yield from self.run(work))
+
+    def close(self, clean_up: Callable[[], object]) -> None:
+        """Call ``clean_up`` after any work that is still running, and end the thread. This does not wait."""
+        self._executor.submit(clean_up)
+        self._executor.shutdown(wait=False)

@@ -1,0 +1,191 @@
+"""``client.sql`` and ``client.arrow`` against a real node."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import math
+import random
+import subprocess
+import sys
+import threading
+from datetime import UTC, date, datetime
+from decimal import Decimal
+
+import pytest
+import trio
+
+from ayder.client import AsyncClient, Invalid, Message, NotFound, Refused
+from ayder.client.records import Record, records_of
+from ayder.client.sql import topic_copy
+from ayder.client.sql.page_columns import PageColumns
+
+
+@pytest.fixture
+def small_pages(monkeypatch):
+    monkeypatch.setitem(topic_copy._PAGE, "limit", 2)
+
+
+def rows(client, query, *parameters, **options):
+    return [tuple(row.values()) for row in client.sql(query, parameters or None, **options).to_pylist()]
+
+
+def test_late_fields_and_late_fractions_are_kept(ayder):
+    topic = ayder.topic("sql-late")
+    for _ in range(3):
+        ayder.api("POST", "/broker/topics/sql-late/produce-ndjson?partition=0", b'{"n":1,"o":{"a":1}}\n' * 8000)
+    topic.send({"n": 0.25, "o": {"b": "x"}, "late": True}, partition=0)
+    assert rows(ayder, 'select count(*), sum(n), count(late), max(o.b) from "sql-late"') == [(24_001, 24_000.25, 1, "x")]
+    assert ayder.sql('from "sql-late" limit 1').column_names == ["n", "o", "late"]
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_types_widen_without_changing_a_value(ayder):
+    columns = {
+        "int": ([1, None, 2**63 - 1], "BIGINT"),
+        "huge": ([1, -1, 2**64], "HUGEINT"),
+        "mixed": ([1, 2, "x"], "JSON"),
+        "flag": ([True, False, 1], "JSON"),
+        "day": (["2026-01-01", None, "2024-02-29"], "DATE"),
+        "no_day": (["2026-01-01", None, "2026-02-29"], "VARCHAR"),
+        "at": (["2026-01-01T00:00:00Z", None, "2026-01-01T02:00:00.5+02:00"], "TIMESTAMP WITH TIME ZONE"),
+        "lower": (["2026-01-01T00:00:00Z", None, "2026-01-01t00:00:00z"], "VARCHAR"),
+        "list": ([[], [1], [0.5]], "DOUBLE[]"),
+        "map": ([{}, None, dict.fromkeys(map(str, range(300)), 1)], "MAP(VARCHAR, BIGINT)"),
+        "cases": ([{"a": 1}, None, {"A": 1}], "JSON"),
+        'it\'s "odd"': ([1, 2, 3], "BIGINT"),
+    }
+    values = [{name: column[0][at] for name, column in columns.items()} for at in range(3)]
+    ayder.topic("sql_types").send_batch([*values, {"INT": "other", "": 5}], partition=0)
+    described = {row[0]: row[1] for row in rows(ayder, "describe sql_types")}
+    assert described == {name: kind for name, (_, kind) in columns.items()} | {"INT_1": "VARCHAR", "_": "BIGINT"}
+    counts = [sum(value is not None for value in column) for column, _ in columns.values()]
+    assert rows(ayder, "select count(columns(*)) from sql_types") == [(*counts, 1, 1)]
+    assert rows(ayder, "select sum(huge), max(int), max(day) from sql_types") == [(2**64, 2**63 - 1, date(2026, 1, 1))]
+
+
+def test_metadata_columns_exist_when_named(ayder):
+    topic = ayder.topic("sql_meta")
+    topic.create(2)
+    topic.send_batch([Message({"n": 1}), Message({"n": 2}, key="k", timestamp_ms=1000), Message({"n": 3}, "gone")], partition=1)
+    ayder.erase("gone", "sql_meta")
+    assert rows(ayder, "select * from SQL_META") == [(1,), (2,)]
+    found = rows(ayder, "select _key, _partition, _offset, _timestamp, _value from sql_meta where n >= ?", 1)
+    assert found[1:] == [("k", 1, 1, datetime.fromtimestamp(1, UTC), '{"n":2}')]
+    assert found[0][0] is None
+    topic.send({"_key": "field"}, key=b"\xff", partition=0)
+    assert rows(ayder, "select _key, __key from sql_meta where n is null") == [("field", b"\xff")]
+
+
+def test_join_of_json_avro_and_protobuf(ayder):
+    price = {"type": "bytes", "logicalType": "decimal", "precision": 9, "scale": 2}
+    fields = [{"name": "id", "type": "long"}, {"name": "price", "type": price}, {"name": "note", "type": ["null", "string"]}]
+    avro = json.dumps({"type": "record", "name": "Item", "fields": fields})
+    proto = 'syntax = "proto3"; message User { int64 user_id = 1; double score = 2; map<string, int32> tags = 3; User boss = 4; }'
+    for name, kind, text in (("sql_items", "avro", avro), ("sql_users", "proto", proto)):
+        ayder.api("PUT", f"/schemas/{name}", {"type": kind, "schema": text})
+        ayder.topic(name).create(schema={"name": name, "encoding": "binary"})
+    assert [row[:2] for row in rows(ayder, "describe sql_items")] == [
+        ("id", "BIGINT"),
+        ("price", "DECIMAL(9,2)"),
+        ("note", "VARCHAR"),
+    ]
+    ayder.topic("sql_items").send(b"\x02\x02\x6e\x00")
+    ayder.topic("sql_users").send_batch([b"\x08\x07\x11\0\0\0\0\0\0\xf0\x7f", b""])
+    ayder.topic("sql_orders.json").send_batch([{"id": 1, "user_id": 7}, {"id": 1, "user_id": 7}, {"id": 1, "user_id": 0}])
+    query = """select user_id, score, sum(price) from "sql_orders.json" join sql_items using (id) join sql_users using (user_id)
+               group by all order by 1"""
+    assert rows(ayder, query) == [(0, 0.0, Decimal("1.10")), (7, math.inf, Decimal("2.20"))]
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_undecodable_records_are_reported(ayder, caplog):
+    ayder.topic("sql_bad").send_batch([b'{"n":\n1}', b'\xef\xbb\xbf{"n":2}', b"oops", b"[1]", b'{"n":4}'], partition=0)
+    with pytest.raises(Invalid, match="2 undecodable records") as raised:
+        ayder.sql("select sum(n) from sql_bad")
+    assert [example["offset"] for example in raised.value.details["examples"]] == [2, 3]
+    assert rows(ayder, "select count(*), sum(n), max(_offset) from sql_bad", skip_undecodable=True) == [(3, 7, 4)]
+    assert "offset 2" in caplog.text
+    assert rows(ayder, "select _value from sql_bad where n is null") == [("oops",), ("[1]",)]
+
+
+def test_statements_other_than_select_and_errors(ayder):
+    ayder.topic("sql_kinds").send_batch([{"k": "a", "n": 1}, {"k": "b", "n": 2}])
+    ayder.topic("sql_empty").create()
+    assert rows(ayder, "pivot sql_kinds on k using sum(n)") == [(1, 2)]
+    assert rows(ayder, "create table x as from sql_kinds; select count(*) from x, sql_kinds") == [(4,)]
+    assert rows(ayder, "select count(*) from sql_empty") == [(0,)]
+    assert rows(ayder, "select current_setting('autoinstall_known_extensions')") == [(False,)]
+    with pytest.raises(NotFound, match="sql_kinds"):
+        ayder.sql("from sql_kindz")
+    with pytest.raises(Invalid, match="nope"):
+        ayder.sql("select nope from sql_kinds")
+    ayder.topic("SQL_kinds").send({"k": "c"})
+    with pytest.raises(Invalid, match="ignores case"):
+        ayder.sql('from sql_kinds, "SQL_kinds"')
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_the_end_is_fixed_and_lost_records_are_an_error(ayder):
+    topic = ayder.topic("sql_moving")
+    topic.send_batch([{"n": n} for n in range(5)], partition=0)
+    assert rows(ayder, "select count(*) from sql_moving", progress=lambda *_: topic.send({"n": 9}, partition=0)) == [(5,)]
+    trim = {"topic": "sql_moving", "partition": 0, "before_offset": 4}
+    with pytest.raises(Refused, match="deleted while"):
+        ayder.sql("from sql_moving", progress=lambda *_: ayder.api("POST", "/broker/delete-before", trim))
+
+
+def test_arrow_stream(ayder):
+    ayder.topic("sql_arrow").send_batch([Message({"n": n}, key="k") for n in range(3)], partition=0)
+    assert ayder.arrow("sql_arrow").read_all().to_pydict() == {"n": [0, 1, 2]}
+    assert ayder.arrow("sql_arrow", metadata=True).read_all().column_names == ["n", "_key", "_partition", "_offset", "_timestamp"]
+
+
+@pytest.mark.parametrize("run", [trio.run, lambda main: asyncio.run(main())], ids=["trio", "asyncio"])
+def test_async_client(ayder, ayder_node, run):
+    ayder.topic("sql_async").send({"n": 3}, idempotency_key="once", partition=0)
+
+    async def main():
+        async with AsyncClient(ayder_node.url) as client:
+            return await client.sql("select sum(n) as n from sql_async"), (await client.arrow("sql_async")).read_all()
+
+    assert [table.to_pylist() for table in run(main)] == [[{"n": 3}]] * 2
+
+
+async def test_cancellation_stops_duckdb(ayder_node):
+    async with AsyncClient(ayder_node.url) as client:
+        with trio.move_on_after(0.2):
+            await client.sql("select sum(hash(range)) from range(1000000000000)")
+    for thread in threading.enumerate():
+        if thread.name.startswith("ayder sql"):
+            thread.join(60)
+            assert not thread.is_alive()
+
+
+def test_page_columns_match_the_record_decoder(ayder):
+    draw, topic = random.Random(1), ayder.topic("sql_frames")
+    for _ in range(12):
+        ayder.api("POST", "/broker/topics/sql_frames/produce-ndjson?partition=0", b"1\n22\n333")
+        key, headers, time_ms = draw.choice([None, "key"]), draw.choice([None, {"h": "v"}]), draw.choice([None, 5])
+        topic.send_batch([Message(draw.randbytes(n), key if n else None, headers, 0, time_ms) for n in (3, 0, 2)])
+    for offset in (0, 1, 5):
+        path = f"/broker/topics/sql_frames/0/records?offset={offset}&limit=64"
+        body = ayder.api("GET", path, headers={"accept": "application/octet-stream"}).body
+        page = PageColumns(body)
+        columns = [column.to_pylist() for column in (page.offsets, page.timestamps_ms(), page.keys(), page.values)]
+        assert list(zip(*columns, strict=True)) == [
+            (r.offset, r.timestamp_ms, r.key, r.value) for r in records_of("", body, Record)
+        ]
+
+
+def test_the_extra_is_optional():
+    program = """
+import sys, ayder.client, ayder.http.serve, ayder.cli.commands.data.sql
+assert not {"duckdb", "pyarrow"} & set(sys.modules)
+sys.modules["duckdb"] = None
+from ayder.__main__ import main
+sys.exit(main(["sql", "select 1"]))
+"""
+    done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
+    assert done.returncode == 1
+    assert done.stderr.startswith("ayder: SQL needs the `sql` extra: pip install 'ayder[sql]'")
