@@ -12,6 +12,7 @@ import threading
 from datetime import UTC, date, datetime
 from decimal import Decimal
 
+import duckdb
 import pytest
 import trio
 
@@ -19,6 +20,7 @@ from ayder.client import AsyncClient, Invalid, Message, NotFound, Refused
 from ayder.client.records import Record, records_of
 from ayder.client.sql import topic_copy
 from ayder.client.sql.page_columns import PageColumns
+from ayder.client.sql.value_types import TypeInference
 
 
 @pytest.fixture
@@ -31,11 +33,12 @@ def rows(client, query, *parameters, **options):
 
 
 def test_late_fields_and_late_fractions_are_kept(ayder):
-    topic = ayder.topic("sql-late")
     for _ in range(3):
         ayder.api("POST", "/broker/topics/sql-late/produce-ndjson?partition=0", b'{"n":1,"o":{"a":1}}\n' * 8000)
-    topic.send({"n": 0.25, "o": {"b": "x"}, "late": True}, partition=0)
-    assert rows(ayder, 'select count(*), sum(n), count(late), max(o.b) from "sql-late"') == [(24_001, 24_000.25, 1, "x")]
+    ayder.api("POST", "/broker/topics/sql-late/produce-ndjson?partition=0", b'{"n":0.25,"o":{"b":"x"},"late":true}\n{}')
+    assert rows(ayder, 'select count(*), sum(n), count(late), max(o.b) from "sql-late"') == [(24_002, 24_000.25, 1, "x")]
+    assert rows(ayder, 'select sum(n), count(late) from "sql-late"') == [(24_000.25, 1)]
+    assert rows(ayder, 'select sum(n) from "sql-late"') == [(24_000.25,)]
     assert ayder.sql('from "sql-late" limit 1').column_names == ["n", "o", "late"]
 
 
@@ -62,6 +65,32 @@ def test_types_widen_without_changing_a_value(ayder):
     counts = [sum(value is not None for value in column) for column, _ in columns.values()]
     assert rows(ayder, "select count(columns(*)) from sql_types") == [(*counts, 1, 1)]
     assert rows(ayder, "select sum(huge), max(int), max(day) from sql_types") == [(2**64, 2**63 - 1, date(2026, 1, 1))]
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_results_match_duckdb_on_a_file(ayder, tmp_path):
+    """Named fields are converted while their types stay the same, and by DuckDB from then on."""
+    values = [{"s": "Aé"[n % 2], "n": n, "x": n, "m": n, "o": {"a": n}, "B": n > 2} for n in range(5)]
+    values += [{"s": None, "n": 5, "x": 0.5, "m": "five", "late": 1}, {"n": 6}]
+    ayder.topic("sql_same").send_batch(values, partition=0)
+    (tmp_path / "rows.json").write_text("\n".join(map(json.dumps, values)))
+    queries = [
+        "select s, sum(n), bool_or(b) from sql_same group by 1 order by 1",
+        "select n, x, m, late from sql_same",
+        "select t.o.a, s.lower(), t.s.upper() from sql_same t",
+        "select count(*) from sql_same a join sql_same b using (s)",
+        "select count(*) from sql_same a natural join sql_same b",
+        "select t from sql_same t",
+        "select t.to_json() from sql_same t",
+        "select #2 from sql_same",
+        "select b from sql_same t(a, b)",
+        "select n * 2 as y, list_transform([1], lambda v: v + x) from sql_same where exists (select 1 from sql_same where late = n)",
+        "with c as (select n from sql_same) select count(*), (select count(*) from sql_same) from c",
+    ]
+    with duckdb.connect() as connection:
+        connection.execute(f"create table sql_same as from '{tmp_path / 'rows.json'}'")
+        for query in queries:
+            assert rows(ayder, query) == connection.sql(query).fetchall(), query
 
 
 def test_metadata_columns_exist_when_named(ayder):
@@ -109,6 +138,12 @@ def test_undecodable_records_are_reported(ayder, caplog):
     assert rows(ayder, "select _value from sql_bad where n is null") == [("oops",), ("[1]",)]
 
 
+def test_lines_that_are_json_only_together_are_rejected():
+    inference = TypeInference({"struct": {"n": "int64"}}, {"n"})
+    assert len(inference.decode_lines(b'{"n":1}\n{"n":1,"other":2}', 2)) == 2
+    assert inference.decode_lines(b'{"n":\n1}\n{"n":1}{"n":1}', 3) is None
+
+
 def test_statements_other_than_select_and_errors(ayder):
     ayder.topic("sql_kinds").send_batch([{"k": "a", "n": 1}, {"k": "b", "n": 2}])
     ayder.topic("sql_empty").create()
@@ -130,7 +165,7 @@ def test_the_end_is_fixed_and_lost_records_are_an_error(ayder):
     topic = ayder.topic("sql_moving")
     topic.send_batch([{"n": n} for n in range(5)], partition=0)
     assert rows(ayder, "select count(*) from sql_moving", progress=lambda *_: topic.send({"n": 9}, partition=0)) == [(5,)]
-    trim = {"topic": "sql_moving", "partition": 0, "before_offset": 4}
+    trim = {"topic": "sql_moving", "partition": 0, "before_offset": 6}
     with pytest.raises(Refused, match="deleted while"):
         ayder.sql("from sql_moving", progress=lambda *_: ayder.api("POST", "/broker/delete-before", trim))
 
@@ -172,7 +207,7 @@ def test_page_columns_match_the_record_decoder(ayder):
         path = f"/broker/topics/sql_frames/0/records?offset={offset}&limit=64"
         body = ayder.api("GET", path, headers={"accept": "application/octet-stream"}).body
         page = PageColumns(body)
-        columns = [column.to_pylist() for column in (page.offsets, page.timestamps_ms(), page.keys(), page.values)]
+        columns = [column.to_pylist() for column in (page.offsets(), page.timestamps_ms(), page.keys())] + [page.values]
         assert list(zip(*columns, strict=True)) == [
             (r.offset, r.timestamp_ms, r.key, r.value) for r in records_of("", body, Record)
         ]

@@ -26,7 +26,16 @@ def test_a_broken_transfer_is_detected(tmp_path, launch, protocols):
         for protocol in protocols:
             for _ in range(10):
                 client.api("POST", "/broker/topics/t/produce-ndjson?partition=0", LINE * (RECORDS // 10))
-            curl = ["curl", "-sSf", "-m", "60", protocol, "-H", "Authorization: Bearer dev", f"{server.url}/broker/topics/t/export"]
+            curl = [
+                "curl",
+                "-sSf",
+                "-m",
+                "60",
+                protocol,
+                "-H",
+                "Authorization: Bearer dev",
+                f"{server.url}/broker/topics/t/export",
+            ]
             assert subprocess.run([*curl, "-r", "0-9"], capture_output=True, check=True).stdout == LINE * RECORDS
             head = subprocess.run([*curl, "-I"], capture_output=True, check=True).stdout.lower()
             assert b"accept-ranges: none" in head

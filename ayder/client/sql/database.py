@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import re
 import tempfile
 from collections.abc import Callable, Collection, Iterator
@@ -18,8 +17,10 @@ from ayder.client.errors import Forbidden, Invalid, NotFound, Refused
 from ayder.client.plans import Plan
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
+from ayder.client.sql.query_names import field_names, metadata_names
 from ayder.client.sql.topic_copy import Progress, TopicCopy
-from ayder.client.sql.value_types import MAX_COLUMNS, quoted, sql_type
+from ayder.client.sql.topic_view import literal, select_from
+from ayder.client.sql.value_types import quoted
 from ayder.client.sql.worker import Worker
 
 __all__ = ["Database"]
@@ -28,7 +29,6 @@ T = TypeVar("T")
 Relation = duckdb.DuckDBPyRelation
 
 _METADATA: Final = ("_key", "_partition", "_offset", "_timestamp")
-_NAMED_METADATA: Final = re.compile(r"(?<!\w)_*(_(?:key|partition|offset|timestamp|value))\b")
 _MISSING_TABLE: Final = re.compile(r'Table with name (\S+) does not exist!|No files found that match the pattern "([\w.:-]+)"')
 """DuckDB names the table that it lacks. It takes a name such as ``events.json`` for a file."""
 _CONFIG: Final = {"autoinstall_known_extensions": False, "python_enable_replacements": False}
@@ -90,7 +90,10 @@ class Database:
                 sql_error = error
             try:
                 name = yield from self._topic_called(name, query)
-                yield from self._load(name, _NAMED_METADATA.findall(query.lower()))
+                tree = yield from self._run(
+                    lambda: self._connection.execute(f"SELECT json_serialize_sql({literal(query)})").fetchall()
+                )
+                yield from self._load(name, metadata_names(query), field_names(tree[0][0]))
             except NotFound as error:
                 raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
 
@@ -119,15 +122,18 @@ class Database:
             if (after := page["next_after"]) is None:
                 return found
 
-    def _load(self, name: str, metadata: Collection[str]) -> Plan[None]:
-        copy = TopicCopy(self._policy, self._worker, name, metadata)
+    def _load(self, name: str, metadata: Collection[str], fields: Collection[str] | None = None) -> Plan[None]:
+        copy = TopicCopy(self._policy, self._worker, name, metadata, fields)
         try:
-            records = yield from copy.download(self._progress)
+            tables = yield from copy.download(self._progress)
         except OSError as error:
             raise Refused(f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk") from error
-        source = f"records of {name}"  # no topic has a space in its name
-        yield from self._run(partial(self._connection.register, source, records))
-        yield from self._run(partial(self._connection.execute, f"CREATE VIEW {quoted(name)} AS {_select(copy, source)}"))
+        selects = []
+        for part, records in tables.items():
+            source = f"{part} of {name}"  # no topic has a space in its name
+            yield from self._run(partial(self._connection.register, source, records))
+            selects.append(select_from(copy, source, is_parsed=part == "parsed"))
+        yield from self._run(partial(self._connection.execute, f"CREATE VIEW {quoted(name)} AS {' UNION ALL '.join(selects)}"))
         self._topics.append(name)
         if copy.omission is not None:
             self.omissions.append(copy.omission)
@@ -152,7 +158,7 @@ class Database:
                 finite = "CASE WHEN isfinite({0}) THEN {0} END"
                 rows = _converted(rows, lambda column, kind: finite.format(column) if kind in ("DOUBLE", "FLOAT") else column)
             rows.create_view("query result")
-            self._connection.execute(f'COPY "query result" TO {_literal(str(path))} ({_COPY_FORMATS[file_format]})')
+            self._connection.execute(f'COPY "query result" TO {literal(str(path))} ({_COPY_FORMATS[file_format]})')
 
         yield from self._run(partial(_with_plain_integers, relation, copy))
         return path
@@ -169,46 +175,6 @@ class Database:
 
         self._is_streaming = True
         return pa.RecordBatchReader.from_batches(reader.schema, batches())
-
-
-def _select(copy: TopicCopy, source: str) -> str:
-    """Return the query that turns a topic's JSON objects into columns."""
-    kind = copy.inference.type
-    fields = kind.get("struct") if isinstance(kind, dict) else None
-    if fields is None and "_value" not in copy.metadata:
-        text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
-        raise Invalid(text, code="invalid_sql")
-    columns, structure, taken = [], {}, set[str]()
-    for name, field in (fields or {}).items():
-        if name and name.lower() not in taken:
-            structure[name] = sql_type(field)
-            value = f"parsed.{quoted(name)}"
-        else:  # ``from_json`` rejects an empty name, and names that differ only in case
-            pointer = "/" + name.replace("~", "~0").replace("/", "~1")
-            value = f"from_json(json_extract(json, {_literal(pointer)}), {_literal(json.dumps(sql_type(field)))})"
-        label = name or "_"
-        while label.lower() in taken:
-            label += "_1"
-        taken.add(label.lower())
-        columns.append(f"{value} AS {quoted(label)}")
-    for name in copy.metadata:
-        label = name
-        while label in taken:
-            label = f"_{label}"
-        columns.append(f"{_metadata_value(name, is_binary=name in copy.binary_columns)} AS {label}")
-    parsed = f", from_json(json, {_literal(json.dumps(structure))}) AS parsed" if structure else ""
-    return f"SELECT {', '.join(columns) or 'json AS _value'} FROM (SELECT *{parsed} FROM {quoted(source)})"  # noqa: S608
-
-
-def _metadata_value(name: str, *, is_binary: bool) -> str:
-    match name:
-        case "_key":
-            return "nullif(_key, ''::BLOB)" if is_binary else "nullif(decode(_key), '')"
-        case "_value":
-            return "coalesce(encode(json), _value)" if is_binary else "coalesce(json, decode(_value))"
-        case "_timestamp":
-            return "try(epoch_ms(_timestamp)::TIMESTAMP AT TIME ZONE 'UTC')"
-    return name
 
 
 def _with_plain_integers(relation: Relation, use: Callable[[Relation], T]) -> T:
@@ -228,7 +194,3 @@ def _converted(relation: Relation, expression: Callable[[str, str], str]) -> Rel
     """Replace each column with ``expression(reference, type)``. References are positions, because names may repeat."""
     columns = enumerate(zip(relation.columns, relation.types, strict=True), 1)
     return relation.project(", ".join(f"{expression(f'#{at}', str(kind))} AS {quoted(name)}" for at, (name, kind) in columns))
-
-
-def _literal(text: str) -> str:
-    return "'{}'".format(text.replace("'", "''"))

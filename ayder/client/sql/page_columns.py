@@ -1,9 +1,8 @@
-"""Converts a binary page to Arrow arrays, without a Python loop over its records."""
+"""Converts a binary page to columns, without a Python loop over its records."""
 
 from __future__ import annotations
 
 import struct
-from array import array
 from functools import cached_property
 from itertools import accumulate
 from typing import Final
@@ -19,8 +18,7 @@ _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
 
 
 def _integers(values: list[int]) -> pa.Array:
-    """Build an array from a buffer, because ``pa.array`` imports pandas if it is installed, which takes half a second."""
-    return pa.Array.from_buffers(pa.int64(), len(values), [None, pa.py_buffer(array("q", values))])
+    return pa.array(values, pa.int64())
 
 
 class _Blobs:
@@ -67,36 +65,49 @@ class PageColumns:
         self._times.append(take(8 * count) if flags & _TIMES else b"\xff" * (8 * count))
         self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
         self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
-        self._values.add(value_ends, page[at:end].replace(b"\n", b"") if gap else page[at:end], values_start)
+        self._values.add(value_ends, page[at:end], values_start)
         self._frames.append((count, base, time_ms, gap))
         return int(end)
 
     def _per_record(self, per_frame: list[int]) -> pa.Array:
         """Repeat one number per frame for each of the frame's records."""
-        return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(_integers(self._first_rows[1:]), _integers(per_frame)))
+        return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(self._first_rows[1:], _integers(per_frame)))
 
-    @cached_property
-    def _indexes(self) -> pa.Array:
-        """Each record's index within its frame."""
-        row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))
-        return pc.subtract(row_numbers, self._per_record([first + 1 for first in self._first_rows[:-1]]))
-
-    def _binary(self, blobs: _Blobs, gaps: pa.Array | None = None) -> pa.Array:
+    def _binary(self, blobs: _Blobs) -> pa.Array:
         ends = pa.Array.from_buffers(pa.uint32(), self.count, [None, pa.py_buffer(b"".join(blobs.ends))])
         positions = accumulate(map(len, blobs.data), initial=0)
         ends = pc.add(ends, self._per_record([at - start for at, start in zip(positions, blobs.starts, strict=False)]))
-        offsets = pa.concat_arrays([_integers([0]), ends if gaps is None else pc.subtract(ends, gaps)]).cast(pa.int32())
+        offsets = pa.concat_arrays([_integers([0]), ends]).cast(pa.int32())
         return pa.Array.from_buffers(pa.binary(), self.count, [None, offsets.buffers()[1], pa.py_buffer(b"".join(blobs.data))])
 
     @cached_property
-    def values(self) -> pa.Array:
-        """The stored values."""
-        return self._binary(self._values, pc.multiply(self._indexes, self._per_record([frame[3] for frame in self._frames])))
+    def lines(self) -> bytes | None:
+        """The values separated by line feeds, if they were all stored in that form."""
+        return b"\n".join(self._values.data) if all(frame[3] for frame in self._frames) else None
 
     @cached_property
+    def values(self) -> list[bytes]:
+        """The stored values."""
+        if self.lines is not None:
+            return self.lines.split(b"\n")
+        gaps = [frame[3] for frame in self._frames]
+        values: list[bytes] = self._binary(self._values).to_pylist()
+        for first, data, gap in zip(self._first_rows, self._values.data, gaps, strict=False):
+            if gap:  # the ends do not account for the line feeds between these values
+                lines = data.split(b"\n")
+                values[first : first + len(lines)] = lines
+        return values
+
+    @property
+    def is_ascii(self) -> bool:
+        """Whether all the values are ASCII."""
+        return all(map(bytes.isascii, self._values.data))
+
     def offsets(self) -> pa.Array:
-        """The records' offsets."""
-        return pc.add(self._indexes, self._per_record([frame[1] for frame in self._frames]))
+        """Return the records' offsets."""
+        row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))
+        shifts = [frame[1] - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
+        return pc.add(row_numbers, self._per_record(shifts))
 
     def keys(self) -> pa.Array:
         """Return the keys, which are empty for records that have none."""
@@ -111,5 +122,5 @@ class PageColumns:
         """Return the indexes of the erased records."""
         if not any(_ERASED_HEADERS in headers for headers in self._headers.data):
             return set()
-        pairs = zip(self._binary(self._headers).to_pylist(), self.values.to_pylist(), strict=True)
+        pairs = zip(self._binary(self._headers).to_pylist(), self.values, strict=True)
         return {index for index, pair in enumerate(pairs) if pair == (_ERASED_HEADERS, b"")}

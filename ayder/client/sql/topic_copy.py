@@ -1,4 +1,4 @@
-"""Copies a topic, up to its current end, into a temporary Arrow file with one JSON object per record.
+"""Copies a topic, up to its current end, into temporary Arrow files.
 
 A copy gives every scan of a query the same records, and the column types are known before the query starts. Records arrive as
 binary pages, which cost the node almost nothing. A page that is not plain JSON is fetched again through the export endpoint,
@@ -11,8 +11,10 @@ import mmap
 import tempfile
 from collections import deque
 from collections.abc import Callable, Collection
+from contextlib import ExitStack
 from functools import partial
-from typing import Any, Final
+from operator import attrgetter
+from typing import IO, Any, Final, NamedTuple
 
 import msgspec
 import pyarrow as pa
@@ -23,7 +25,7 @@ from ayder.client.plans import Plan, Reply
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
 from ayder.client.sql.page_columns import PageColumns
-from ayder.client.sql.value_types import TypeInference
+from ayder.client.sql.value_types import TypeInference, ValueType
 from ayder.client.sql.worker import Worker
 
 __all__ = ["Progress", "TopicCopy"]
@@ -36,9 +38,17 @@ _BINARY: Final = {"accept": "application/octet-stream"}
 _MAX_EXAMPLES: Final = 3
 _LOWER_CASE_TIME: Final = r'[0-9]t[0-9]{2}:|[0-9]z"'
 """RFC 3339 and msgspec allow these letters in a timestamp, but DuckDB would read it as NULL."""
-_COLUMN_TYPES: Final = {
-    "_key": pa.binary(), "_partition": pa.int32(), "_offset": pa.int64(), "_timestamp": pa.int64(), "_value": pa.binary(),
-}  # fmt: skip
+_METADATA: Final = ("_key", "_partition", "_offset", "_timestamp", "_value")
+_SIMPLE_TYPES: Final = {"boolean": pa.bool_(), "int64": pa.int64(), "double": pa.float64(), "string": pa.string()}
+
+
+class _Page(NamedTuple):
+    """A downloaded page. Only the first ``records`` of its records precede the end of the copy."""
+
+    partition: int
+    start: int
+    records: int
+    body: bytes
 
 
 class _ExportLine(msgspec.Struct, gc=False):
@@ -50,23 +60,49 @@ class _ExportLine(msgspec.Struct, gc=False):
 _decode_export = msgspec.json.Decoder(_ExportLine).decode_lines
 
 
+class _Spool:
+    """A temporary file of record batches. It has no name, so it disappears even if the process is killed."""
+
+    def __init__(self, file: IO[bytes], schema: pa.Schema) -> None:
+        self._file = file
+        self._writer = pa.ipc.new_stream(file, schema)
+        self.write = self._writer.write_batch
+
+    def table(self) -> pa.Table:
+        """Finish the file and map it into memory."""
+        self._writer.close()
+        self._file.flush()
+        return pa.ipc.open_stream(pa.py_buffer(mmap.mmap(self._file.fileno(), 0, access=mmap.ACCESS_READ))).read_all()
+
+
 class TopicCopy:
-    """One topic's records. The Arrow table has the column ``json`` and the requested metadata columns.
+    """One topic's records, in two consecutive tables that both have the requested metadata columns.
+
+    Type inference parses every value anyway. While the fields that the query reads keep the same simple types, they are
+    therefore stored as columns, in the table ``parsed``, which spares DuckDB from parsing them again. All later records are in
+    the table ``json``, whose column ``json`` holds their values.
 
     Undecodable records are included only if ``_value`` is requested. That column holds their stored values and is otherwise
     null.
     """
 
-    def __init__(self, policy: RetryPolicy, worker: Worker, name: str, metadata: Collection[str]) -> None:
+    def __init__(
+        self, policy: RetryPolicy, worker: Worker, name: str, metadata: Collection[str], fields: Collection[str] | None
+    ) -> None:
+        """``fields`` are the lower-case names of the fields that will be read, or ``None`` if any may be."""
         self.name = name
-        self.metadata = [column for column in _COLUMN_TYPES if column in metadata]
-        self.inference = TypeInference()
+        self.metadata = [column for column in _METADATA if column in metadata]
+        self.fields = None if "_value" in metadata else fields
+        self.inference = TypeInference(needed=self.fields)
+        self.parsed_fields: dict[str, tuple[str, ValueType]] = {}
+        """The column name and type of each field in the table ``parsed``."""
         self.binary_columns: set[str] = set()
         """The metadata columns that hold something other than UTF-8 text."""
         self._policy = policy
         self._worker = worker
         self._path = f"/broker/topics/{path_segment(name)}"
-        self._schema = pa.schema([("json", pa.string()), *[(column, _COLUMN_TYPES[column]) for column in self.metadata]])
+        self._files = ExitStack()
+        self._spools: dict[str, _Spool] = {}
         self._has_schema = False
         self._undecodable = 0
         self._examples: list[dict[str, Any]] = []
@@ -84,29 +120,34 @@ class TopicCopy:
             details={"topic": self.name, "count": self._undecodable, "examples": self._examples},
         )
 
-    def download(self, progress: Progress | None) -> Plan[pa.Table]:
-        """Return the records as a table that is mapped from a file without a name. Raises ``AyderError``."""
+    def download(self, progress: Progress | None) -> Plan[dict[str, pa.Table]]:
+        """Return the tables by name, in order. There is at least one. Raises ``AyderError`` or ``OSError``."""
         info = yield from self._get_json("")
         self._has_schema = "schema" in info
         if self._has_schema:
-            self.inference = TypeInference((yield from self._get_json("/value-type"))["type"])
+            self.inference = TypeInference((yield from self._get_json("/value-type"))["type"], self.fields)
         # Reading the partitions in turn fetches the oldest records first, before retention deletes them.
-        unread: deque[tuple[int, int | None, int]] = deque(
-            (one["partition"], None, one["high_watermark"]) for one in info["partitions"] if one["high_watermark"]
-        )
-        with tempfile.TemporaryFile() as file:
-            with pa.ipc.new_stream(file, self._schema) as writer:
-                while unread:
-                    partition, offset, end = unread.popleft()
-                    offset = yield from self._copy_page(writer, partition, offset, end, progress)
-                    if offset < end:
-                        unread.append((partition, offset, end))
-            file.flush()
-            mapped = mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_READ)
-        now = yield from self._get_json("")
-        if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
-            raise self._recreated()
-        return pa.ipc.open_stream(pa.py_buffer(mapped)).read_all()
+        unread = deque((one["partition"], None, one["high_watermark"]) for one in info["partitions"])
+        try:
+            page = yield from self._next_page(unread)
+            while page is not None:
+                copying = self._worker.start(partial(self._copy_plain, page))
+                following = yield from self._next_page(unread)
+                if not (yield from self._worker.result_of(copying)):
+                    wanted = {"partition": page.partition, "offset": page.start, "end_offset": page.start + page.records}
+                    export = yield from self._get("/export", {**wanted, "metadata": 1})
+                    yield from self._worker.run_brief(partial(self._copy_decoded, page, export.body))
+                if progress is not None:
+                    progress(page.records, len(page.body))
+                page = following
+            now = yield from self._get_json("")
+            if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
+                raise self._recreated()
+            if not self._spools:
+                self._copy_decoded(_Page(0, 0, 0, b""), b"")
+            return {name: spool.table() for name, spool in self._spools.items()}
+        finally:
+            self._worker.start(self._files.close)  # after any page that is still being written
 
     def _recreated(self) -> NotFound:
         text = f"topic {self.name!r} was recreated or lost its records while it was being read"
@@ -128,76 +169,116 @@ class TopicCopy:
                 raise
             raise Refused(text, code=error.code, status=error.status, details=error.details) from None
 
-    def _copy_page(self, writer: Any, partition: int, offset: int | None, end: int, progress: Progress | None) -> Plan[int]:
-        """Copy the records from ``offset``, or from the log start, and return the offset at which to continue."""
-        parameters = {**_PAGE, "offset": offset, "limit": min(_PAGE["limit"], end - (offset or 0))}
-        reply = yield from self._get(f"/{partition}/records", parameters, _BINARY)
-        if int(reply.headers["ayder-high-watermark"]) < end:
-            raise self._recreated()
-        next_offset = int(reply.headers["ayder-next-offset"])
-        start = next_offset - int(reply.headers["ayder-count"])
-        if start >= min(end, next_offset):
-            return end
-        page, count = PageColumns(reply.body), min(end, next_offset) - start
-        batch = None if self._has_schema else (yield from self._worker.run_brief(partial(self._plain, page, partition, count)))
-        if batch is None:
-            wanted = {"metadata": 1, "partition": partition, "offset": start, "end_offset": start + count}
-            lines = (yield from self._get("/export", wanted)).body
-            batch = yield from self._worker.run_brief(partial(self._decoded, page, partition, start, lines))
-        yield from self._worker.run_brief(partial(writer.write_batch, batch))
-        if progress is not None:
-            progress(count, len(reply.body))
-        return next_offset
+    def _next_page(self, unread: deque[tuple[int, Any, int]]) -> Plan[_Page | None]:
+        """Fetch a page of the partition that is next in turn. An offset of ``None`` stands for the log start."""
+        while unread:
+            partition, offset, end = unread.popleft()
+            if not end:
+                continue
+            parameters = {**_PAGE, "offset": offset, "limit": min(_PAGE["limit"], end - (offset or 0))}
+            reply = yield from self._get(f"/{partition}/records", parameters, _BINARY)
+            if int(reply.headers["ayder-high-watermark"]) < end:
+                raise self._recreated()
+            next_offset = int(reply.headers["ayder-next-offset"])
+            start = next_offset - int(reply.headers["ayder-count"])
+            if next_offset < end:
+                unread.append((partition, next_offset, end))
+            if start < min(end, next_offset):
+                return _Page(partition, start, min(end, next_offset) - start, reply.body)
+        return None
 
-    def _plain(self, page: PageColumns, partition: int, count: int) -> pa.RecordBatch | None:
-        """Return the first ``count`` records, or ``None`` unless all their values are JSON objects."""
-        values, rows = page.values.slice(0, count), None
-        if erased := page.erased():
-            rows = pa.array([index for index in range(count) if index not in erased], pa.int64())
-            values = values.take(rows)
-        if not _is_text(values) or self._add_types(values):
-            return None
-        return self._batch(values.view(pa.string()), page, partition, rows, pa.nulls(len(values), pa.binary()))
+    def _copy_plain(self, page: _Page) -> bool:
+        """Copy a page if all its values are JSON objects that need no schema, and return whether it was copied."""
+        if self._has_schema:
+            return False
+        columns = PageColumns(page.body)
+        if not (columns.is_ascii or _is_text(pa.array(columns.values, pa.binary()))):
+            return False
+        if columns.lines is not None and columns.count == page.records and self._is_parsing():
+            decoded = self.inference.decode_lines(columns.lines, page.records)
+            if decoded is not None:
+                self._write_parsed(decoded, self._metadata(columns, page, None))
+                return True
+        values, rows = columns.values[: page.records], None
+        if erased := columns.erased():
+            rows = [index for index in range(page.records) if index not in erased]
+            values = [values[index] for index in rows]
+        decoded = self.inference.decode(values) if self._is_parsing() else None
+        if decoded is None:
+            if self._add_types(values):
+                return False
+            decoded = self.inference.decode(values) if self._is_parsing() else None
+        metadata = self._metadata(columns, page, rows)
+        if decoded is not None:
+            self._write_parsed(decoded, metadata)
+        else:
+            self._write("json", {"json": pa.array(values, pa.binary()).view(pa.string()), **metadata})
+        return True
 
-    def _decoded(self, page: PageColumns, partition: int, start: int, export: bytes) -> pa.RecordBatch:
-        """Return the records of an export, which has a line for each of the page's records that is not erased."""
-        lines = _decode_export(export)
+    def _is_parsing(self) -> bool:
+        """Return whether values of the current type belong in the table ``parsed``."""
+        if self.fields is None or "json" in self._spools:
+            return False
+        fields = self.inference.needed_fields()
+        if self._spools:
+            return fields == self.parsed_fields
+        return all(isinstance(kind, str) and kind in _SIMPLE_TYPES for _, kind in fields.values())
+
+    def _write_parsed(self, decoded: list[Any], metadata: dict[str, pa.Array]) -> None:
+        self.parsed_fields = self.inference.needed_fields()
+        columns = {"row": pa.nulls(len(decoded), pa.bool_())}  # a batch needs a column
+        for name, kind in self.parsed_fields.values():
+            columns[name] = pa.array(list(map(attrgetter(name), decoded)), _SIMPLE_TYPES[str(kind)])
+        self._write("parsed", columns | metadata)
+
+    def _copy_decoded(self, page: _Page, export: bytes) -> None:
+        """Copy a page from its export, which has a line for each record that is not erased."""
+        columns, lines = PageColumns(page.body), _decode_export(export)
         values = [bytes(line.value) for line in lines]
-        rejected = set(self._add_types(pa.array(values, pa.binary())))
+        rejected = set(self._add_types(values))
         kept = list(range(len(lines)))
         if rejected and "_value" not in self.metadata:
             kept = [index for index in kept if index not in rejected]
             self._undecodable += len(rejected)
             for index in sorted(rejected)[: _MAX_EXAMPLES - len(self._examples)]:
                 reason = lines[index].error or "the value is not an object"
-                self._examples.append({"partition": partition, "offset": lines[index].offset, "reason": reason})
+                self._examples.append({"partition": page.partition, "offset": lines[index].offset, "reason": reason})
         objects = pa.array([None if index in rejected else values[index] for index in kept], pa.string())
-        stored = [(values[at] or page.values[lines[at].offset - start].as_py()) if at in rejected else None for at in kept]
-        rows = pa.array([lines[index].offset - start for index in kept], pa.int64())
-        return self._batch(objects, page, partition, rows, pa.array(stored, pa.binary()))
+        stored = [(values[at] or columns.values[lines[at].offset - page.start]) if at in rejected else None for at in kept]
+        rows = [lines[index].offset - page.start for index in kept]
+        self._write("json", {"json": objects, **self._metadata(columns, page, rows, stored)})
 
-    def _add_types(self, values: pa.Array) -> list[int]:
+    def _add_types(self, values: list[bytes]) -> list[int]:
         """Pass the values to type inference, and return the indexes of those that are not JSON objects."""
-        listed = values.to_pylist()
-        rejected = self.inference.add(listed)
-        if self.inference.has_timestamps and pc.match_substring_regex(values, _LOWER_CASE_TIME).true_count:
-            self.inference.add(listed, thorough=True)
+        rejected = self.inference.add(values)
+        if self.inference.has_timestamps and pc.match_substring_regex(pa.array(values, pa.binary()), _LOWER_CASE_TIME).true_count:
+            self.inference.add(values, thorough=True)
         return rejected
 
-    def _batch(self, objects: pa.Array, page: PageColumns, partition: int, rows: pa.Array | None, stored: pa.Array) -> Any:
-        """Add the metadata of the page's ``rows`` to their JSON objects. ``None`` stands for the leading rows."""
-        builders = {"_key": page.keys, "_offset": lambda: page.offsets, "_timestamp": page.timestamps_ms}
-        columns = [objects]
+    def _metadata(
+        self, columns: PageColumns, page: _Page, rows: list[int] | None, stored: list[bytes | None] | None = None
+    ) -> dict[str, pa.Array]:
+        """Return the requested metadata of these rows of a page, or of all its records. ``stored`` is the column ``_value``."""
+        builders = {"_key": columns.keys, "_offset": columns.offsets, "_timestamp": columns.timestamps_ms}
+        found, count = {}, page.records if rows is None else len(rows)
         for name in self.metadata:
             if name in builders:
                 whole = builders[name]()
-                column = whole.slice(0, len(objects)) if rows is None else whole.take(rows)
+                column = whole.slice(0, page.records) if rows is None else whole.take(pa.array(rows, pa.int64()))
+            elif name == "_value":
+                column = pa.array(stored or [None] * count, pa.binary())
             else:
-                column = stored if name == "_value" else pa.repeat(pa.scalar(partition, pa.int32()), len(objects))
+                column = pa.repeat(pa.scalar(page.partition, pa.int32()), count)
             if column.type == pa.binary() and not _is_text(column):
                 self.binary_columns.add(name)
-            columns.append(column)
-        return pa.RecordBatch.from_arrays(columns, schema=self._schema)
+            found[name] = column
+        return found
+
+    def _write(self, table: str, columns: dict[str, pa.Array]) -> None:
+        batch = pa.RecordBatch.from_pydict(columns)
+        if table not in self._spools:
+            self._spools[table] = _Spool(self._files.enter_context(tempfile.TemporaryFile()), batch.schema)  # noqa: SIM115
+        self._spools[table].write(batch)
 
 
 def _is_text(values: pa.Array) -> bool:

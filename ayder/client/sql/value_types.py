@@ -9,8 +9,7 @@ from __future__ import annotations
 
 import datetime
 import re
-from collections import deque
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import reduce
 from typing import Annotated, Any, Final, TypeAlias
 
@@ -55,27 +54,54 @@ _decode_any = msgspec.json.Decoder(float_hook=float).decode
 class TypeInference:
     """Widens a type until it fits every value that it is shown."""
 
-    def __init__(self, declared: ValueType | None = None) -> None:
-        """Start from the type of the topic's schema, if it has one."""
+    def __init__(self, declared: ValueType | None = None, needed: Collection[str] | None = None) -> None:
+        """Start from the type of the topic's schema, if it has one.
+
+        ``needed`` are the lower-case names of the fields whose types matter, or ``None`` if all do.
+        """
+        self._needed = needed
         self.type: ValueType = declared if isinstance(declared, dict) and "struct" in declared else {"struct": {}}
         self._compile()
 
+    def needed_fields(self) -> dict[str, tuple[str, ValueType]]:
+        """Return the struct attribute and the type of each needed field that has been seen."""
+        fields = self.type.get("struct", {}) if isinstance(self.type, dict) else {}
+        return {name: (f"f{at}", kind) for at, (name, kind) in enumerate(fields.items()) if name.lower() in (self._needed or ())}
+
     def _compile(self) -> None:
-        self._check = msgspec.json.Decoder(_decoded_as(self.type)).decode
+        self._decoder = msgspec.json.Decoder(_decoded_as(self.type))
+        self._lines_decoder = self._decoder
+        fields = self.needed_fields()
+        if self._needed is not None and set(self._needed) == set(map(str.lower, fields)) and all(map(_is_supported, fields)):
+            # No needed field can still appear, so the others can be skipped.
+            self._lines_decoder = msgspec.json.Decoder(_struct(fields, is_complete=False))
         self.has_timestamps = "timestamp'" in repr(self.type)
+
+    def decode(self, values: Sequence[bytes]) -> list[Any] | None:
+        """Return the values as structs, or ``None`` unless they all fit the current type."""
+        try:
+            return list(map(self._decoder.decode, values))
+        except _REJECTED:
+            return None
+
+    def decode_lines(self, lines: bytes, count: int) -> list[Any] | None:
+        """Do the same as ``decode``, faster, for ``count`` values that contain no line feeds and are separated by them."""
+        # msgspec ignores line boundaries. This sequence cannot be inside a JSON value, so no value spans two lines.
+        if lines.count(b"}\n{") != count - 1:
+            return None
+        try:
+            decoded = self._lines_decoder.decode_lines(lines)
+        except _REJECTED:
+            return None
+        return decoded if len(decoded) == count else None
 
     def add(self, values: Sequence[bytes], *, thorough: bool = False) -> list[int]:
         """Widen the type to fit these values, and return the indexes of those that are not JSON objects.
 
         With ``thorough``, every value is inspected. Use it for input that msgspec accepts but DuckDB does not.
         """
-        if not thorough:
-            try:
-                deque(map(self._check, values), maxlen=0)
-            except _REJECTED:
-                pass
-            else:
-                return []
+        if not thorough and self.decode(values) is not None:
+            return []
         rejected, inspected = [], 0
         for index, value in enumerate(values):
             if not thorough and self._fits(value):
@@ -96,7 +122,7 @@ class TypeInference:
 
     def _fits(self, value: bytes) -> bool:
         try:
-            self._check(value)
+            self._decoder.decode(value)
         except _REJECTED:
             return False
         return True
@@ -159,9 +185,19 @@ def _decoded_as(kind: ValueType) -> Any:
     if container != "struct":
         item = _nullable(inner)
         return list[item] if container == "list" else dict[str, item]  # type: ignore[valid-type]
-    names = {f"f{number}": name for number, name in enumerate(inner) if not _UNSUPPORTED_IN_NAME.search(name)}
-    fields = [(attribute, _nullable(inner[name]), None) for attribute, name in names.items()]
-    return msgspec.defstruct("Value", fields, rename=names, forbid_unknown_fields=True, gc=False)
+    return _struct({name: (f"f{at}", field) for at, (name, field) in enumerate(inner.items()) if _is_supported(name)})
+
+
+def _struct(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
+    """Define a struct from each field's attribute and type. A complete one rejects all other fields."""
+    names = {attribute: name for name, (attribute, _) in fields.items()}
+    types = [(attribute, _nullable(kind), None) for attribute, kind in fields.values()]
+    return msgspec.defstruct("Value", types, rename=names, forbid_unknown_fields=is_complete, gc=False)
+
+
+def _is_supported(name: str) -> bool:
+    """Return whether msgspec allows this field name."""
+    return not _UNSUPPORTED_IN_NAME.search(name)
 
 
 def _nullable(kind: ValueType) -> Any:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
+from concurrent.futures import Future, ThreadPoolExecutor
 from typing import Final, TypeVar
 
 from ayder.client.plans import Pause, Plan
@@ -25,7 +25,18 @@ class Worker:
 
     def run(self, work: Callable[[], T]) -> Plan[T]:
         """Return ``work()``. If the plan is cancelled, the work continues until it ends or is interrupted."""
-        future, seconds = self._executor.submit(work), _FIRST_POLL_S
+        return self._poll(self.start(work))
+
+    def start(self, work: Callable[[], T]) -> Future[T]:
+        """Begin work that takes at most a fraction of a second. Get its result with ``result_of``."""
+        return self._executor.submit(work)
+
+    def result_of(self, future: Future[T]) -> Plan[T]:
+        """Wait for the result of ``start``."""
+        return future.result() if self._may_block else (yield from self._poll(future))
+
+    def _poll(self, future: Future[T]) -> Plan[T]:
+        seconds = _FIRST_POLL_S
         while not future.done():
             yield Pause(seconds)
             seconds = min(1.5 * seconds, _MAX_POLL_S)

@@ -1,0 +1,66 @@
+"""Builds the SQL that presents the copy of a topic as a table with one column per field."""
+
+from __future__ import annotations
+
+import json
+from typing import Final
+
+from ayder.client.errors import Invalid
+from ayder.client.sql.topic_copy import TopicCopy
+from ayder.client.sql.value_types import MAX_COLUMNS, quoted, sql_type
+
+__all__ = ["literal", "select_from"]
+
+_NOT_COPIED: Final = "CASE WHEN error('a field was read without being named; select * in a subquery') THEN NULL::{} END"
+"""Stands for a field that the query does not name. DuckDB can then still suggest it, but can never read it as NULL."""
+
+
+def select_from(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
+    """Return the query over one of the copy's tables, which is registered as ``source``. Raises ``Invalid``."""
+    kind = copy.inference.type
+    fields = kind.get("struct") if isinstance(kind, dict) else None
+    if fields is None and "_value" not in copy.metadata:
+        text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
+        raise Invalid(text, code="invalid_sql")
+    columns, structure, taken = [], {}, set[str]()
+    for name, field in (fields or {}).items():
+        label, column_type = name or "_", sql_type(field)
+        while label.lower() in taken:
+            label += "_1"
+        taken.add(label.lower())
+        if copy.fields is not None and name.lower() not in copy.fields:
+            value = _NOT_COPIED.format(column_type)
+        elif is_parsed:
+            column = copy.parsed_fields[name][0] if name in copy.parsed_fields else "NULL"
+            value = f"to_json({column})" if column_type == "JSON" else f"{column}::{column_type}"
+        elif label == name:
+            structure[name] = column_type
+            value = f"parsed.{quoted(name)}"
+        else:  # ``from_json`` rejects an empty name, and names that differ only in case
+            pointer = "/" + name.replace("~", "~0").replace("/", "~1")
+            value = f"from_json(json_extract(json, {literal(pointer)}), {literal(json.dumps(column_type))})"
+        columns.append(f"{value} AS {quoted(label)}")
+    for name in copy.metadata:
+        label = name
+        while label in taken:
+            label = f"_{label}"
+        columns.append(f"{_metadata_value(name, is_binary=name in copy.binary_columns)} AS {label}")
+    parsed = f", from_json(json, {literal(json.dumps(structure))}) AS parsed" if structure else ""
+    selected = ", ".join(columns) or "'{}' AS _value"  # a view needs a column
+    return f"SELECT {selected} FROM (SELECT *{parsed} FROM {quoted(source)})"  # noqa: S608
+
+
+def _metadata_value(name: str, *, is_binary: bool) -> str:
+    match name:
+        case "_key":
+            return "nullif(_key, ''::BLOB)" if is_binary else "nullif(decode(_key), '')"
+        case "_value":
+            return "coalesce(encode(json), _value)" if is_binary else "coalesce(json, decode(_value))"
+        case "_timestamp":
+            return "try(epoch_ms(_timestamp)::TIMESTAMP AT TIME ZONE 'UTC')"
+    return name
+
+
+def literal(text: str) -> str:
+    """Quote an SQL string."""
+    return "'{}'".format(text.replace("'", "''"))
