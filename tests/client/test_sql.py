@@ -84,7 +84,7 @@ def test_results_match_duckdb_on_a_file(ayder, tmp_path):
         "select t.to_json() from sql_same t",
         "select #2 from sql_same",
         "select b from sql_same t(a, b)",
-        "select n * 2 as y, list_transform([1], lambda v: v + x) from sql_same where exists (select 1 from sql_same where late = n)",
+        "select n * 2 as y, list_transform([1], lambda v: v + x) from sql_same where n in (select late from sql_same)",
         "with c as (select n from sql_same) select count(*), (select count(*) from sql_same) from c",
     ]
     with duckdb.connect() as connection:
@@ -149,7 +149,7 @@ def test_statements_other_than_select_and_errors(ayder):
     ayder.topic("sql_empty").create()
     assert rows(ayder, "pivot sql_kinds on k using sum(n)") == [(1, 2)]
     assert rows(ayder, "create table x as from sql_kinds; select count(*) from x, sql_kinds") == [(4,)]
-    assert rows(ayder, "select count(*) from sql_empty") == [(0,)]
+    assert rows(ayder, "select count(*), max(_key), max(_offset), max(_timestamp) from sql_empty") == [(0, None, None, None)]
     assert rows(ayder, "select current_setting('autoinstall_known_extensions')") == [(False,)]
     with pytest.raises(NotFound, match="sql_kinds"):
         ayder.sql("from sql_kindz")

@@ -7,7 +7,6 @@ from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar
 
-from ayder.client.blocking_backend import BlockingBackend
 from ayder.client.errors import Invalid
 from ayder.client.plans import Plan, W, call
 from ayder.client.session import Resource, Session
@@ -96,7 +95,7 @@ def with_database(client: Resource[Any], run: Callable[[Database], Plan[T]], pro
     from ayder.client.sql.worker import Worker  # noqa: PLC0415 - it would slow down the start of every command
 
     session: Session = client._session  # noqa: SLF001
-    worker = Worker(may_block=isinstance(session.backend, BlockingBackend))
+    worker = Worker(may_block=not session.backend.is_async)
     database: Database | None = None
     try:
         module = yield from worker.run_brief(_import_database)

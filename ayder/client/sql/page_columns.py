@@ -71,6 +71,8 @@ class PageColumns:
 
     def _per_record(self, per_frame: list[int]) -> pa.Array:
         """Repeat one number per frame for each of the frame's records."""
+        if not self.count:
+            return _integers([])
         return pc.run_end_decode(pa.RunEndEncodedArray.from_arrays(self._first_rows[1:], _integers(per_frame)))
 
     def _binary(self, blobs: _Blobs) -> pa.Array:

@@ -251,7 +251,7 @@ class TopicCopy:
     def _add_types(self, values: list[bytes]) -> list[int]:
         """Pass the values to type inference, and return the indexes of those that are not JSON objects."""
         rejected = self.inference.add(values)
-        if self.inference.has_timestamps and pc.match_substring_regex(pa.array(values, pa.binary()), _LOWER_CASE_TIME).true_count:
+        if self.inference.has_timestamps and _any_matches(values, _LOWER_CASE_TIME):
             self.inference.add(values, thorough=True)
         return rejected
 
@@ -279,6 +279,10 @@ class TopicCopy:
         if table not in self._spools:
             self._spools[table] = _Spool(self._files.enter_context(tempfile.TemporaryFile()), batch.schema)  # noqa: SIM115
         self._spools[table].write(batch)
+
+
+def _any_matches(values: list[bytes], pattern: str) -> bool:
+    return bool(pc.any(pc.match_substring_regex(pa.array(values, pa.binary()), pattern)).as_py())
 
 
 def _is_text(values: pa.Array) -> bool:
