@@ -24,5 +24,6 @@ EXPORT_QUERY: Final = (
     query("limit", integer("Maximum number of records", minimum=1)),
     query("format", text("The output format", choices=("ndjson", "jsonl"))),
     query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
     query("consistency", text("", choices=("linearizable", "local"))),
 )

@@ -28,6 +28,7 @@ from ayder.http.auth import TokenValidity
 from ayder.http.context import Context, read_with_consistency, topic_cursors
 from ayder.http.encoding.export_lines import decoded_lines, stored_lines
 from ayder.http.encoding.pages import NDJSON
+from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.partition import key_parameter, position_of, require_retained
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
@@ -112,6 +113,7 @@ def export(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 
     def read() -> Work:
         topic = context.broker.topic(name)
+        require_topic_id(context, topic, query.text("topic_id"))
         return Work(partial(_Export(context, topic, topic_cursors(context, topic), options).respond, request.principal.rights))
 
     return read_with_consistency(context, query, read)
@@ -179,8 +181,11 @@ class _Export:
                     await trio.lowlevel.checkpoint()  # sending nothing does not yield, and a filter may match nothing
                     await send(await self._next_lines(may_skip=False))
         except AyderError as error:
-            await send(f"ayder: the export is incomplete: {error.message} ({error.code.wire})\n".encode())
-            raise
+            failure = error
+        else:
+            return
+        await send(f"ayder: the export is incomplete: {failure.message} ({failure.code.wire})\n".encode())
+        raise failure
 
     async def _next_lines(self, *, may_skip: bool) -> bytes:
         """Read and encode the next page. Unless ``may_skip`` is set, fail if retention has deleted unread records."""
