@@ -16,6 +16,7 @@ CLIENT_COMMANDS: Final = {
         "tail": "show a topic's last 10 records and follow new ones",
         "work": "consume a topic as a work queue, running a program for each record",
         "query": "filter, aggregate and join records",
+        "sql": "run a SQL query over topics, with DuckDB on this machine",
         "erase": "permanently erase records and KV keys by key",
     },
     "Topics and other resources": {

@@ -156,9 +156,8 @@ def _add_common_flags(parser: argparse.ArgumentParser) -> None:
     )
     common.add_argument("--context", metavar="NAME", help="use the URL and token saved by `ayder context set`")
     common.add_argument("--token-file", metavar="FILE", help="read the token from this file instead of $AYDER_TOKEN")
-    common.add_argument(
-        "-o", "--output", choices=("text", "json"), default="text", help="json prints one object per line (default: text)"
-    )
+    formats = parser.get_default("output_formats") or ("text", "json")
+    common.add_argument("-o", "--output", choices=formats, default="text", help="json prints one object per line (default: text)")
     common.add_argument(
         "--timeout", metavar="TIME", default="30s", help="how long to keep retrying a request, such as 5m (default: %(default)s)"
     )

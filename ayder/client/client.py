@@ -21,7 +21,8 @@ from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
-from ayder.client.session import Resource, Session
+from ayder.client.session import Session
+from ayder.client.sql.methods import SqlMethods
 from ayder.client.topics import Topic
 from ayder.client.transactions import Transaction
 
@@ -36,7 +37,7 @@ WORK_S = 60.0
 """Extra time, in seconds, allowed for a query, which may scan many records."""
 
 
-class _Client(Resource[W]):
+class _Client(SqlMethods[W]):
     """The methods that both clients share."""
 
     def __init__(

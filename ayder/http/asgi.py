@@ -35,7 +35,9 @@ import trio
 from h2.errors import ErrorCodes
 from h2.exceptions import ProtocolError
 from hypercorn.events import Closed, Event, RawData
+from hypercorn.protocol.events import Body, StreamClosed
 from hypercorn.protocol.h2 import H2Protocol
+from hypercorn.protocol.http_stream import ASGIHTTPState
 from hypercorn.trio.run import worker_serve as hypercorn_worker_serve
 from hypercorn.trio.tcp_server import TCPServer
 from hypercorn.utils import LifespanFailureError
@@ -348,9 +350,20 @@ class GuardedH2Protocol(H2Protocol):
         super().__init__(*args, **kwargs)
         self.streams = AnsweredStreams(self._reset)
 
-    def _reset(self, number: int) -> None:
+    async def stream_send(self, event: Any) -> None:
+        """Send like hypercorn, but reset a stream whose response is incomplete, and limit the data buffered for a stream."""
+        stream = self.streams.get(event.stream_id) if isinstance(event, StreamClosed) else None
+        if getattr(stream, "state", None) is ASGIHTTPState.RESPONSE:
+            self._reset(event.stream_id, ErrorCodes.INTERNAL_ERROR)
+            await self._flush()
+        await super().stream_send(event)
+        unsent = self.stream_buffers.get(event.stream_id)
+        if isinstance(event, Body) and unsent is not None and len(unsent.buffer) > WRITE_CHUNK_BYTES:
+            await unsent.drain()  # hypercorn does not wait while the flow-control window is closed
+
+    def _reset(self, number: int, code: ErrorCodes = ErrorCodes.NO_ERROR) -> None:
         try:
-            self.connection.reset_stream(number, ErrorCodes.NO_ERROR)
+            self.connection.reset_stream(number, code)
         except ProtocolError:
             pass  # the client has already closed the stream
 

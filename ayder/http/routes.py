@@ -14,7 +14,7 @@ import msgspec
 from ayder.http.context import Context
 from ayder.http.handlers import erase, schemas, tickets, topics, transactions
 from ayder.http.handlers.admin import checkup, cluster, console, membership, operations
-from ayder.http.handlers.consume import commit, groups
+from ayder.http.handlers.consume import commit, export, groups
 from ayder.http.handlers.consume import partition as consume_partition
 from ayder.http.handlers.consume import topic as consume_topic
 from ayder.http.handlers.kv import routes as kv
@@ -44,6 +44,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *consume_partition.ROUTES,
         *consume_topic.ROUTES,
         *tickets.ROUTES,
+        *export.ROUTES,
         *topics.ROUTES,
         *erase.ROUTES,
         *commit.ROUTES,

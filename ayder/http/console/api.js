@@ -82,6 +82,19 @@ export async function call(method, path, options = {}) {
 
 export const get = (path, options) => call("GET", path, options);
 
+/** Fetch an NDJSON response and return its parsed lines. Throws `ApiError`, also if the transfer breaks. */
+export async function getLines(path, options) {
+  const response = await send("GET", path, options);
+  if (response.status === 401) dispatchEvent(new Event("ayder-signed-out"));
+  if (!response.ok) throw new ApiError(response.status, parseBody(await response.text()));
+  try {
+    return (await response.text()).split("\n").filter(Boolean).map(parse);
+  } catch (error) {
+    if (options.signal?.aborted) throw error;
+    throw new ApiError(0, { message: "the transfer was interrupted; try again", error: "unreachable", outcome: "not_applied" });
+  }
+}
+
 const quoted = (text) => `'${text.replaceAll("'", "'\\''")}'`;
 
 /** Return the equivalent curl command, which reads the token from `$TOKEN`. */

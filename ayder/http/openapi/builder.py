@@ -22,6 +22,7 @@ from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings
+from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
 from ayder.http.openapi.response_schemas import RESPONSES, Schema, header, integer, query, reference, text
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode
@@ -105,6 +106,7 @@ _READ_QUERY: Final = (
     query("consistency", text("", choices=("linearizable", "local"))),
     query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
     query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
+    KEY_FILTER,
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
 _READ: Final = OperationSpec(
@@ -176,6 +178,12 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
         reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+    ),
+    ("GET", "/broker/topics/{topic}/export"): OperationSpec(
+        other_replies=("application/x-ndjson",), parameters=EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
+    ),
+    ("GET", "/broker/topics/{topic}/value-type"): OperationSpec(
+        reply="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,

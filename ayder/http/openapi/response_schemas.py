@@ -215,6 +215,7 @@ RESPONSES: Final[dict[str, Schema]] = {
         "archive_hours": _nullable({"type": "number", "description": "Maximum hours from `done` to `archive_done`"}),
         "archive_done": _nullable({"type": "boolean", "description": "Whether the data is gone from the archive"}),
     }),
+    "ValueType": _fields({**_OK, "topic": text(), "type": {"description": "The type of the values; null without a schema"}}),
     "TopicDeleted": _fields({**_OK, "topic": text(), "deleted": _boolean()}),
     "TopicList": _fields({
         **_OK, "topics": _list(_fields({**_TOPIC, "partitions": integer(minimum=1)}, {

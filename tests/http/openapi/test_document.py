@@ -98,6 +98,7 @@ async def test_responses_match_their_schemas() -> None:
         ("GET", "/broker/consume/{topic}/{group}/{partition}", "/broker/consume/t/g/0", b""),
         ("GET", "/broker/topics/{topic}/{partition}/records", "/broker/topics/t/0/records?encoding=b64&consistency=local", b""),
         ("GET", "/broker/topics/{topic}/records", "/broker/topics/t/records?consistency=local", b""),
+        ("GET", "/broker/topics/{topic}/value-type", "/broker/topics/t/value-type", b""),
         ("GET", "/broker/topics", "/broker/topics", b""),
         ("GET", "/broker/topics/{topic}", "/broker/topics/t", b""),
         ("POST", "/broker/retention", "/broker/retention", {"topic": "t", "ttl_ms": 0}),

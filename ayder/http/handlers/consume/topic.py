@@ -20,7 +20,15 @@ from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.topics import TopicHub
 from ayder.http.handlers.consume.commit import require_topic_id
-from ayder.http.handlers.consume.partition import ReadOptions, long_poll, page_response, page_type, position_of, read_options
+from ayder.http.handlers.consume.partition import (
+    ReadOptions,
+    long_poll,
+    page_response,
+    page_type,
+    position_of,
+    read_options,
+    search_topic,
+)
 from ayder.http.handlers.consume.tail import tail_response
 from ayder.http.messages import JSON, Answer, Request, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
@@ -97,10 +105,11 @@ def _respond(reader: _Reader) -> Response | Work:
     if start is not None and not options.local:
         _require_not_beyond_end(reader.cursors, start)
     if reader.accept and wants_stream(reader.accept):
+        options.require_no_key()
         if not context.broker.driver.ready:
             raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         return Work(lambda: _tail(reader))
-    if start is not None:
+    if start is not None and not options.key:
         page = _read_from(reader, start).from_memory(context.fetcher)
         if page is not None and not (page.is_empty and options.wait_ms):
             return _page(reader, page)
@@ -133,6 +142,8 @@ async def _start(reader: _Reader) -> TopicPosition:
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
+    if reader.options.key:
+        return await response_of(_page(reader, await search_topic(reader.context, partitions, start, reader.options)))
     page = await long_poll(
         reader.context,
         reader.options.wait_ms,
