@@ -50,7 +50,9 @@ _GRACE_S: Final = 1.0
 """Seconds added to the deadline, so that the leader's own timeout expires first."""
 _CONNECT_S: Final = 2.0
 _STALL_S: Final = 60.0
-"""Maximum silence, in seconds, within a streamed response. An idle event stream sends a heartbeat every ten seconds."""
+"""Maximum silence, in seconds, within an event stream, which sends a heartbeat every ten seconds."""
+_DOWNLOAD_STALL_S: Final = 3600.0
+"""The same for a download from the current leader. An export is silent while its filter matches nothing."""
 _SWEEP_S: Final = 0.1
 _EVENT_STREAM: Final = b"text/event-stream"
 _TIMED_OUT: Final = "the request timed out; a larger timeout_ms allows more time"
@@ -150,8 +152,12 @@ class Forwarder:
         Writes keep waiting, since only the old leader can tell their outcome, and so do downloads that have begun.
         """
         for call in (*self._calls[False], *self._calls[True]):
-            if leader_url is not None and call.leader_url != leader_url and call.is_resumable:
+            if leader_url is None or call.leader_url == leader_url:
+                continue
+            if call.is_resumable:
                 call.stop("another node has become the leader")
+            elif call.response is not None:
+                call.stall_s, call.deadline = _STALL_S, min(call.deadline, trio.current_time() + _STALL_S)
 
     def end_event_streams(self) -> None:
         """End the forwarded event streams at shutdown, so that their clients reconnect to another node."""
@@ -181,6 +187,7 @@ class _Call(Deferred):
     forwarded: Request
     peers: set[_Call]
     deadline: float = math.inf
+    stall_s: float = _STALL_S
     exchange: Exchange | None = None
     is_event_stream: bool = False
     is_pipelined: bool = False
@@ -277,13 +284,13 @@ class _Call(Deferred):
         self._name_leader()
         response = self._response(exchange, b"")
         self.is_event_stream = response.content_type == _EVENT_STREAM
-        response.stream = self._relay_events if self.is_event_stream else self._relay
+        response.stream = self._relay_events if self.is_event_stream else self._relay_download
         if self.forwarded.method == "HEAD":
             self.stop("only the head is needed")
         return response
 
     async def _relay(self, send: ChunkSender) -> None:
-        """Pass on the body. Raises ``UpstreamError`` if it is incomplete, which makes the server break the client's transfer."""
+        """Pass on the body. Raises ``UpstreamError`` if it is incomplete."""
         exchange = self.exchange
         assert exchange is not None
         try:
@@ -292,10 +299,18 @@ class _Call(Deferred):
                     self.deadline = math.inf  # the server's write stall timeout bounds this wait
                     await send(exchange.take())
                 else:
-                    self.deadline = trio.current_time() + _STALL_S
+                    self.deadline = trio.current_time() + self.stall_s
                     await exchange.wait()
         finally:
             self.stop("the client disconnected")
+
+    async def _relay_download(self, send: ChunkSender) -> None:
+        """Pass on the body. If it is incomplete, raise ``AyderError``, which makes the server break the client's transfer."""
+        self.stall_s = _DOWNLOAD_STALL_S
+        try:
+            await self._relay(send)
+        except UpstreamError as error:
+            raise self._failure(error) from error
 
     async def _relay_events(self, send: ChunkSender) -> None:
         """Pass on whole events only, so that a final event can follow when the leader is lost."""

@@ -18,7 +18,6 @@ from ayder.http.messages import Request, Response
 from ayder.http.middleware import forwarding
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.http.router import Match, Route
-from ayder.http.upstream.connection import UpstreamError
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime.poller import Poller
 from tests.support.ports import free_ports
@@ -158,7 +157,7 @@ async def test_a_broken_download_does_not_look_complete() -> None:
     async with leader_that(serve := chunked(b"application/x-ndjson", b"1\n")) as (forward, forwarder):
         response = await forward(request("GET"))
         serve.go_on.set()
-        with pytest.raises(UpstreamError):
+        with pytest.raises(AyderError):
             await body_of(response)
         assert forwarder.calls == 0
 
