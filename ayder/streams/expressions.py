@@ -1,9 +1,9 @@
 """Compiles field paths, filter conditions and projections into functions that run for every record.
 
-Numbers are exact: integers and decimals of any size compare by value. A string in JSON number syntax counts as that number
-(``"10"`` equals ``10`` and ``10.0``, but ``"007"`` is a string). ``true`` and ``false`` compare as the strings of their
-names, and strings compare by code point. ``null``, arrays, objects, NaN and missing fields match no comparison, not even
-``ne``.
+Numbers are exact: integers and decimals of any size compare by value. Two strings compare by code point. When compared with a
+number, a string in JSON number syntax counts as that number (``"10"`` equals ``10`` and ``10.0``, but ``"007"`` does not equal
+``7``); before version 3 of the rules, it always did. ``true`` and ``false`` compare as the strings of their names. ``null``,
+arrays, objects, NaN and missing fields match no comparison, not even ``ne``.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import FIRST, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition, TimeUnit
 from ayder.streams.timestamps import parse_timestamp
 
@@ -40,6 +40,8 @@ MISSING: Final = _Missing()
 _LONG_ARRAY_ITEMS: Final = 1000
 _MAX_SEARCHED_CHARACTERS: Final = 4 << 20
 """Maximum number of characters that all ``contains`` conditions of a filter may search in one record."""
+_CHARACTERS_PER_ITEM: Final = 32
+"""Number of searched characters that comparing one array item counts as."""
 _MAX_PARTS_WITH_DOTS: Final = 16
 """Paths with more segments than this match nested fields only, not names that contain dots."""
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
@@ -169,10 +171,34 @@ def _compile(condition: Condition, search: _Search) -> Predicate:
     get = getter(condition.field, search.rules)
     if condition.op in ("since", "before"):
         return _in_time(get, condition.value, condition.time_unit, search.zone, wanted=condition.op == "since")
-    return _comparison(get, condition.op, condition.value)
+    if condition.value_field is not None:
+        compare, get_other = _comparator(condition.op), getter(condition.value_field, search.rules)
+        return lambda found: compare(get(found), get_other(found))
+    return _comparison(get, condition.op, condition.value, search.rules)
 
 
-def _comparison(get: Getter, op: str, value: Any) -> Predicate:
+def _comparator(op: str) -> Callable[[Any, Any], bool]:
+    """Return a function that applies a comparison operator to two values of any types."""
+    holds = _OPERATORS[op]
+
+    def compare(left: Any, right: Any) -> bool:
+        if type(left) is not str or type(right) is not str:
+            left, right = comparable(left), comparable(right)
+            if left is None or right is None:
+                return False
+            if isinstance(left, str) is not isinstance(right, str):
+                return op == "ne"
+        return bool(holds(left, right))
+
+    return compare
+
+
+def _is_numeric_text(value: Any, rules: Rules) -> bool:
+    """Return whether a constant is a string such as ``"3.10"``, which is text to strings but a number to numbers."""
+    return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
+
+
+def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
     match op:
         case "exists":
             wanted = value is not False
@@ -183,7 +209,10 @@ def _comparison(get: Getter, op: str, value: Any) -> Predicate:
             wanted = value is not False
             return lambda found: ((held := get(found)) is None or held is MISSING) is wanted
         case "in":
-            return _among(get, value)
+            return _among(get, value, rules)
+        case _ if _is_numeric_text(value, rules) or (rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")):
+            compare = _comparator(op)
+            return lambda found: compare(get(found), value)
         case "eq" | "ne":
             return _equality(get, comparable(value), wanted=op == "eq")
         case _:
@@ -215,13 +244,21 @@ def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzin
     return test
 
 
-def _among(get: Getter, values: list[Any]) -> Predicate:
-    constants = {constant for value in values if (constant := comparable(value)) is not None}
-    return lambda found: (value := comparable(get(found))) is not None and value in constants
+def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
+    constants = {comparable(value) for value in values} - {None}
+    for_strings = {value if _is_numeric_text(value, rules) else comparable(value) for value in values}
+
+    def test(found: Any) -> bool:
+        value = get(found)
+        if type(value) is str:
+            return value in for_strings or comparable(value) in for_strings
+        return comparable(value) in constants
+
+    return test
 
 
 def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
-    constant = comparable(value)
+    constant, is_numeric_text = comparable(value), _is_numeric_text(value, search.rules)
     search.conditions += 1
 
     def test(found: Any) -> bool:
@@ -229,7 +266,12 @@ def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
         if isinstance(container, str):
             search.count(len(container))
             return isinstance(value, str) and value in container
-        return constant is not None and isinstance(container, list) and constant in search.items_of(container)
+        if constant is None or not isinstance(container, list) or constant not in search.items_of(container):
+            return False
+        if not is_numeric_text:
+            return True
+        search.count(len(container) * _CHARACTERS_PER_ITEM)
+        return value in container or any(type(one) is not str and comparable(one) == constant for one in container)
 
     return test
 
@@ -269,13 +311,13 @@ class _Search:
         return self._long_array_items
 
 
-_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
-    "gt": operator.gt, "ge": operator.ge, "lt": operator.lt, "le": operator.le,
+_OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "eq": operator.eq, "ne": operator.ne, "gt": operator.gt, "ge": operator.ge, "lt": operator.lt, "le": operator.le,
 }  # fmt: skip
 
 
 def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
-    holds = _ORDERS[op]
+    holds = _OPERATORS[op]
     if constant is None:
         return lambda _found: False
     is_text = isinstance(constant, str)

@@ -16,7 +16,7 @@ __all__ = ["read_options"]
 
 _PATHS: Final = frozenset({
     "each", "field", "group_by", "left_fields", "left_key", "left_keys", "left_time_field", "partition_by", "right_fields",
-    "right_key", "right_keys", "right_time_field", "time_field",
+    "right_key", "right_keys", "right_time_field", "time_field", "value_field",
 })  # fmt: skip
 """Request fields that contain paths."""
 _MAY_BE_MISSING: Final = frozenset({

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-__all__ = ["FIRST", "NEWEST", "Rules"]
+__all__ = ["FIRST", "NEWEST", "SECOND", "THIRD", "Rules"]
 
-Rules = Literal[1, 2]
+Rules = Literal[1, 2, 3]
 """The rules version. It is saved in stored specifications, where an absent version means 1.
 
 Version 1: paths match nested fields only. Numeric times are milliseconds, and leap seconds are rejected. Rows without a key
@@ -20,6 +20,11 @@ message indexes refer to the reader's schema, and a 0 that proto3 omits is a mis
 
 Version 2: paths also match names that contain dots. Microseconds and nanoseconds are detected. Rows without a key are not
 written to the table. The JSON and payloads listed above are accepted. Avro and Protobuf follow their specifications.
+
+Version 3: a filter compares two strings as text, even if both look like numbers. Continuous queries have one watermark per
+partition.
 """
 FIRST: Final = 1
-NEWEST: Final = 2
+SECOND: Final = 2
+THIRD: Final = 3
+NEWEST: Final = THIRD

@@ -20,14 +20,18 @@ from ayder.streams.timestamps import TimeUnit, parse_timestamp
 from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
 
 __all__ = [
-    "MAX_MISTAKES", "Aggregate", "Condition", "Emit", "JoinRequest", "JoinType", "Measure", "On", "QueryRequest", "Source",
-    "TimeUnit", "Window", "join_mistakes", "query_mistakes", "read_join", "read_query", "refuse", "typed",
+    "MAX_MISTAKES", "Aggregate", "Condition", "Emit", "JoinRequest", "JoinType", "Measure", "On", "OrderBy", "QueryRequest",
+    "Source", "TextRequest", "TimeUnit", "Window", "join_mistakes", "query_mistakes", "read_join", "read_query", "refuse",
+    "typed",
 ]  # fmt: skip
 
 
 MAX_RECORDS: Final = 100_000
 MAX_ROWS: Final = 100_000
 MAX_ANSWER_BYTES: Final = 32 << 20
+MAX_PAGE_MS: Final = 60_000
+MAX_SCAN_MS: Final = 600_000
+"""Default and maximum time limit of a query that covers a whole topic."""
 MAX_CONDITIONS: Final = MAX_ITEMS
 MAX_CONDITION_DEPTH: Final = 16
 MAX_WINDOWS_OF_A_RECORD: Final = 100
@@ -46,6 +50,8 @@ TimeZone = Annotated[str, Meta(min_length=1, max_length=64)]
 """An IANA time zone name such as ``Europe/Berlin``."""
 Op = Literal["eq", "ne", "gt", "ge", "lt", "le", "in", "contains", "exists", "missing", "prefix", "since", "before"]
 MeasureOp = Literal["count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99"]
+COMPARISONS: Final = ("eq", "ne", "gt", "ge", "lt", "le")
+"""The operators that can compare two fields."""
 Kind = Literal["inner", "left", "right", "full"]
 
 
@@ -65,9 +71,14 @@ class Source(Struct, frozen=True, forbid_unknown_fields=True):
         if self.partition is None and self.partitions is None:
             structs.force_setattr(self, "partitions", "all")
 
+    @property
+    def is_whole_topic(self) -> bool:
+        """Whether the source selects no partitions, start position or number of records."""
+        return self.partitions == "all" and (self.group, self.offset, self.offsets, self.limit) == (None, None, None, None)
+
 
 class Condition(Struct, frozen=True, forbid_unknown_fields=True, rename={"not_": "not"}):
-    """A comparison (``field``, ``op`` and ``value``), or a combination of conditions using ``any``, ``all`` or ``not``."""
+    """A comparison of ``field`` with ``value`` or ``value_field``, or a combination of conditions (``any``, ``all``, ``not``)."""
 
     field: Path | None = None
     op: Op | None = None
@@ -76,6 +87,7 @@ class Condition(Struct, frozen=True, forbid_unknown_fields=True, rename={"not_":
     any: list[Condition] | None = None
     all: list[Condition] | None = None
     not_: Condition | None = None
+    value_field: Path | None = None
 
 
 class Measure(Struct, frozen=True, forbid_unknown_fields=True, rename={"as_": "as"}):
@@ -93,12 +105,24 @@ class Measure(Struct, frozen=True, forbid_unknown_fields=True, rename={"as_": "a
         return self.op if self.field is None else f"{self.op}_{self.field}"
 
 
+class OrderBy(Struct, frozen=True, forbid_unknown_fields=True):
+    """A column to sort groups by: a ``group_by`` field, the name of a measure, ``count``, ``key`` or ``window``."""
+
+    column: Annotated[str, Meta(min_length=1, max_length=300)]
+    descending: bool = False
+
+
 class Aggregate(Struct, frozen=True, forbid_unknown_fields=True):
-    """The fields to group by and the measures to compute besides the count. ``each`` names an array to unnest first."""
+    """The fields to group by and the measures to compute besides the count.
+
+    ``each`` names an array to unnest first. ``order_by`` and ``limit`` apply to the groups, after aggregation.
+    """
 
     each: Path | None = None
     group_by: Paths = []
     measures: Annotated[list[Measure], Meta(max_length=64)] = []
+    order_by: Annotated[list[OrderBy], Meta(max_length=16)] = []
+    limit: Annotated[int, Meta(ge=0, le=INT64_MAX)] | None = None
 
 
 class Window(Struct, frozen=True, forbid_unknown_fields=True):
@@ -122,7 +146,11 @@ class Transform(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """The request body of ``POST /broker/query``."""
+    """The request body of ``POST /broker/query``.
+
+    An aggregate whose source names only a topic covers the whole topic. Its ``max_bytes`` and ``max_ms`` default to their
+    maximums. Other queries may run for at most 60,000 ms.
+    """
 
     source: Source
     filter: Condition | Annotated[list[Condition], Meta(max_length=MAX_CONDITIONS)] = []
@@ -130,13 +158,32 @@ class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
     aggregate: Aggregate = Aggregate()
     transform: Transform = Transform()
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
-    max_ms: Annotated[int, Meta(ge=1, le=60_000)] = 10_000
+    max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = 10_000
     explain: bool = False
+
+    @property
+    def is_grouped(self) -> bool:
+        """Whether the query aggregates records."""
+        return bool(self.aggregate.group_by or self.aggregate.measures or self.window)
+
+    @property
+    def is_whole_topic(self) -> bool:
+        """Whether the query is an aggregate over a whole topic, rather than one page of it."""
+        return self.is_grouped and self.source.is_whole_topic
 
     @property
     def conditions(self) -> list[Condition]:
         """The conditions that every row must satisfy."""
         return [self.filter] if isinstance(self.filter, Condition) else self.filter
+
+
+class TextRequest(Struct, frozen=True, forbid_unknown_fields=True):
+    """A request body for ``POST /broker/query`` that gives a query or a join in the one-line syntax."""
+
+    query: Annotated[str, Meta(max_length=16_384)]
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = MAX_ANSWER_BYTES
+    max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = MAX_SCAN_MS
+    explain: bool = False
 
 
 class On(Struct, frozen=True, forbid_unknown_fields=True):
@@ -204,7 +251,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
     dedupe_once: bool | None = None
     dedupe: Dedupe | None = None
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
-    max_ms: Annotated[int, Meta(ge=1, le=60_000)] = 10_000
+    max_ms: Annotated[int, Meta(ge=1, le=MAX_PAGE_MS)] = 10_000
     explain: bool = False
 
     @property
@@ -216,13 +263,20 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
 def read_query(body: Any) -> QueryRequest:
     """Validate a query, given as decoded JSON. Raises ``SpecRefused``."""
     request: QueryRequest = typed(body, QueryRequest)
-    refuse(query_mistakes(request))
+    refuse(query_mistakes(request, is_continuous=False))
+    if request.is_whole_topic:
+        return structs.replace(
+            request, max_bytes=body.get("max_bytes", MAX_ANSWER_BYTES), max_ms=body.get("max_ms", MAX_SCAN_MS)
+        )
     return request
 
 
-def query_mistakes(request: QueryRequest) -> list[Mistake]:
+def query_mistakes(request: QueryRequest, *, is_continuous: bool = True) -> list[Mistake]:
     """Return the violations of a query's cross-field rules."""
     mistakes = [*_source(request.source, "source"), *_window(request.window), *_aggregate(request)]
+    mistakes += _order(request, is_continuous=is_continuous)
+    if request.max_ms > MAX_PAGE_MS and (is_continuous or not request.is_whole_topic):
+        mistakes.append(Mistake("max_ms", f"must be at most {MAX_PAGE_MS}, except in an aggregate over a whole topic"))
     conditions = _ConditionRules()
     for index, condition in enumerate(request.conditions):
         path = "filter" if isinstance(request.filter, Condition) else f"filter[{index}]"
@@ -329,6 +383,23 @@ def _aggregate(request: QueryRequest) -> Iterator[Mistake]:
         yield Mistake("aggregate.group_by", "lists a field twice")
 
 
+def _order(request: QueryRequest, *, is_continuous: bool) -> Iterator[Mistake]:
+    aggregate = request.aggregate
+    if not aggregate.order_by and aggregate.limit is None:
+        return
+    path = "aggregate.order_by" if aggregate.order_by else "aggregate.limit"
+    if is_continuous:
+        yield Mistake(path, "cannot be used in a continuous query, whose result is never final")
+    elif not request.is_grouped:
+        yield Mistake(path, "applies only to groups; add group_by or measures")
+    columns = [*aggregate.group_by, "count", *(measure.name for measure in aggregate.measures)]
+    known = {"key", "window", *columns, *(name.replace("\\.", ".") for name in columns)}
+    for at, order in enumerate(aggregate.order_by):
+        if order.column not in known:
+            message = f"the result has no column {order.column!r}; its columns are {', '.join(dict.fromkeys(columns))}"
+            yield Mistake(f"aggregate.order_by[{at}].column", message)
+
+
 def _on(on: On) -> Iterator[Mistake]:
     for side, paths in (("left", on.left), ("right", on.right)):
         if not paths:
@@ -357,7 +428,7 @@ class _ConditionRules:
             return
         nested = {"any": condition.any, "all": condition.all, "not": condition.not_}
         forms = [name for name, value in nested.items() if value is not None]
-        if condition.field is not None or condition.op is not None or condition.value is not UNSET:
+        if condition.field is not None or condition.op is not None or condition.value is not UNSET or condition.value_field:
             forms.append("field")
         if len(forms) != 1:
             yield Mistake(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
@@ -371,14 +442,24 @@ class _ConditionRules:
 
 
 def _comparison(condition: Condition, path: str) -> Iterator[Mistake]:
-    op, value = condition.op, condition.value
+    op = condition.op
     if condition.time_unit is not None and op not in ("since", "before"):
         yield Mistake(f"{path}.time_unit", "applies only to since and before")
     if condition.field is None:
         yield Mistake(f"{path}.field", "is required", missing=True)
     if op is None:
         yield Mistake(f"{path}.op", "is required", missing=True)
-    elif op in ("exists", "missing"):
+    elif condition.value_field is None:
+        yield from _value(condition, path)
+    elif op not in COMPARISONS:
+        yield Mistake(f"{path}.value_field", f"applies only to {', '.join(COMPARISONS)}")
+    elif condition.value is not UNSET:
+        yield Mistake(f"{path}.value_field", "cannot be combined with value")
+
+
+def _value(condition: Condition, path: str) -> Iterator[Mistake]:
+    op, value = condition.op, condition.value
+    if op in ("exists", "missing"):
         if value is not UNSET and not isinstance(value, bool):
             yield Mistake(f"{path}.value", "must be true, false or omitted")
     elif value is UNSET:
