@@ -11,8 +11,8 @@ from __future__ import annotations
 import datetime
 import operator
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
@@ -23,7 +23,10 @@ from ayder.streams.rules import FIRST, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition, TimeUnit
 from ayder.streams.timestamps import parse_timestamp
 
-__all__ = ["MISSING", "Comparable", "Getter", "Predicate", "comparable", "getter", "predicate", "projection", "segments"]
+__all__ = [
+    "MISSING", "Comparable", "Getter", "Predicate", "column_getter", "comparable", "comparisons_in", "getter", "predicate",
+    "projection", "segments",
+]  # fmt: skip
 
 Getter = Callable[[Any], Any]
 Predicate = Callable[[Any], bool]
@@ -40,8 +43,6 @@ MISSING: Final = _Missing()
 _LONG_ARRAY_ITEMS: Final = 1000
 _MAX_SEARCHED_CHARACTERS: Final = 4 << 20
 """Maximum number of characters that all ``contains`` conditions of a filter may search in one record."""
-_CHARACTERS_PER_ITEM: Final = 32
-"""Number of searched characters that comparing one array item counts as."""
 _MAX_PARTS_WITH_DOTS: Final = 16
 """Paths with more segments than this match nested fields only, not names that contain dots."""
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}", re.ASCII)
@@ -60,6 +61,14 @@ def getter(path: str, rules: Rules = NEWEST) -> Getter:
     no such nested field, names that contain dots are tried: ``a.b`` matches both ``{"a": {"b": 1}}`` and ``{"a.b": 1}``.
     """
     return _getter(segments(path), rules)
+
+
+def column_getter(path: str, rules: Rules = NEWEST) -> Callable[[list[Any]], list[Any]]:
+    """Return a function that applies ``getter(path)`` to each object in a list."""
+    parts, get = segments(path), getter(path, rules)
+    if len(parts) > 1:
+        return lambda records: list(map(get, records))
+    return lambda records: list(map(dict.get, records, repeat(parts[0]), repeat(MISSING)))
 
 
 def _getter(parts: Sequence[str], rules: Rules) -> Getter:
@@ -128,6 +137,14 @@ def _dotted_getter(parts: Sequence[str]) -> Getter:
         return found
 
     return find
+
+
+def comparisons_in(conditions: Iterable[Condition]) -> Iterator[Condition]:
+    """Yield every condition that tests a field, including nested ones."""
+    for one in conditions:
+        if one.field is not None:
+            yield one
+        yield from comparisons_in(chain(one.all or (), one.any or (), (one.not_,) if one.not_ is not None else ()))
 
 
 def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone: str | None = None) -> Predicate | None:
@@ -258,7 +275,8 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
 
 
 def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
-    constant, is_numeric_text = comparable(value), _is_numeric_text(value, search.rules)
+    constant = comparable(value)
+    also = value if _is_numeric_text(value, search.rules) else (constant,)
     search.conditions += 1
 
     def test(found: Any) -> bool:
@@ -266,12 +284,10 @@ def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
         if isinstance(container, str):
             search.count(len(container))
             return isinstance(value, str) and value in container
-        if constant is None or not isinstance(container, list) or constant not in search.items_of(container):
+        if constant is None or not isinstance(container, list):
             return False
-        if not is_numeric_text:
-            return True
-        search.count(len(container) * _CHARACTERS_PER_ITEM)
-        return value in container or any(type(one) is not str and comparable(one) == constant for one in container)
+        items = search.items_of(container)
+        return constant in items or also in items
 
     return test
 
@@ -293,7 +309,7 @@ class _Search:
         self.searched_characters = 0
         """Characters searched in the current record."""
         self._long_array: list[Any] = []
-        self._long_array_items: frozenset[Comparable | None] = frozenset()
+        self._long_array_items: frozenset[Any] = frozenset()
 
     def count(self, characters: int) -> None:
         """Count searched characters, and raise ``Undecodable`` if the limit is exceeded."""
@@ -301,14 +317,27 @@ class _Search:
         if self.searched_characters > _MAX_SEARCHED_CHARACTERS and self.conditions > 1:
             raise Undecodable(f"the record's strings are too long to search with {self.conditions} 'contains' conditions")
 
-    def items_of(self, array: list[Any]) -> Collection[Comparable | None]:
-        """Return an array's items in comparable form, with ``None`` for items that cannot match."""
+    def items_of(self, array: list[Any]) -> Collection[Any]:
+        """Return an array's items in comparable form, with ``None`` for items that cannot match.
+
+        A string in number syntax appears twice: as itself, to match text, and as ``(number,)``, to match numbers.
+        """
         if len(array) < _LONG_ARRAY_ITEMS:
-            return [comparable(each) for each in array]
+            return list(self._comparable_items(array))
         if array is not self._long_array:
             only_integers = set(map(type, array)) == {int}  # fast path that avoids a call per item
-            self._long_array, self._long_array_items = array, frozenset(array if only_integers else map(comparable, array))
+            self._long_array = array
+            self._long_array_items = frozenset(array if only_integers else self._comparable_items(array))
         return self._long_array_items
+
+    def _comparable_items(self, array: list[Any]) -> Iterator[Any]:
+        for item in array:
+            compared = comparable(item)
+            if type(item) is str and type(compared) is not str and self.rules >= THIRD:
+                yield item
+                yield (compared,)
+            else:
+                yield compared
 
 
 _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {

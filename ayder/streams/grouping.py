@@ -17,6 +17,7 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from itertools import chain
+from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import attrs
@@ -24,7 +25,7 @@ from msgspec import Struct
 
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
 from ayder.streams.event_time import assigner, is_closed
-from ayder.streams.expressions import Getter, getter
+from ayder.streams.expressions import Getter, column_getter, getter
 from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
@@ -77,6 +78,7 @@ class _Input:
     """A field that one or more measures read. ``count`` without a field has a dummy input."""
 
     get: Getter
+    get_column: Callable[[list[Any]], list[Any]]
     indexes: list[int]
     """Indexes of the measures that read the field."""
     numeric: str | None
@@ -90,7 +92,8 @@ def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
     found = []
     for field, indexes in by_field.items():
         numeric = any(measures[index].op in TAKE_NUMBERS for index in indexes)
-        found.append(_Input(_no_field if field is None else getter(field, rules), indexes, field if numeric else None))
+        getters = (_no_field, list) if field is None else (getter(field, rules), column_getter(field, rules))
+        found.append(_Input(*getters, indexes, field if numeric else None))
     return found
 
 
@@ -112,6 +115,7 @@ class Grouping:
         self._makers = [accumulator_factory(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
+        self._single_key = column_getter(aggregate.group_by[0], rules) if len(aggregate.group_by) == 1 else None
         self.on_no_number: Callable[[str, Any], None] | None = None
         """Called with the field and its value when a numeric measure skips a non-numeric value."""
         self._arrivals = 0
@@ -171,6 +175,37 @@ class Grouping:
         if grown:
             self.memory_bytes += grown
         return True
+
+    def feed_many(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
+        """Add records as ``feed`` would, but faster. The query must have no window, and must not track changes.
+
+        ``on_no_number`` replaces the attribute of that name, and also receives the index of the record.
+        """
+        assert isinstance(self._windows, _Unwindowed) and not self.tracks_changes
+        if not records:
+            return
+        if self._single_key is None:
+            groups = [self._windows.groups_for(key, values, 0, None)[0] for key, values in map(self._keys, records)]
+        else:
+            groups = self._windows.groups_of_values(self._single_key(records))
+        for group in groups:
+            group.count += 1
+        # With many groups, cache misses dominate. The CPU overlaps them in the tight loops of ``map``, but not in bytecode.
+        of_groups = list(map(attrgetter("accumulators"), groups))
+        arrivals = range(self._arrivals + 1, self._arrivals + 1 + len(records))
+        for one in self._inputs:
+            column = one.get_column(records)
+            if one.numeric is not None and not set(map(type, column)).issubset(_NUMBERS):
+                for at, value in enumerate(column):
+                    if number_of(value) is None:
+                        on_no_number(at, one.numeric, value)
+            for index in one.indexes:
+                accumulators = list(map(itemgetter(index), of_groups))
+                grown = sum(map(type(accumulators[0]).add, accumulators, column, times, arrivals))
+                self.memory_bytes += grown
+                if index in self._showing:
+                    self.shown_bytes += grown
+        self._arrivals += len(records)
 
     def advance_watermark(self, watermark_ms: int, *, at_most: int | None = None) -> list[Group]:
         """Remove and return the groups whose windows are closed at this watermark, ordered by window end.
@@ -244,6 +279,16 @@ class _Unwindowed:
         if group is None:
             group = self._groups[key] = self._grouping.open_group(values, None, None)
         return (group,)
+
+    def groups_of_values(self, values: list[Any]) -> list[Group]:
+        """Return the group for each value of a single key field."""
+        keys = values if set(map(type, values)) <= {str, int} else list(map(group_key, values))
+        groups: list[Any] = list(map(self._groups.get, keys))
+        if not all(groups):
+            for at, group in enumerate(groups):
+                if group is None:
+                    (groups[at],) = self.groups_for(keys[at], (values[at],), 0, None)
+        return groups
 
     def reinsert(self, key: Key, group: Group) -> None:
         self._groups[key] = group

@@ -15,10 +15,12 @@ import attrs
 from ayder.schemas.decoding import Codec
 from ayder.streams.omissions import MAX_EXPLAINED, Omissions
 
-__all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "Batch", "Machine", "SourceDecoder"]
+__all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "SCAN_MEMORY_BYTES", "Batch", "Machine", "SourceDecoder"]
 
 MEMORY_BYTES: Final = 64 << 20
 """Approximate memory limit of one operator, in bytes."""
+SCAN_MEMORY_BYTES: Final = 256 << 20
+"""The limit for an aggregate over a whole topic. It allows about 500,000 groups."""
 
 
 class _ErasedValue(bytes):

@@ -88,13 +88,13 @@ class Merge:
     Await ``fill`` while ``needs_data`` is true, ``take`` a batch, and then pass the number of records used to ``consumed``.
     """
 
-    def __init__(self, cursors: Iterable[Cursor]) -> None:
+    def __init__(self, cursors: Iterable[Cursor], *, read_records: int = _READ_RECORDS) -> None:
         self.cursors = list(cursors)
         self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
         """Heap of ``(next record's log time, cursor index)`` for each cursor that has a chunk."""
         partitions = max(len(self._without_chunk), 1)
-        self._read_records = max(_READ_RECORDS // partitions, _MIN_READ_RECORDS)
+        self._read_records = max(read_records // partitions, _MIN_READ_RECORDS)
         self._read_bytes = max(2 * _READ_BYTES // (partitions + 1), _MIN_READ_BYTES)
         self._taken_from = 0
         """Index of the cursor that supplied the last batch."""

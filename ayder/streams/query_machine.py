@@ -1,12 +1,14 @@
 """The operator for ``POST /broker/query``. It decodes, filters, projects and groups records.
 
-Invariants: rows are never truncated, and memory exceeds ``MEMORY_BYTES`` and the response size limit by at most one record.
+Invariants: rows are never truncated, and the memory and response size limits are exceeded by at most one record, or by one
+batch in an aggregate over a whole topic.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
-from itertools import chain
+import math
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import chain, islice
 from typing import Any, Final
 
 from ayder.formats.lenient_json import readable
@@ -14,33 +16,49 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregates import TAKE_NUMBERS, Percentile
+from ayder.streams.batch_decoder import BatchDecoder
 from ayder.streams.elements import elements_of
 from ayder.streams.event_time import EARLY_1970, Watermark, time_of
-from ayder.streams.expressions import getter, predicate, projection
+from ayder.streams.expressions import comparisons_in, getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
-from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
+from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, SourceDecoder
 from ayder.streams.omissions import Omissions
+from ayder.streams.ordering import Sorter, column_getters, sort_key
+from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
 from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
+from ayder.streams.unseen_fields import UnseenFields
 
 __all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
-_MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES
-"""Hard limit on the encoded groups, in bytes. It is generous because ``max_bytes`` is checked only against an estimate."""
+_MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES - (1 << 20)
+"""Hard limit on the encoded groups, in bytes, just below the size that a follower can forward.
+
+It is generous because ``max_bytes`` is checked only against an estimate.
+"""
 WINDOWS_AT_ONCE: Final = 100
 """Number of closed groups to collect at a time."""
 _GROUP_BYTES: Final = 100
 """Minimum size of a group in the response, in bytes. Each measure and key field adds to it."""
 _MEASURE_BYTES: Final = 40
 _KEY_FIELD_BYTES: Final = 60
+_MAX_BATCHED_FIELDS: Final = 24
+"""Maximum number of conditions, key fields and measures with which a whole batch is processed without pausing."""
 
 
 class QueryMachine:
     """Runs one query request. Call ``feed`` with all records, then exhaust ``render_groups``."""
 
-    def __init__(self, request: QueryRequest, codec: Codec) -> None:
+    def __init__(
+        self, request: QueryRequest, codec: Codec, *, row_limit: int | None = None, ends: Mapping[int, int] | None = None
+    ) -> None:
+        """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another match.
+
+        ``ends`` has the end offset of each partition with records to read. If it is given, the watermark waits for the slowest
+        of them, so that records that are in time order within their partition are never late.
+        """
         self.stopped_by: str | None = None
         self.rows = JsonArrayChunks()
         self.aggregates = JsonArrayChunks()
@@ -58,8 +76,8 @@ class QueryMachine:
         self._project = None if not fields else projection(fields)
         self._max_rows = request.transform.emit_rows
         aggregate, window = request.aggregate, request.window
-        grouped = bool(aggregate.group_by or aggregate.measures or window)
-        self._grouping = Grouping(aggregate, window) if grouped else None
+        self._row_limit = row_limit
+        self._grouping = Grouping(aggregate, window) if request.is_grouped else None
         self._elements = elements_of(aggregate, window, NEWEST)
         self._time_of = None
         if window is not None and window.time_field is not None:
@@ -76,9 +94,40 @@ class QueryMachine:
         """Partition and offset of the record that is being grouped."""
         lateness_ms = None if window is None else window.allowed_lateness_ms
         self._watermark = None if lateness_ms is None else Watermark(lateness_ms)
+        self._ends = ends or {}
+        self._progress: dict[int, float] = dict.fromkeys(self._ends if self._watermark else (), -math.inf)
+        """The highest event time of each partition that has unread records."""
+        self._slowest_other_ms = math.inf
+        """The lowest such time, except for that of the current batch's partition."""
         self._closed: list[Group] = []
         """Groups of closed windows."""
         self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
+        self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
+        self._estimates_size = not (
+            (request.is_whole_topic and request.max_bytes == MAX_ANSWER_BYTES)
+            or (aggregate.limit is not None and aggregate.limit * self._group_bytes <= request.max_bytes)
+        )
+        """Whether to stop when the estimated size of all groups exceeds ``max_bytes``."""
+        self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if request.is_whole_topic else ())
+        self.unseen_in_groups = UnseenFields(paths_of(aggregate))
+        self._sorter = Sorter(aggregate.limit)
+        self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._can_batch() else None
+
+    def _can_batch(self) -> bool:
+        request, aggregate = self._request, self._request.aggregate
+        fields = len(list(comparisons_in(request.conditions))) + len(aggregate.group_by) + len(aggregate.measures)
+        return (
+            request.is_whole_topic
+            and self.decoder.is_json
+            and not (self._estimates_size or self._max_rows or aggregate.each or request.window)
+            and fields <= _MAX_BATCHED_FIELDS
+        )
+
+    @property
+    def depends_on_order(self) -> bool:
+        """Whether any value in the result depends on how the records of different partitions are interleaved."""
+        takes_by_arrival = any(one.op in ("first", "last") for one in self._request.aggregate.measures)
+        return takes_by_arrival or bool(self._max_rows) or self._watermark is not None
 
     @property
     def watermark_ms(self) -> int | None:
@@ -92,20 +141,64 @@ class QueryMachine:
 
     @property
     def groups(self) -> int:
-        """Number of groups in the response."""
+        """Number of groups, before ``aggregate.limit`` is applied."""
         return len(self._closed) + (self._grouping.groups if self._grouping is not None else 0)
 
     def feed(self, batch: Batch) -> int:
+        if self._row_limit is not None and self.rows.count >= self._row_limit:
+            self.stopped_by = "emit_rows"
+            return 0
+        if self._batch_decoder is not None and self.first_object is not None:  # warnings need all fields of one record
+            records = self._batch_decoder.decode(batch.values)
+            if records is not None and self._feed_decoded(batch, records):
+                return len(records)
+        if not self._progress:
+            return self._feed_each(batch)
+        self._slowest_other_ms = min((at for one, at in self._progress.items() if one != batch.partition), default=math.inf)
+        taken = self._feed_each(batch)
+        if batch.first_offset + taken >= self._ends[batch.partition]:
+            del self._progress[batch.partition]
+        return taken
+
+    def _feed_decoded(self, batch: Batch, records: list[Any]) -> bool:
+        """Aggregate a whole batch. Return false, having consumed nothing, if it must be fed one record at a time."""
+        grouping, accepts, times = self._grouping, self._accepts, batch.times
+        assert grouping is not None
+        if grouping.memory_bytes > self.memory_limit:
+            return False
+        indexes: range | list[int] = range(len(records))
+        if accepts is not None:
+            try:
+                indexes = [at for at, found in enumerate(records) if accepts(found)]
+            except Undecodable:
+                return False
+            self.unseen_in_filter.observe(records)
+            records, times = [records[at] for at in indexes], [times[at] for at in indexes]
+
+        def leave_out(at: int, field: str, value: Any) -> None:
+            self.without_number[field].add_value(batch.partition, batch.first_offset + indexes[at], field, value)
+
+        self.unseen_in_groups.observe(records)
+        grouping.feed_many(records, times, leave_out)
+        self.scanned += len(batch.values)
+        self.matched += len(records)
+        return True
+
+    def _feed_each(self, batch: Batch) -> int:
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
         slice_ended, group_bytes, elements = batch.slice_ended, self._group_bytes, self._elements
         bytes_left = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
-        taken = 0
+        taken, estimates_size, memory_limit = 0, self._estimates_size, self.memory_limit
         for index, value in enumerate(batch.values):
             if grouping is not None:
-                if grouping.memory_bytes > MEMORY_BYTES:
+                if grouping.memory_bytes > memory_limit:
                     self.stopped_by = "memory"
                     break
-                if grouping.groups * group_bytes + grouping.shown_bytes > bytes_left and (taken or self.scanned):
+                if (
+                    estimates_size
+                    and grouping.groups * group_bytes + grouping.shown_bytes > bytes_left
+                    and (taken or self.scanned)
+                ):
                     self.stopped_by = "max_bytes"
                     break
             if value is ERASED:
@@ -119,6 +212,8 @@ class QueryMachine:
                     raise Undecodable("not an object")
                 if self.first_object is None:
                     self.first_object = found
+                if self.unseen_in_filter.paths:
+                    self.unseen_in_filter.observe((found,))
                 fits = accepts is None or accepts(found)
                 grouped = (found,) if elements is None or not fits else elements(found)
             except Undecodable as error:
@@ -169,6 +264,8 @@ class QueryMachine:
     def _group(self, grouping: Grouping, found: dict[str, Any], timestamp_ms: int) -> None:
         time_ms = timestamp_ms if self._time_of is None else self._time_of(found, timestamp_ms)
         watermark = self._watermark
+        if self.unseen_in_groups.paths:
+            self.unseen_in_groups.observe((found,))
         if time_ms is None:
             self._miss_time(found)
             return
@@ -179,7 +276,10 @@ class QueryMachine:
         else:
             if not grouping.feed(found, time_ms, watermark.value):
                 self.late += 1
-            watermark.observe(time_ms)
+            if self._progress:
+                self._progress[self._place[0]] = time_ms = int(max(time_ms, self._progress[self._place[0]]))
+            if self._slowest_other_ms > -math.inf:
+                watermark.observe(int(min(time_ms, self._slowest_other_ms)))
 
     def _miss_time(self, found: dict[str, Any]) -> None:
         assert self._request.window is not None and self._request.window.time_field is not None
@@ -192,30 +292,53 @@ class QueryMachine:
     def render_groups(self) -> Iterator[None]:
         """Encode the groups into ``aggregates``, yielding where the caller may pause.
 
-        Closed groups come first, by window end, and then open groups by arrival. Raises ``AyderError`` (payload_too_large) if
-        the result is far larger than estimated, which can happen when one large value is part of a thousand groups.
+        Without ``order_by``, closed groups come first, by window end, and then open groups by arrival. Raises ``AyderError``
+        (payload_too_large) if the groups exceed the hard limit on the response size.
         """
         while self._take_closed():
             yield
-        names = measure_names(self._request.aggregate.measures)
-        keys = field_names(self._request.aggregate.group_by)
-        still_open = self._grouping.finish() if self._grouping is not None else iter(())
-        for group in chain(self._closed, still_open):
+        if self._grouping is None:
+            return
+        aggregate, window = self._request.aggregate, self._request.window
+        names, keys = measure_names(aggregate.measures), field_names(aggregate.group_by)
+        groups: Iterator[Group] = chain(self._closed, self._grouping.finish())
+        if not self.groups and not keys and (window is None or window.type == "all"):
+            groups = iter([self._grouping.open_group((), None, None)])  # as in SQL, the count of nothing is 0
+        if aggregate.order_by:
+            yield from self._sort(groups)
+            groups = self._sorter.groups()
+        for group in islice(groups, aggregate.limit):
             results = []
             for one in group.accumulators:
-                results.append(one.result())
-                if isinstance(one, Percentile):
-                    yield
+                result = (yield from one.compute()) if isinstance(one, Percentile) else one.result()
+                results.append(result)
             self.aggregates.add(group_row(keys, names, group, results))
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE,
-                    f"the groups exceed {_MAX_RENDERED_BYTES} bytes; use fewer windows, elements or measures",
+                    f"the groups exceed {_MAX_RENDERED_BYTES} bytes; select the top groups with order by and limit, use "
+                    "fewer windows, elements or measures, or use `ayder sql`",
                 )
+            yield
+
+    def _sort(self, groups: Iterable[Group]) -> Iterator[None]:
+        getters = column_getters(self._request.aggregate)
+        columns = [(getters[one.column], one.descending) for one in self._request.aggregate.order_by]
+        for group in groups:
+            key: list[Any] = []
+            for column, descending in columns:
+                if isinstance(column, int):
+                    one = group.accumulators[column]
+                    value = (yield from one.compute()) if isinstance(one, Percentile) else one.result()
+                else:
+                    value = column(group)
+                key += sort_key(value, descending=descending)
+            self._sorter.add(key, group)
             yield
 
     def release(self) -> Iterator[None]:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
+        yield from self._sorter.release()
         while self._closed:
             yield from release_group(self._closed.pop())
         if self._grouping is not None:

@@ -6,6 +6,7 @@ instead.
 
 from __future__ import annotations
 
+import difflib
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final
@@ -15,16 +16,16 @@ from ayder.streams.aggregates import TAKE_NUMBERS
 from ayder.streams.comparisons import comparable
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
 from ayder.streams.continuous.steps import ContinuousMachine
-from ayder.streams.expressions import MISSING, getter
+from ayder.streams.expressions import MISSING, comparisons_in, getter
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import SourceDecoder
 from ayder.streams.omissions import Omissions, describe_value
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest, TimeUnit, Window
+from ayder.streams.spec import MAX_RECORDS, MAX_SCAN_MS, Condition, JoinRequest, QueryRequest, TimeUnit, Window
 from ayder.streams.timestamps import EARLY_1970, parse_timestamp
 from ayder.streams.windowed_join import LEFT, RIGHT
 
-__all__ = ["join_warnings", "query_warnings", "stream_warnings"]
+__all__ = ["incomplete_result", "join_warnings", "query_warnings", "stream_warnings"]
 
 _MAX_NAMES: Final = 20
 _MAX_NAME_CHARACTERS: Final = 40
@@ -34,13 +35,15 @@ _COMPARED_KEYS: Final = 10_000
 def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) -> list[str]:
     """Return the warnings for a finished query. ``has_more`` is true if the source has unread records."""
     found = [*_about_source("source", run.decoder), *_about_null(request.conditions)]
-    is_grouped = bool(request.aggregate.group_by or request.aggregate.measures or request.window)
-    if has_more and is_grouped and request.source.limit is None and run.stopped_by is None:
+    if has_more and request.is_grouped and request.source.limit is None and run.stopped_by is None:
         found.append(_about_limit("source", run.scanned, "were aggregated"))
     if run.first_object is not None:
         found += _about_times_in_filter(request.conditions, run.first_object)
         if not run.matched:
             found += _about_filter(request.conditions, run.first_object)
+        found += _about_unseen(request, run, run.first_object)
+    if run.late and request.is_whole_topic:
+        found.append(f"window.allowed_lateness_ms: {run.late} late records were not aggregated; omit it to include them")
     window = request.window
     if window is not None and window.time_field is not None:
         found += _about_times(
@@ -53,6 +56,33 @@ def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) 
             )
             found.append(f"aggregate.measures: {measures} skipped {_records(omitted)}: {_instead(omitted, '12.50')}")
     return found
+
+
+def incomplete_result(request: QueryRequest, run: QueryMachine, records: int) -> str:
+    """Say which limit ended a query before it had read all ``records``, and how to get the complete result."""
+    limit, advice = {
+        "limit": ("source.limit", "name only the topic in source to cover all of it"),
+        "emit_rows": (
+            f"the limit of {request.transform.emit_rows:,} rows (emit_rows)",
+            "omit transform.emit_rows" if request.is_grouped else "add a filter or a limit",
+        ),
+        "max_bytes": (
+            f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
+            "raise max_bytes, add a filter or a limit",
+        ),
+        "max_ms": (
+            f"the time limit of {request.max_ms:,} ms (max_ms)",
+            "raise max_ms" if request.max_ms < MAX_SCAN_MS else "create a continuous query",
+        ),
+        "memory": (
+            f"the memory limit of {run.memory_limit >> 20} MiB",
+            "add a filter, use approximate measures such as approx_distinct and approx_p95",
+        ),
+    }[run.stopped_by or "limit"]
+    return (
+        f"the result is incomplete: the query reached {limit} after {run.scanned:,} of {records:,} records; {advice}, "
+        "or use `ayder sql`"
+    )
 
 
 def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[bool, bool]) -> list[str]:
@@ -137,16 +167,26 @@ def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
         )
 
 
-def _comparisons(conditions: Iterable[Condition]) -> Iterator[Condition]:
-    """Yield every condition that tests a field, including nested ones."""
-    for one in conditions:
-        if one.field is not None:
-            yield one
-        yield from _comparisons(chain(one.all or (), one.any or (), (one.not_,) if one.not_ is not None else ()))
+def _about_unseen(request: QueryRequest, run: QueryMachine, record: dict[str, Any]) -> Iterator[str]:
+    """Name the fields that had no value in any record. Numeric measures have a warning of their own."""
+    places = [(path, "filter") for path in run.unseen_in_filter.paths]
+    if run.matched:
+        unseen = [path for path in run.unseen_in_groups.paths if path not in run.without_number]
+        places += [
+            (path, "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures") for path in unseen
+        ]
+    tested_for_presence = {one.field for one in comparisons_in(request.conditions) if one.op in ("exists", "missing")}
+    names = [name for name in islice(record, _MAX_NAMES) if len(name) <= _MAX_NAME_CHARACTERS]
+    for path, place in places[:_MAX_NAMES]:
+        if place == "filter" and (path in tested_for_presence or not run.matched):
+            continue
+        records = "matching record" if place != "filter" and request.conditions else "record"
+        similar = [] if path in names else difflib.get_close_matches(path, names, n=1)
+        yield f"{place}: no {records} has a value in {path}" + (f"; did you mean {similar[0]}?" if similar else "")
 
 
 def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> Iterator[str]:
-    for one in _comparisons(conditions):
+    for one in comparisons_in(conditions):
         if one.op in ("since", "before") and one.time_unit is None and one.field is not None:
             time_ms = parse_timestamp(getter(one.field)(record), None)
             if time_ms is not None and time_ms in EARLY_1970:
@@ -157,7 +197,7 @@ def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, An
 
 
 def _about_null(conditions: Iterable[Condition]) -> Iterator[str]:
-    for one in _comparisons(conditions):
+    for one in comparisons_in(conditions):
         if one.op in ("eq", "ne") and one.value is None:
             yield (
                 f'filter: comparisons with null never match. Use "op":"missing" to find records in which {one.field!r} is '

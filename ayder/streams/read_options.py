@@ -12,7 +12,7 @@ from ayder.streams.expressions import segments
 from ayder.streams.rules import FIRST, NEWEST, Rules
 from ayder.streams.spec import JoinRequest, QueryRequest
 
-__all__ = ["read_options"]
+__all__ = ["paths_of", "read_options"]
 
 _PATHS: Final = frozenset({
     "each", "field", "group_by", "left_fields", "left_key", "left_keys", "left_time_field", "partition_by", "right_fields",
@@ -39,6 +39,11 @@ def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> 
     return ReadOptions(names=frozenset(names), valued=frozenset(valued - unvalued))
 
 
+def paths_of(part: object) -> list[str]:
+    """Return the distinct field paths in a request or a part of one."""
+    return list(dict.fromkeys(path for path, _ in _paths_in(msgspec.to_builtins(part))))
+
+
 def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
     """Yield each path in a request, and whether its value is needed even if it is the default for its type."""
     if isinstance(value, list):
@@ -46,6 +51,8 @@ def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
             yield from _paths_in(one)
     elif isinstance(value, dict):
         for name, one in value.items():
+            if name in ("decode", "value"):  # these hold user data, in which any name can occur
+                continue
             if name not in _PATHS:
                 yield from _paths_in(one)
             elif one is not None:

@@ -3,7 +3,8 @@
 All queries on a node share one fair lock, and only its holder computes. Other tasks therefore wait for at most one slice per
 event-loop iteration, however many queries are running.
 
-Invariant: at most ``MAX_RUNNING`` requests run and at most ``MAX_WAITING`` wait.
+Invariant: at most ``MAX_RUNNING`` requests run and at most ``MAX_WAITING`` wait. Long scans are counted separately, so that they
+never keep short queries waiting.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ __all__ = ["MAX_RUNNING", "MAX_WAITING", "QueryScheduler", "drain", "execute", "
 SLICE_S: Final = 0.001
 MAX_RUNNING: Final = 4
 MAX_WAITING: Final = 64
+MAX_LONG_SCANS: Final = 2
 
 
 class QueryScheduler:
@@ -35,30 +37,32 @@ class QueryScheduler:
     def __init__(self) -> None:
         self._slice = trio.Lock()
         self._running = trio.CapacityLimiter(MAX_RUNNING)
-        self._admitted = 0
-        """Number of requests that are running or waiting."""
+        self._long_scans = trio.CapacityLimiter(MAX_LONG_SCANS)
+        self._admitted = {self._running: 0, self._long_scans: 0}
+        """Number of requests that hold or wait for each limiter."""
 
     @asynccontextmanager
-    async def admitted(self, deadline: float) -> AsyncIterator[None]:
+    async def admitted(self, deadline: float, *, is_long: bool = False) -> AsyncIterator[None]:
         """Wait until a query may run, and count it as running until the context exits.
 
         Raise ``AyderError`` (overloaded) if too many requests are waiting or the deadline passes.
         """
-        if self._admitted >= MAX_RUNNING + MAX_WAITING:
-            raise _overloaded()
-        self._admitted += 1
+        limiter = self._long_scans if is_long else self._running
+        if self._admitted[limiter] >= limiter.total_tokens + MAX_WAITING:
+            raise _overloaded(limiter)
+        self._admitted[limiter] += 1
         try:
             holder = object()
             with trio.move_on_at(deadline) as waiting:
-                await self._running.acquire_on_behalf_of(holder)
+                await limiter.acquire_on_behalf_of(holder)
             if waiting.cancelled_caught:
-                raise _overloaded()
+                raise _overloaded(limiter)
             try:
                 yield
             finally:
-                self._running.release_on_behalf_of(holder)
+                limiter.release_on_behalf_of(holder)
         finally:
-            self._admitted -= 1
+            self._admitted[limiter] -= 1
 
     @asynccontextmanager
     async def time_slice(self) -> AsyncIterator[float]:
@@ -79,11 +83,11 @@ def node_scheduler() -> QueryScheduler:
         return scheduler
 
 
-def _overloaded() -> AyderError:
+def _overloaded(limiter: trio.CapacityLimiter) -> AyderError:
     return AyderError(
         ErrorCode.OVERLOADED,
-        f"too many concurrent queries and joins (at most {MAX_RUNNING} can run and {MAX_WAITING} can wait), or the wait "
-        "timed out; retry later",
+        f"too many concurrent queries and joins (at most {limiter.total_tokens} can run and {MAX_WAITING} can wait), or "
+        "the wait timed out; retry later",
     )
 
 

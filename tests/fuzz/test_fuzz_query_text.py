@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.cli.parsing.join import is_join, parse_join
-from ayder.cli.parsing.query import parse_query
+from ayder.streams.one_line.join import is_join, parse_join
+from ayder.streams.one_line.query import parse_query
 from tests.fuzz.damage import damaged
 from tests.support.drawn import drawn
 

@@ -45,7 +45,7 @@ TABLE: list[tuple[str, str, Any, bool]] = [
     ("n", "eq", "ten", False),
     ("n", "ne", "ten", True),
     ("text", "gt", 9, True),
-    ("text", "lt", "9", False),
+    ("text", "lt", "9", True),
     ("d", "eq", Decimal("0.1"), True),
     ("d", "gt", Decimal("0.09999999999999999999"), True),
     ("f", "eq", Decimal("0.1"), True),

@@ -7,7 +7,11 @@ import { parse, valueView } from "./values.js";
 
 const STORAGE_KEY = "ayder.query";
 const LONG = 30;
-const HINT = "The JSON body for POST /broker/query, or for POST /broker/join if it has left and right. Press Ctrl+Enter to run.";
+const ANY_TIME_MS = 10 * 366 * 86_400_000; // the window of a one-line join without `within`
+const MAX_SHOWN_ROWS = 2000;
+const HINT =
+  "One line, such as: orders group by item select sum(n) as total order by total desc limit 10. " +
+  "Or the JSON body for POST /broker/query or /broker/join. Press Ctrl+Enter to run.";
 
 export async function queryView({ page, query, signal }) {
   const text = h("textarea.code", { rows: 14, spellcheck: "false", "aria-label": "Query", required: true });
@@ -16,8 +20,8 @@ export async function queryView({ page, query, signal }) {
     result.replaceChildren(); // do not leave a stale result on screen if this query fails
     sessionStorage.setItem(STORAGE_KEY, text.value);
     const started = performance.now();
-    const body = parsed(text.value);
-    const request = ["POST", ["broker", "left" in body ? "join" : "query"], { body: text.value, signal }];
+    const body = isJson(text.value) ? text.value : JSON.stringify({ query: text.value });
+    const request = ["POST", ["broker", "left" in parsed(body) ? "join" : "query"], { body, signal }];
     const response = await call(...request);
     result.replaceChildren(...resultView(response, performance.now() - started), curlDetails(...request));
   });
@@ -34,10 +38,9 @@ const anyTopic = (signal) =>
   );
 
 /** Return an example query that runs without editing. */
-function example(topic) {
-  const source = { topic: topic ?? "orders", partitions: "all", limit: 1000 };
-  return JSON.stringify({ source, filter: [], transform: { emit_rows: 100 } }, null, 2);
-}
+const example = (topic) => `select * from "${topic ?? "orders"}" limit 100`;
+
+const isJson = (text) => /^\s*[{[]/.test(text);
 
 function parsed(text) {
   try {
@@ -48,16 +51,36 @@ function parsed(text) {
   }
 }
 
+/** Return the JSON definition of a continuous query. The node translates the one-line syntax. */
+async function definition(text) {
+  if (isJson(text)) return parsed(text);
+  const { request, limit, warnings } = await call("POST", ["broker", "query"], { body: { query: text }, query: { dry_run: 1 } });
+  const refuse = (message) => new ApiError(400, { message, error: "invalid_request", outcome: "not_applied" });
+  if (limit !== null) throw refuse("a continuous query never ends, so it cannot use limit");
+  if (request.left && request.window.size_ms === ANY_TIME_MS) throw refuse("a continuous join needs a clause such as within 1h");
+  if (request.aggregate?.order_by?.every(({ column }) => column === "window")) delete request.aggregate.order_by;
+  for (const warning of warnings) notify(warning);
+  return request;
+}
+
+const notice = (kind, role, title, text) => h(`div.notice.${kind}`, { role }, h("strong", {}, title), h("p", {}, text));
+
 function resultView(response, milliseconds) {
-  const { rows = [], aggregates = [], stats = {}, truncated, stopped_by: bound } = response;
+  const { rows = [], aggregates = [], stats = {}, warnings = [], truncated, stopped_by: bound } = response;
+  const incomplete =
+    response.incomplete ?? `the result is incomplete: the query reached its ${bound}; raise that limit, or use \`ayder sql\``;
+  const isLarge = Math.max(rows.length, aggregates.length) > MAX_SHOWN_ROWS;
   const read = stats.scanned ?? stats.left_scanned + stats.right_scanned;
   const summary = `${plural(rows.length + aggregates.length, "row")} from ${plural(read, "record")} in ${count(milliseconds)} ms`;
   return [
     h("h2", {}, "Result"),
-    h("p.quiet", {}, summary, truncated ? ` · the result is incomplete (limit reached: ${bound})` : "", "."),
-    aggregates.length ? rowTable(aggregates.map(flat)) : null,
-    rows.length ? rowTable(rows) : null,
-    h("details", {}, h("summary", {}, "Full response"), valueView(JSON.stringify(response))),
+    truncated ? notice("failed", "alert", "Incomplete result", incomplete) : null,
+    ...warnings.map((warning) => notice("forbidden", "status", "Warning", warning)),
+    h("p.quiet", {}, summary, "."),
+    isLarge ? notice("forbidden", "status", `Showing the first ${count(MAX_SHOWN_ROWS)} rows`, "`ayder query` prints all.") : null,
+    aggregates.length ? rowTable(aggregates.slice(0, MAX_SHOWN_ROWS).map(flat)) : null,
+    rows.length ? rowTable(rows.slice(0, MAX_SHOWN_ROWS)) : null,
+    isLarge ? null : h("details", {}, h("summary", {}, "Full response"), valueView(JSON.stringify(response))),
   ].filter(Boolean);
 }
 
@@ -104,7 +127,7 @@ function continuous(text, result) {
   const sheet = form([parts], "Create", async () => {
     result.replaceChildren();
     const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
-    const body = { ...parsed(text.value), ...(Object.keys(into).length > 0 && { into }) };
+    const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
     const response = await call("PUT", ["streams", name.value], { body, query: { dry_run: dry.checked ? 1 : null } });
     if (dry.checked) result.replaceChildren(h("h2", {}, "Dry run output"), valueView(JSON.stringify(response)));
     else {

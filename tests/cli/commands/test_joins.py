@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ayder.cli.parsing.join import is_join, parse_join
+from ayder.streams.one_line.join import is_join, parse_join
 from tests.cli.conftest import Cli
 
 

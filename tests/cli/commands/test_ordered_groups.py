@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from ayder.cli.parsing.query import parse_query
+from ayder.streams.one_line.query import parse_query
 from tests.cli.conftest import Cli
 
 pytestmark = pytest.mark.usefixtures("node")

@@ -7,6 +7,8 @@ Examples:
   ayder query 'requests window 1m group by path select p95(ms)'
   ayder query 'orders join customers on orders.customer = customers.id select orders.total, customers.name'
   ayder query -F query.json                     send the body of POST /broker/query or /broker/join
+
+Use `ayder sql` for arithmetic, subqueries and the rest of SQL.
 """
 
 from __future__ import annotations
@@ -20,21 +22,23 @@ from zoneinfo import ZoneInfo
 
 import msgspec
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.output.progress import amount, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.parsing.join import is_join, parse_join
-from ayder.cli.parsing.query import Order, parse_query
 from ayder.cli.remote.listing import print_table
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of
 from ayder.cli.runner import Options
+from ayder.client import Invalid, OutcomeUnknown
+from ayder.client.queries import time_limit_s
+from ayder.streams.one_line.join import is_join, parse_join
+from ayder.streams.one_line.query import ParsedQuery, parse_with_words
+from ayder.streams.ordering import sort_key
+from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS
 
-__all__ = ["add_arguments", "run"]
+__all__ = ["add_arguments", "run", "translate"]
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_MAX_RECORDS: Final = 100_000
-"""Maximum number of records that a node reads for one query."""
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode
 """Encodes JSON with numbers exactly as they were stored, so that 12.50 does not become 12.5."""
@@ -57,87 +61,133 @@ def run(options: Options) -> int:
     """Run the query. Print rows as JSON lines and groups as a table."""
     if bool(options.query) == bool(options.file):
         raise UsageError("give either a query or --file, as in: ayder query 'orders where n > 3'")
+    if options.count is not None and options.count < 0:
+        raise UsageError("-n must not be negative")
+    node = Node(options)
     if options.file:
-        body = read_request(options.file)
-        is_pair = isinstance(body, dict) and "left" in body
-        _show(_ask(Node(options), body, "join" if is_pair else "query"), options, {} if is_pair else body)
+        _from_file(node, read_request(options.file), options)
         return DONE
     text = " ".join(options.query)
+    parsed = translate(node, text, options)
+    if options.count is not None:
+        parsed = parsed._replace(limit=options.count)
     if is_join(text):
-        return _join(text, options)
-    try:
-        body, order, limit = parse_query(text)
-    except ValueError as error:
-        raise UsageError(str(error)) from None
-    options.count = limit if options.count is None else options.count
-    body["source"]["limit"] = _MAX_RECORDS
-    if "aggregate" in body:
-        response = _ask(Node(options), body)
-        response["aggregates"] = _ordered(response["aggregates"], order or [("window", False)])[: options.count]
-        _show(response, options, body)
-        if not options.quiet:
-            _warn_of_empty_columns(response["aggregates"])
-        if response["truncated"]:
-            say(
-                f"the result covers only the first {amount(response['source']['consumed'])} records; a continuous query has "
-                "no such limit"
-            )
+        _join(node, parsed, options)
+    elif "aggregate" in parsed.body:
+        _aggregate(node, parsed, options)
     else:
-        _all_rows(body, options)
+        _all_rows(node, parsed, options)
     return DONE
 
 
-def _join(text: str, options: Options) -> int:
+def translate(node: Node, text: str, options: Options) -> ParsedQuery:
+    """Parse a one-line query or join. If it has ambiguous unquoted words, ask the node what they mean."""
     try:
-        body, _, limit = parse_join(text)
+        parsed, words = (parse_join(text), []) if is_join(text) else parse_with_words(text)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    max_rows = body["emit"]["max_rows"] = min(options.count or limit or _MAX_RECORDS, _MAX_RECORDS)
-    response = _ask(Node(options), body, "join")
+    if not words or options.curl:
+        return parsed
+    try:
+        response = _ask(node, options, {"query": text}, dry_run=1)
+    except Invalid as error:
+        if "source" not in _invalid_paths(error):
+            raise
+        response = {"request": parsed.body, "warnings": ["this node is too old to compare two fields, so values are text"]}
+    _warn(response, options)
+    if "filter" in parsed.body:
+        parsed.body["filter"] = response["request"]["filter"]
+    return parsed
+
+
+def _from_file(node: Node, body: Any, options: Options) -> None:
+    is_pair = isinstance(body, dict) and "left" in body
+    response = _ask(node, options, body, "join" if is_pair else "query")
+    _show(response, options, {} if is_pair else body)
+    if "incomplete" in response or body.get("aggregate") or (body.get("window") and not is_pair):
+        _require_complete(response)
+    elif response["truncated"] and not options.quiet:
+        say(f"there are more records; the request stopped at its {response['stopped_by']}")
+
+
+def _aggregate(node: Node, parsed: ParsedQuery, options: Options) -> None:
+    try:
+        response = _ask(node, options, parsed.sorted_body())
+    except Invalid as error:
+        if not _invalid_paths(error) & {"aggregate.order_by", "aggregate.limit"}:
+            raise
+        response = None
+    if response is None or response["stopped_by"] == "limit":
+        response = _aggregate_on_older_node(node, parsed, options)
+    _require_complete(response)
+    _show(response, options, parsed.body)
+
+
+def _aggregate_on_older_node(node: Node, parsed: ParsedQuery, options: Options) -> Any:
+    """Aggregate on a node of release 0.2.0 or earlier, which reads at most 100,000 records and does not sort groups."""
+    source = {**parsed.body["source"], "limit": MAX_RECORDS}
+    response = _ask(node, options, {**parsed.body, "source": source, "max_bytes": MAX_ANSWER_BYTES, "max_ms": MAX_PAGE_MS})
+    rows = [({**one, "window": one.get("window", {}).get("start_ms"), **one["group"]}, one) for one in response["aggregates"]]
+    order = parsed.order or [("window", False)]
+    for name, _ in order:
+        if rows and name not in rows[0][0]:
+            raise UsageError(f"cannot order by {name}: there is no such column in the result")
+    rows.sort(key=lambda row: [sort_key(row[0][name], descending=is_descending) for name, is_descending in order])
+    return {**response, "aggregates": [one for _, one in rows[: parsed.limit]]}
+
+
+def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
+    body = {**parsed.body, "max_ms": MAX_PAGE_MS}
+    body["emit"]["max_rows"] = min(parsed.limit or MAX_ROWS, MAX_ROWS)
+    response = _ask(node, options, body, "join")
     if options.output == "text":
         topics = [(side, body[side]["topic"]) for side in ("left", "right") if body["emit"][f"{side}_fields"]]
         response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]
     _show(response, options, {})
-    if response["truncated"] and len(response["rows"]) < max_rows:
-        say(
-            f"the result is incomplete: a join reads up to {amount(_MAX_RECORDS)} records per topic, and its response "
-            "size is limited"
+    if len(response["rows"]) != parsed.limit:
+        _require_complete(response)
+
+
+def _require_complete(response: dict[str, Any]) -> None:
+    if response["truncated"]:
+        default = (
+            f"the result is incomplete: the query reached a limit ({response['stopped_by']}), such as "
+            f"{amount(MAX_RECORDS)} records per topic; use `ayder sql`"
         )
-    return DONE
+        raise CommandExit(REFUSED, response.get("incomplete", default))
 
 
-def _ask(node: Node, body: dict[str, Any], what: str = "query") -> Any:
-    return _decode(node.ask(json_call("POST", path_of("broker", what), body)).body)
+def _ask(node: Node, options: Options, body: Any, endpoint: str = "query", **parameters: int) -> Any:
+    """Send a query, and wait for as long as the node may work on it."""
+    call = json_call("POST", path_of("broker", endpoint), body, parameters)
+    if options.curl:
+        node.print_call(call)
+        raise CommandExit(DONE)
+    try:
+        reply = node.client.api(
+            call.method, call.target, call.body or b"", headers=call.headers, repeatable=True, wait=time_limit_s(body)
+        )
+    except OutcomeUnknown as error:  # the client takes every POST for a write
+        raise CommandExit(UNAVAILABLE, error.message.replace("may have happened", "failed", 1)) from None
+    except Invalid as error:
+        paths = _invalid_paths(error)
+        if options.query and (paths == {"query"} or any(path.startswith("aggregate.order_by[") for path in paths)):
+            raise UsageError(error.details["mistakes"][0]["message"]) from None
+        raise
+    return _decode(reply.body)
 
 
-def _ordered(groups: list[dict[str, Any]], order: Order) -> list[dict[str, Any]]:
-    """Sort groups by the given columns: numbers before strings in ascending order, and missing values always last."""
-    for name, is_descending in reversed(order):
-        columns = [
-            one["window"]["start_ms"] if name == "window" and name in one else {**one, **one["group"]}.get(name) for one in groups
-        ]
-        if name != "window" and groups and not any(name in one or name in one["group"] for one in groups):
-            raise UsageError(f"cannot order by {name}: there is no such column in the result")
-        there = [(_rank(value), at) for at, value in enumerate(columns) if value is not None]
-        there.sort(key=lambda one: one[0], reverse=is_descending)
-        groups = [groups[at] for _, at in there] + [one for one, value in zip(groups, columns, strict=True) if value is None]
-    return groups
+def _invalid_paths(error: Invalid) -> set[str]:
+    return {one["path"] for one in error.details.get("mistakes", ())}
 
 
-def _rank(value: Any) -> tuple[bool, Any]:
-    """Return a sort key that matches how filters compare values, so a numeric string sorts as a number."""
-    from ayder.streams.comparisons import comparable  # noqa: PLC0415  (most queries order nothing)
-
-    compared = comparable(value)
-    return isinstance(compared, str), compared
-
-
-def _all_rows(body: dict[str, Any], options: Options) -> None:
+def _all_rows(node: Node, parsed: ParsedQuery, options: Options) -> None:
     """Print all matching rows, sending further requests until the topic or the row limit is exhausted."""
-    node, left = Node(options), options.count
+    body, left = {**parsed.body, "max_ms": MAX_PAGE_MS}, parsed.limit
+    body["source"]["limit"] = MAX_RECORDS
     while left is None or left > 0:
-        body["transform"] = {**body.get("transform", {}), "emit_rows": min(_MAX_RECORDS, left or _MAX_RECORDS)}
-        response = _ask(node, body)
+        body["transform"] = {**body.get("transform", {}), "emit_rows": min(MAX_ROWS, left or MAX_ROWS)}
+        response = _ask(node, options, body)
         _show(response, options, body)
         left = None if left is None else left - len(response["rows"])
         if not response["truncated"]:
@@ -155,6 +205,10 @@ def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> N
         heads = ["window", *names] if "window" in groups[0] else names
         zone = _zone((body.get("window") or {}).get("time_zone"))
         print_table(heads, [_row(one, zone) for one in groups])
+    _warn(response, options)
+
+
+def _warn(response: dict[str, Any], options: Options) -> None:
     if not options.quiet:
         for warning in response.get("warnings", []):
             say(warning)
@@ -166,13 +220,6 @@ def _format_time(time_ms: int, zone: tzinfo) -> str:
     except OverflowError:  # After the year 9999.
         return str(time_ms)
     return moment.isoformat(timespec="milliseconds").replace("+00:00", "Z")
-
-
-def _warn_of_empty_columns(groups: list[dict[str, Any]]) -> None:
-    """Warn about each ``group by`` field that never has a value, because it is probably misspelt."""
-    for name in groups[0]["group"] if groups else ():
-        if all(one["group"][name] is None for one in groups):
-            say(f"no record has a value in {name}")
 
 
 def _print(documents: Iterable[Any]) -> None:

@@ -16,9 +16,10 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.context import Context, read_with_consistency, wants_local
+from ayder.http.handlers.streams.one_line import OneLineQuery
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
-from ayder.http.parsing.params import Query
+from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.codecs import build_codec
@@ -29,10 +30,21 @@ from ayder.streams.machine import SourceDecoder
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.query_warnings import join_warnings, query_warnings
+from ayder.streams.query_warnings import incomplete_result, join_warnings, query_warnings
 from ayder.streams.read_options import read_options
-from ayder.streams.scheduler import drain, execute, node_scheduler
-from ayder.streams.spec import JoinRequest, QueryRequest, Source, read_join, read_query
+from ayder.streams.scheduler import QueryScheduler, drain, execute, node_scheduler
+from ayder.streams.spec import (
+    MAX_PAGE_MS,
+    MAX_RECORDS,
+    MAX_SCAN_MS,
+    JoinRequest,
+    QueryRequest,
+    Source,
+    TextRequest,
+    read_join,
+    read_query,
+    typed,
+)
 from ayder.streams.windowed_join import LEFT, RIGHT
 
 __all__ = ["ROUTES"]
@@ -42,19 +54,61 @@ DEFAULT_JOIN_RECORDS: Final = 500
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _CLEANUP_S: Final = 10.0
 """Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
+_ALL_RECORDS: Final = 1 << 63
+_SCAN_READ_RECORDS: Final = 4000
+_RESPONSE_MS: Final = 30_000
+"""Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
+_INCOMPLETE_JOIN: Final = (
+    "the result is incomplete: the join reached a limit ({}), such as 100,000 records per topic or 100,000 rows; use `ayder sql`"
+)
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/query``."""
-    spec: QueryRequest = read_spec(request, read_query)
+    spec: QueryRequest | TextRequest = read_spec(request, _read_either_form)
+    if isinstance(spec, TextRequest):
+        return _one_line_query(context, request, OneLineQuery.parse(spec))
+    if Query(request.query).flag("dry_run"):
+        raise invalid("dry_run", "applies only to a one-line query")
     require_schema_access(request, spec.source.decode)
 
     def read() -> Work:
-        source = _ResolvedSource.open(context, request, spec.source, 0, DEFAULT_QUERY_RECORDS)
+        source = _ResolvedSource.open(
+            context, request, spec.source, 0, _ALL_RECORDS if spec.is_whole_topic else DEFAULT_QUERY_RECORDS
+        )
         as_of = _as_of(context, request)
         return Work(lambda: _run_query(context.schemas, spec, source, as_of))
 
     return read_with_consistency(context, Query(request.query), read)
+
+
+def _read_either_form(body: Any) -> Any:
+    return typed(body, TextRequest) if isinstance(body, dict) and "query" in body else read_query(body)
+
+
+def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> Answer:
+    """Run a one-line query or join or, with ``dry_run=1``, return the JSON request that it stands for."""
+    parameters, spec = Query(request.query), text.spec()
+    is_dry_run = parameters.flag("dry_run")
+    sources = (spec.left, spec.right) if isinstance(spec, JoinRequest) else (spec.source,)
+
+    def read() -> Work:
+        opened = [_ResolvedSource.open(context, request, source, side, _ALL_RECORDS) for side, source in enumerate(sources)]
+        sample = _ResolvedSource.open(context, request, sources[0], 0, MAX_RECORDS)
+        as_of = _as_of(context, request)
+
+        async def run() -> Response:
+            await text.resolve_words(sample.cursors)
+            resolved = text.spec()
+            if is_dry_run:
+                return Response(200, encode({"ok": True, "request": text.body, "limit": text.limit, "warnings": text.warnings}))
+            if isinstance(resolved, JoinRequest):
+                return await _run_join(context.schemas, resolved, (opened[LEFT], opened[RIGHT]), as_of, text)
+            return await _run_query(context.schemas, resolved, opened[0], as_of, text)
+
+        return Work(run)
+
+    return read_with_consistency(context, parameters, read)
 
 
 def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -123,6 +177,11 @@ class _ResolvedSource:
         """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
 
+    @property
+    def records(self) -> int:
+        """The number of records between the start offsets and the ends of the partitions when the request began."""
+        return sum(cursor.end_offset - self.starts[cursor.partition] for cursor in self.cursors)
+
     def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
         """Return the response fields that identify the source and give the offsets to continue from."""
         found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
@@ -172,13 +231,29 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 
 
 # -- responses ----------------------------------------------------------------------------------------------------
-async def _run_query(schemas: Schemas, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any]) -> Response:
+async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QueryScheduler, deadline: float, *, is_long: bool) -> None:
+    """Feed a source to the operator. A long scan reads one partition at a time if it can, because merging is slower."""
+    if not is_long or run.depends_on_order:
+        await execute(run, Merge(opened.cursors), scheduler, deadline, [run.decoder.codec])
+        return
+    for cursor in opened.cursors:
+        if run.stopped_by is None:
+            await execute(run, Merge([cursor], read_records=_SCAN_READ_RECORDS), scheduler, deadline, [run.decoder.codec])
+
+
+async def _run_query(
+    schemas: Schemas, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any], text: OneLineQuery | None = None
+) -> Response:
+    row_limit = None if text is None or spec.is_grouped else text.limit
     with spec_errors():
-        run = QueryMachine(spec, await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec)))
+        codec = await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec))
+    ends = {one.partition: one.end_offset for one in opened.cursors if one.has_more and spec.is_whole_topic}
+    run, is_whole_topic = QueryMachine(spec, codec, row_limit=row_limit, ends=ends), spec.is_whole_topic or text is not None
+    is_long = is_whole_topic and opened.records > MAX_RECORDS
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
-    async with scheduler.admitted(deadline):
+    async with scheduler.admitted(deadline, is_long=is_long):
         try:
-            await execute(run, Merge(opened.cursors), scheduler, deadline, [run.decoder.codec])
+            await _scan(run, opened, scheduler, deadline, is_long=is_long)
             await drain(run.render_groups(), scheduler)
             groups = run.groups
         finally:
@@ -191,9 +266,15 @@ async def _run_query(schemas: Schemas, spec: QueryRequest, opened: _ResolvedSour
         "without_number": {field: omitted.count for field, omitted in run.without_number.items()},
     }  # fmt: skip
     tail: dict[str, Any] = {"source": {**opened.response_fields(offsets), "consumed": run.scanned}, "stats": stats}
-    tail |= _bounds(opened.has_more, run.stopped_by) | as_of
-    if found := query_warnings(spec, run, has_more=opened.has_more):
-        tail["warnings"] = found
+    has_more = opened.has_more and run.rows.count != row_limit
+    tail |= _bounds(has_more, run.stopped_by) | as_of
+    warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more)]
+    if has_more and (spec.is_grouped or text):
+        tail["incomplete"] = incomplete_result(spec, run, opened.records)
+    elif is_whole_topic and not opened.has_more and run.scanned < opened.records:
+        warnings.append(f"source: retention deleted {opened.records - run.scanned} records before the query had read them")
+    if warnings:
+        tail["warnings"] = warnings
     if spec.explain:
         without_number = [{"field": field, **one} for field, omitted in run.without_number.items() for one in omitted.known]
         known = {"undecodable": run.decoder.omitted.known, "without_time": run.missing_time.known}
@@ -204,7 +285,11 @@ async def _run_query(schemas: Schemas, spec: QueryRequest, opened: _ResolvedSour
 
 
 async def _run_join(
-    schemas: Schemas, spec: JoinRequest, sides: tuple[_ResolvedSource, _ResolvedSource], as_of: dict[str, Any]
+    schemas: Schemas,
+    spec: JoinRequest,
+    sides: tuple[_ResolvedSource, _ResolvedSource],
+    as_of: dict[str, Any],
+    text: OneLineQuery | None = None,
 ) -> Response:
     with spec_errors():
         options = read_options(spec)
@@ -231,7 +316,10 @@ async def _run_join(
         "stats": stats,
     }
     more = run.is_cut or any(side.has_more for side in sides)
+    more = more and (text is None or run.rows.count != text.limit)
     tail |= _bounds(more, run.stopped_by) | as_of
+    if more and text:
+        tail["incomplete"] = _INCOMPLETE_JOIN.format(tail["stopped_by"])
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
@@ -274,6 +362,22 @@ def _response(pieces: list[bytes]) -> Response:
 
 _CONSUME: Final = Scope("consume")
 ROUTES = (
-    Route("POST", "/broker/query", query, _CONSUME, summary="Filter, group and aggregate records", read_only=True),
-    Route("POST", "/broker/join", join, _CONSUME, summary="Join two sources by key within a time window", read_only=True),
+    Route(
+        "POST",
+        "/broker/query",
+        query,
+        _CONSUME,
+        summary="Filter, group and aggregate records",
+        read_only=True,
+        time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
+    ),
+    Route(
+        "POST",
+        "/broker/join",
+        join,
+        _CONSUME,
+        summary="Join two sources by key within a time window",
+        read_only=True,
+        time_limit_ms=MAX_PAGE_MS + _RESPONSE_MS,
+    ),
 )

@@ -13,8 +13,8 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from ayder.cli.parsing.query import ParsedQuery
-from ayder.cli.parsing.values import duration_ms
+from ayder.formats.durations import duration_ms
+from ayder.streams.one_line.query import USE_SQL, ParsedQuery
 
 __all__ = ["ANY_TIME_MS", "is_join", "parse_join"]
 
@@ -31,6 +31,8 @@ _IS_JOIN: Final = re.compile(
     r"(?:select\s.+?\sfrom\s+)?\S+\s+(?:(?:inner|left|right|full)\s+(?:outer\s+)?)?join\s", re.IGNORECASE
 )
 _QUOTED: Final = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*\"""")
+_EXPRESSION: Final = re.compile(r"\s(where|group|order|having|as|limit|[-*/%])\s|[+|]|(?<!\.)\*|\*(?!\.|$)|^\*", re.IGNORECASE)
+"""Arithmetic or a SQL clause, which would otherwise become part of a field name."""
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MAX_RECORDS: Final = 100_000
 """Maximum number of records that a join reads from each topic, which is also the maximum number of result rows."""
@@ -47,7 +49,7 @@ def parse_join(text: str) -> ParsedQuery:
     """Parse a join. Raise ``ValueError`` if it is invalid."""
     found = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
     if found is None:
-        raise ValueError(f"invalid join; write it like `{_EXAMPLE}`, optionally with `within 1h` before `select`")
+        raise ValueError(f"invalid join; write it like `{_EXAMPLE}`, optionally with `within 1h` before `select`, or {USE_SQL}")
     topics = found["left"], found["right"]
     if topics[0] == topics[1]:
         raise ValueError("joining a topic with itself requires a JSON file; see `ayder docs queries` for an example")
@@ -90,4 +92,7 @@ def _side(topics: tuple[str, str], field: str) -> int | None:
 
 def _path(topics: tuple[str, str], field: str) -> str:
     side = _side(topics, field)
-    return field if side is None else field.removeprefix(f"{topics[side]}.")
+    path = field if side is None else field.removeprefix(f"{topics[side]}.")
+    if _EXPRESSION.search(path) or any(f"{sign}{topic}." in path for sign in "-/%" for topic in topics):
+        raise ValueError(f"a one-line join supports only plain fields, not {field!r}; {USE_SQL}")
+    return path

@@ -10,6 +10,7 @@ The result contains the body of ``POST /broker/query``. Queries that this gramma
     CONDITION comparisons combined with and, or, not, ( )
     ITEM      * · FIELD · count · sum(FIELD), avg, min, max, first, last, distinct, p50, p95, p99 · with "as NAME"
     compare   = != > >= < <= · in (a, b) · contains · prefix · exists · missing · since TIME · before TIME
+    value     a number · true, false, null · 'text' · `field` · an unquoted word, which is text or a field (see ``words``)
 """
 
 from __future__ import annotations
@@ -17,20 +18,28 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, get_args
 
-from ayder.cli.parsing.values import duration_ms
+from ayder.formats.durations import duration_ms
+from ayder.streams.spec import COMPARISONS, MeasureOp
 
-__all__ = ["Order", "ParsedQuery", "parse_query"]
+__all__ = ["NUMBER", "OPERATOR", "USE_SQL", "Order", "ParsedQuery", "Word", "parse_query", "parse_with_words"]
 
 _TOKEN: Final = re.compile(
-    r"""\s*(?:(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<sign><=|>=|!=|<>|==|[=<>(),])|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""
+    r"""\s*(?:(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<field>`[^`]+`)|(?P<sign><=|>=|!=|<>|==|[=<>(),])"""
+    r"""|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""
 )
+OPERATOR: Final = re.compile(r"[-+/%^|&]|(?<!\.)\*|\*(?!\.|$)")
+"""An arithmetic operator. The ``*`` of a path such as ``items.*.sku`` is not one."""
+NUMBER: Final = re.compile(r"\d+\.?\d*|\.\d+")
+USE_SQL: Final = "use `ayder sql` for full SQL"
+_PLAIN_TEXT: Final = re.compile(r"\d+|\d{4}-\d\d-\d\d.*")
+"""Unquoted values that can only be text: digits with a leading zero, and dates."""
 _COMPARE: Final = {
     "=": "eq", "==": "eq", "!=": "ne", "<>": "ne", ">": "gt", ">=": "ge", "<": "lt", "<=": "le",
     "contains": "contains", "prefix": "prefix", "since": "since", "before": "before",
 }  # fmt: skip
-_MEASURES: Final = ("count", "sum", "avg", "min", "max", "first", "last", "distinct", "p50", "p95", "p99")
+_MEASURES: Final = get_args(MeasureOp)
 _COUNT: Final = {"op": "count"}
 _SPANS: Final = {"minute": "1m", "hour": "1h"}
 _CALENDAR: Final = ("day", "week", "month", "all")
@@ -43,20 +52,44 @@ Order = list[tuple[str, bool]]
 
 
 class ParsedQuery(NamedTuple):
-    """A parsed query: the request body, and the clauses that the command line applies itself."""
+    """A parsed query: the request body, and the clauses that a continuous query cannot have."""
 
     body: dict[str, Any]
     """The request body."""
     order: Order
-    """The sort order of the groups. The API does not sort them."""
+    """The sort order of the groups."""
     limit: int | None
     """Maximum number of rows or groups to show."""
+
+    def sorted_body(self) -> dict[str, Any]:
+        """Return the request body, including the order and limit of the groups. Windows are sorted by time by default."""
+        if "aggregate" not in self.body:
+            return self.body
+        aggregate = dict(self.body["aggregate"])
+        if order := self.order or ([("window", False)] if "window" in self.body else []):
+            aggregate["order_by"] = [{"column": name, "descending": is_descending} for name, is_descending in order]
+        if self.limit is not None:
+            aggregate["limit"] = self.limit
+        return {**self.body, "aggregate": aggregate}
+
+
+class Word(NamedTuple):
+    """An unquoted word whose meaning depends on the topic's records."""
+
+    text: str
+    condition: dict[str, Any] | None
+    """The condition in the request body that has the word as a value, or ``None`` if the word is used as a field."""
 
 
 def parse_query(text: str) -> ParsedQuery:
     """Parse a query. Raise ``ValueError``, saying what was expected, if it is invalid."""
+    return parse_with_words(text)[0]
+
+
+def parse_with_words(text: str) -> tuple[ParsedQuery, list[Word]]:
+    """Parse a query, and also return its ambiguous words. The body treats them as text, or as single field names."""
     parser = _Parser(text.rstrip().removesuffix(";"))
-    return ParsedQuery(parser.query(), parser.order, parser.limit)
+    return ParsedQuery(parser.query(), parser.order, parser.limit), parser.words
 
 
 class _Parser:
@@ -68,6 +101,7 @@ class _Parser:
         self._measures: list[dict[str, str]] = []
         self._ordering: list[tuple[str | dict[str, str], bool]] = []
         self.limit: int | None = None
+        self.words: list[Word] = []
 
     @property
     def order(self) -> Order:
@@ -99,7 +133,7 @@ class _Parser:
 
     def _syntax_error(self, expected: str) -> ValueError:
         found = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
-        return ValueError(f"syntax error: the query {found} where {expected} is expected")
+        return ValueError(f"syntax error: the query {found} where {expected} is expected; {USE_SQL}")
 
     def _put_the_topic_first(self) -> None:
         """Rewrite ``select item from orders where …`` as ``orders select item where …``."""
@@ -114,9 +148,22 @@ class _Parser:
 
     def _name(self, what: str) -> str:
         """Consume a field or topic name. A quoted name may contain spaces or equal a keyword."""
-        if self._word == _END or self._tokens[self._at][0] in ("sign", "bad"):
+        if self._word == _END or self._kind in ("sign", "bad"):
             raise self._syntax_error(what)
         return _unquoted(self._take())
+
+    @property
+    def _kind(self) -> str:
+        """The name of the group in ``_TOKEN`` that matched the next token."""
+        return self._tokens[self._at][0] if self._at < len(self._tokens) else _END
+
+    def _field(self, what: str = "a field") -> str:
+        is_unquoted, name = self._kind == "word", self._name(what)
+        if is_unquoted and "*" in OPERATOR.findall(name):
+            raise ValueError(f"{name} looks like arithmetic, which one-line queries do not support; {USE_SQL}")
+        if is_unquoted and (OPERATOR.search(name) or NUMBER.fullmatch(name)):
+            self.words.append(Word(name, None))
+        return name
 
     def _listed(self, element: Callable[[], Any]) -> list[Any]:
         found = [element()]
@@ -132,13 +179,17 @@ class _Parser:
         fields: list[str] = []
         measures = self._measures
         groups: list[str] = []
+        seen: set[str] = set()
         while self._word != _END:
             clause = self._take(*_CLAUSES).lower()
+            if clause in seen and clause != "select":
+                raise ValueError(f"the query has more than one `{clause}` clause")
+            seen.add(clause)
             if clause == "where":
                 body["filter"] = [self._any_of()]
             elif clause == "group":
                 self._take("by")
-                groups = self._listed(lambda: self._name("a field"))
+                groups = self._listed(self._field)
             elif clause == "order":
                 self._take("by")
                 self._ordering = self._listed(self._ordered)
@@ -158,7 +209,7 @@ class _Parser:
             explicit = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
             body["aggregate"] = {"group_by": groups, "measures": explicit}
         elif self._ordering:
-            raise ValueError("`order by` can sort only groups, not records; add `group by`")
+            raise ValueError("`order by` can sort only groups, not records; add `group by`, or use `ayder sql`")
         elif fields:
             body["transform"] = {"left_fields": fields}
         return body
@@ -180,19 +231,19 @@ class _Parser:
         if self._takes("in"):
             window["time_zone"] = self._name("a time zone")
         if self._takes("on"):
-            window["time_field"] = self._name("a field")
+            window["time_field"] = self._field()
             if self._takes("in"):
                 window["time_unit"] = self._name("s, ms, us, ns or ymd")
         return window
 
     def _item(self) -> str | dict[str, str]:
         if self._word not in _MEASURES:
-            return self._name("a field or an aggregate such as sum(field)")
+            return self._field("a field or an aggregate such as sum(field)")
         op = self._take().lower()
         field = ""
         if self._takes("("):
             if op != "count" or not (self._takes("*") or self._word == ")"):
-                field = self._name("a field")
+                field = self._field()
             self._take(")")
         elif op != "count":
             raise self._syntax_error("'('")
@@ -226,36 +277,48 @@ class _Parser:
         return inner
 
     def _comparison(self) -> dict[str, Any]:
-        field = self._name("a field")
+        field = self._field()
         if self._word in ("exists", "missing"):
             return {"field": field, "op": self._take().lower(), "value": True}
         if self._takes("in"):
             self._take("(")
-            values = self._listed(self._value)
+            condition: dict[str, Any] = {"field": field, "op": "in"}
+            condition["value"] = self._listed(lambda: self._value(condition))
             self._take(")")
-            return {"field": field, "op": "in", "value": values}
+            return condition
         if self._word not in _COMPARE:
             raise self._syntax_error("= != > >= < <=, in, contains, prefix, exists, missing, since or before")
-        op, value = _COMPARE[self._take().lower()], self._value()
+        op = _COMPARE[self._take().lower()]
+        if self._kind == "field" and op in COMPARISONS:
+            return {"field": field, "op": op, "value_field": self._field()}
+        condition = {"field": field, "op": op}
+        value = condition["value"] = self._value(condition)
         if value is None and op in ("eq", "ne"):  # No value compares equal to null, so test for a missing field.
             return {"field": field, "op": "missing", "value": op == "eq"}
-        return {"field": field, "op": op, "value": value}
+        return condition
 
-    def _value(self) -> Any:
+    def _value(self, condition: dict[str, Any]) -> Any:
         """Consume a literal: a number, ``true``, ``false``, ``null``, or a string with or without quotes."""
         word = self._word
+        if self._kind == "field":
+            raise self._syntax_error("a value (only = != > >= < <= can compare two fields)")
         if word in ("true", "false", "null"):
             self._at += 1
             return {"true": True, "false": False, "null": None}[word]
         if re.fullmatch(r"-?(0|[1-9]\d*)", word):  # 007 is a string, because JSON numbers have no leading zeros.
             return int(self._take())
-        if re.fullmatch(r"-?\d*\.\d+(e-?\d+)?|-?\d+e-?\d+", word):
+        if re.fullmatch(r"-?\d*\.\d+(e[-+]?\d+)?|-?\d+e[-+]?\d+", word):
             try:
                 return Decimal(self._take())
             except InvalidOperation:
                 raise ValueError(f"the exponent of {word} is too large") from None
-        return self._name("a value")
+        is_unquoted, text = self._kind == "word", self._name("a value")
+        if is_unquoted and condition["op"] not in ("since", "before") and not _PLAIN_TEXT.fullmatch(text):
+            self.words.append(Word(text, condition))
+        return text
 
 
 def _unquoted(text: str) -> str:
+    if len(text) > 2 and text[0] == text[-1] == "`":
+        return text[1:-1]
     return re.sub(r"\\(.)", r"\1", text[1:-1]) if text[:1] in ("'", '"') else text

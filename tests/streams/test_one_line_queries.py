@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ayder.cli.parsing.query import parse_query
+from ayder.streams.one_line.query import parse_query
 
 SOURCE = {"topic": "orders", "partitions": "all"}
 

@@ -1,0 +1,76 @@
+"""Translates the one-line form of ``POST /broker/query`` into the JSON request that it stands for."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from typing import Any
+
+import attrs
+import trio
+from msgspec import structs
+
+from ayder.http.handlers.streams.spec_body import spec_errors
+from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.schemas.errors import Mistake, SpecRefused
+from ayder.streams.merge import Cursor, Merge
+from ayder.streams.one_line.join import is_join, parse_join
+from ayder.streams.one_line.query import Word, parse_with_words
+from ayder.streams.one_line.words import WordResolver
+from ayder.streams.scheduler import execute, node_scheduler
+from ayder.streams.spec import MAX_PAGE_MS, MAX_ROWS, JoinRequest, QueryRequest, TextRequest, read_join, read_query
+
+__all__ = ["OneLineQuery"]
+
+
+@contextmanager
+def _syntax_errors() -> Iterator[None]:
+    with spec_errors():
+        try:
+            yield
+        except ValueError as error:
+            raise SpecRefused([Mistake("query", str(error))]) from None
+
+
+@attrs.define(eq=False)
+class OneLineQuery:
+    """A parsed one-line query or join. All methods raise ``AyderError`` (invalid_request) if it is invalid."""
+
+    request: TextRequest
+    body: dict[str, Any]
+    """The equivalent JSON request, without the limits on its execution."""
+    limit: int | None
+    """The number in the ``limit`` clause."""
+    words: list[Word]
+    warnings: list[str] = attrs.Factory(list)
+
+    @classmethod
+    def parse(cls, request: TextRequest) -> OneLineQuery:
+        """Parse the request's text."""
+        with _syntax_errors():
+            parsed, words = (parse_join(request.query), []) if is_join(request.query) else parse_with_words(request.query)
+        return cls(request, parsed.sorted_body(), parsed.limit, words)
+
+    async def resolve_words(self, sample: Iterable[Cursor]) -> None:
+        """Decide what the unquoted words mean from a sample of the topic, and update ``body`` and ``warnings``."""
+        if not self.words:
+            return
+        resolver = WordResolver(self.words, JsonCodec(Decode()))
+        scheduler, deadline = node_scheduler(), trio.current_time() + min(self.request.max_ms, MAX_PAGE_MS) / 1000
+        async with scheduler.admitted(deadline):
+            await execute(resolver, Merge(sample), scheduler, deadline)
+        with _syntax_errors():
+            self.warnings = resolver.resolve()
+
+    def spec(self) -> QueryRequest | JoinRequest:
+        """Return the validated request, with the limits on its execution."""
+        request = self.request
+        body = {**self.body, "max_bytes": request.max_bytes, "max_ms": request.max_ms, "explain": request.explain}
+        rows = MAX_ROWS if self.limit is None else min(self.limit, MAX_ROWS)
+        with spec_errors():
+            if "left" in body:
+                return read_join({**body, "emit": {**body["emit"], "max_rows": rows}, "max_ms": min(request.max_ms, MAX_PAGE_MS)})
+            if "aggregate" in body:
+                return read_query(body)
+            body["transform"] = {**body.get("transform", {}), "emit_rows": rows}
+            return structs.replace(read_query({**body, "max_ms": MAX_PAGE_MS}), max_ms=request.max_ms)

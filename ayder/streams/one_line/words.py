@@ -1,0 +1,123 @@
+"""Decides what the unquoted words of a one-line query mean, by looking at a sample of the topic.
+
+The syntax alone cannot tell: ``tea`` in ``item = tea`` is text, but ``paid`` in ``billed != paid`` is a field. Likewise,
+``user-agent`` is a field, but ``price-cost`` is arithmetic, which is not supported.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+from ayder.schemas.decoding import Codec
+from ayder.schemas.errors import Undecodable
+from ayder.streams.comparisons import comparable
+from ayder.streams.expressions import getter
+from ayder.streams.machine import Batch
+from ayder.streams.one_line.query import NUMBER, OPERATOR, USE_SQL, Word
+from ayder.streams.spec import COMPARISONS
+from ayder.streams.unseen_fields import UnseenFields
+
+__all__ = ["WordResolver"]
+
+_MAX_WORDS: Final = 256
+"""Maximum number of words to examine. Only long ``in`` lists have more, and their words are never fields."""
+_MAX_OPERANDS: Final = 8
+
+
+class _Evidence:
+    """What the sample shows about one word."""
+
+    def __init__(self, word: Word) -> None:
+        self.word = word
+        self.operands = [one for one in OPERATOR.split(word.text, _MAX_OPERANDS) if one and not NUMBER.fullmatch(one)]
+        self.unseen = UnseenFields([word.text, *self.operands])
+        self._get = None if word.condition is None else getter(word.condition["field"])
+        self.is_value = self.has_numbers = self.has_strings = False
+        """Whether the field that the word is compared with ever holds the word itself, a number, or another string."""
+
+    def observe(self, found: dict[str, Any]) -> None:
+        self.unseen.observe((found,))
+        value = None if self._get is None else self._get(found)
+        if value == self.word.text:
+            self.is_value = True
+        elif (compared := comparable(value)) is not None:
+            self.has_strings |= isinstance(compared, str)
+            self.has_numbers |= not isinstance(compared, str)
+
+    @property
+    def is_field(self) -> bool:
+        return self.word.text not in self.unseen.paths
+
+    @property
+    def is_compared_with_numbers(self) -> bool:
+        return self.has_numbers and not self.has_strings
+
+    @property
+    def is_decided(self) -> bool:
+        return self.is_value or (self.is_field and (self._get is None or self.is_compared_with_numbers))
+
+    @property
+    def is_arithmetic(self) -> bool:
+        text = self.word.text
+        if self.is_value or self.is_field or not OPERATOR.search(text):
+            return False
+        are_fields = [one not in self.unseen.paths for one in self.operands]
+        if self.is_compared_with_numbers or (are_fields and all(are_fields)):
+            return True
+        return self._get is None and any(are_fields) and set(OPERATOR.findall(text)) != {"-"}
+
+
+class WordResolver:
+    """An operator that reads records until the meaning of every word is certain. Then call ``resolve``."""
+
+    def __init__(self, words: list[Word], codec: Codec) -> None:
+        words = sorted(words, key=lambda word: word.condition is not None and word.condition["op"] == "in")[:_MAX_WORDS]
+        self.stopped_by: str | None = None
+        self._decode = codec.decode
+        self._words = self._undecided = [_Evidence(word) for word in words]
+        self._has_records = False
+
+    def feed(self, batch: Batch) -> int:
+        for taken, value in enumerate(batch.values, 1):
+            try:
+                found = self._decode(value)
+            except Undecodable:
+                found = None
+            if isinstance(found, dict):
+                self._has_records = True
+                for one in self._undecided:
+                    one.observe(found)
+                self._undecided = [one for one in self._undecided if not one.is_decided]
+            if not self._undecided:
+                self.stopped_by = "decided"
+            if self.stopped_by or batch.slice_ended():
+                return taken
+        return len(batch.values)
+
+    def resolve(self) -> list[str]:
+        """Rewrite the conditions that compare two fields, and return a warning for each word whose meaning is in doubt.
+
+        Raises ``ValueError`` for arithmetic, and for a number in place of a field.
+        """
+        warnings = []
+        for one in self._words:
+            text, condition = one.word
+            if one.is_arithmetic:
+                raise ValueError(f"{text} looks like arithmetic, which one-line queries do not support; {USE_SQL}")
+            if condition is None:
+                if NUMBER.fullmatch(text) and self._has_records and not one.is_field:
+                    raise ValueError(f"the query has the number {text} where a field name is expected; {USE_SQL}")
+            elif one.is_field and not one.is_value and condition["op"] in COMPARISONS:
+                condition["value_field"] = condition.pop("value")
+                if not one.is_compared_with_numbers:
+                    warnings.append(f"filter: {text} was read as a field; write '{text}' for the text, or `{text}` for the field")
+            elif self._is_doubtful_text(one, condition["op"]):
+                warnings.append(f"filter: {text} was read as text; write '{text}' for the text, or `{text}` for the field")
+        return warnings
+
+    def _is_doubtful_text(self, one: _Evidence, op: str) -> bool:
+        if one.is_field:
+            return True
+        if one.is_value or op not in COMPARISONS:
+            return False
+        return op != "eq" or one.is_compared_with_numbers or not self._has_records

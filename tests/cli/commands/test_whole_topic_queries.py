@@ -1,0 +1,68 @@
+"""``ayder query`` prints a complete result, or fails."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from ayder.client import Client, OutcomeUnknown
+from ayder.streams.one_line.query import ParsedQuery
+from tests.bench.node import Node
+from tests.cli.conftest import Cli
+from tests.support.releases import released_source
+
+RECORDS = b"".join(b'{"user":"u%d","billed":%d,"paid":0}\n' % (n, n) for n in range(1000))
+TOP = "group by user select sum(billed) as total order by total desc limit 1"
+
+
+@pytest.mark.usefixtures("node")
+def test_an_incomplete_aggregate_is_a_failure(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    cli("produce", "cut", stdin=RECORDS)
+    assert cli("query", f"cut {TOP}").lines[1].split() == ["u999", "1", "999"]
+    paged = {"source": {"topic": "cut", "limit": 10}, "aggregate": {"measures": [{"op": "count"}]}}
+    said = cli("query", "-F", "-", "-q", stdin=json.dumps(paged).encode())
+    assert said.code == 1 and "source.limit after 10 of 1,000 records" in said.err
+    monkeypatch.setattr(ParsedQuery, "sorted_body", lambda parsed: {**parsed.body, "max_bytes": 1000})
+    said = cli("query", "cut group by user", "-q")
+    assert (said.code, said.out) == (1, b"") and "max_bytes" in said.err and "ayder sql" in said.err
+    monkeypatch.setattr("ayder.streams.one_line.join._MAX_RECORDS", 10)
+    cli("produce", "cut-too", stdin=RECORDS)
+    said = cli("query", "cut join cut-too on user = user select cut.billed", "-q")
+    assert said.code == 1 and "incomplete" in said.err
+
+
+@pytest.mark.usefixtures("node")
+def test_unquoted_words_are_resolved_by_the_node(cli: Cli) -> None:
+    cli("produce", "owed", stdin=RECORDS)
+    assert cli("query", "owed where billed = paid select user").lines == ['{"user":"u0"}']
+    assert cli("stream", "try", "settled", "owed where billed = paid select user").lines == ['{"user":"u0"}']
+    assert cli("query", "owed where billed < 0 select count").lines[1].split() == ["0"]
+    refused = cli("query", "owed select sum(billed-paid)")
+    assert refused.code == 2 and "ayder sql" in refused.err
+
+
+def test_a_query_gets_its_full_time_and_never_has_an_unknown_outcome(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    waits = []
+
+    def api(*_arguments: Any, wait: float, **_options: Any) -> None:
+        waits.append(wait)
+        raise OutcomeUnknown("POST /broker/query may have happened: no response")
+
+    monkeypatch.setattr(Client, "api", api)
+    said = cli("query", "t select count")
+    assert (said.code, waits) == (4, [600]) and "may have happened" not in said.err
+
+
+@pytest.mark.slow
+def test_a_node_of_release_0_2_0(cli: Cli, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(released_source("0.2.0", tmp_path))
+    with Node(tmp_path) as node:
+        monkeypatch.setenv("AYDER_URL", node.url)
+        assert b"TextRequest" not in node.call("GET", "/openapi.json")[0]
+        node.call("POST", "/broker/topics/old/produce-ndjson", RECORDS)
+        assert cli("query", f"old {TOP}").lines[1].split() == ["u999", "1", "999"]
+        assert cli("query", "old select count").lines[1].split() == ["1000"]
+        assert cli("query", "old where user = u7 select billed").lines == ['{"billed":7}']
