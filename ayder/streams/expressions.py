@@ -276,7 +276,7 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
 
 def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
     constant = comparable(value)
-    also = value if _is_numeric_text(value, search.rules) else (constant,)
+    also = value if isinstance(value, str) else (constant,)
     search.conditions += 1
 
     def test(found: Any) -> bool:

@@ -26,7 +26,7 @@ from msgspec import Struct
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
 from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, column_getter, getter
-from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values
+from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values, large_table
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 
@@ -92,8 +92,8 @@ def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
     found = []
     for field, indexes in by_field.items():
         numeric = any(measures[index].op in TAKE_NUMBERS for index in indexes)
-        getters = (_no_field, list) if field is None else (getter(field, rules), column_getter(field, rules))
-        found.append(_Input(*getters, indexes, field if numeric else None))
+        get, get_column = (_no_field, list) if field is None else (getter(field, rules), column_getter(field, rules))
+        found.append(_Input(get, get_column, indexes, field if numeric else None))
     return found
 
 
@@ -187,7 +187,7 @@ class Grouping:
         if self._single_key is None:
             groups = [self._windows.groups_for(key, values, 0, None)[0] for key, values in map(self._keys, records)]
         else:
-            groups = self._windows.groups_of_values(self._single_key(records))
+            groups = self.groups_of_values(self._single_key(records))
         for group in groups:
             group.count += 1
         # With many groups, cache misses dominate. The CPU overlaps them in the tight loops of ``map``, but not in bytecode.
@@ -206,6 +206,11 @@ class Grouping:
                 if index in self._showing:
                     self.shown_bytes += grown
         self._arrivals += len(records)
+
+    def groups_of_values(self, values: list[Any]) -> list[Group]:
+        """Return the group for each value of the only key field, opening it if necessary. The query must have no window."""
+        assert isinstance(self._windows, _Unwindowed)
+        return self._windows.groups_of_values(values)
 
     def advance_watermark(self, watermark_ms: int, *, at_most: int | None = None) -> list[Group]:
         """Remove and return the groups whose windows are closed at this watermark, ordered by window end.
@@ -272,7 +277,7 @@ class _Unwindowed:
 
     def __init__(self, grouping: Grouping) -> None:
         self._grouping = _weak(grouping)
-        self._groups: dict[Key, Group] = {}
+        self._groups: dict[Key, Group] = large_table()
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:
         group = self._groups.get(key)

@@ -88,13 +88,15 @@ class Merge:
     Await ``fill`` while ``needs_data`` is true, ``take`` a batch, and then pass the number of records used to ``consumed``.
     """
 
-    def __init__(self, cursors: Iterable[Cursor], *, read_records: int = _READ_RECORDS) -> None:
+    def __init__(self, cursors: Iterable[Cursor], *, scale: int = 1) -> None:
+        """Create a merge whose reads and batches may have ``scale`` times the usual number of records."""
+        self._batch_records = scale * _BATCH_RECORDS
         self.cursors = list(cursors)
         self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
         """Heap of ``(next record's log time, cursor index)`` for each cursor that has a chunk."""
         partitions = max(len(self._without_chunk), 1)
-        self._read_records = max(read_records // partitions, _MIN_READ_RECORDS)
+        self._read_records = max(scale * _READ_RECORDS // partitions, _MIN_READ_RECORDS)
         self._read_bytes = max(2 * _READ_BYTES // (partitions + 1), _MIN_READ_BYTES)
         self._taken_from = 0
         """Index of the cursor that supplied the last batch."""
@@ -130,7 +132,7 @@ class Merge:
                 continue
             chunk, first = cursor.chunk, cursor.chunk_index
             assert chunk is not None
-            last = min(len(chunk.values), first + min(_BATCH_RECORDS, cursor.budget.records, cursor.batch_records))
+            last = min(len(chunk.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
             if self._heap:
                 arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
                 until = arrival if number < other else arrival - 1

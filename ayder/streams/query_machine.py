@@ -28,6 +28,7 @@ from ayder.streams.omissions import Omissions
 from ayder.streams.ordering import Sorter, column_getters, sort_key
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
+from ayder.streams.running_totals import RunningTotals, can_total
 from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
 from ayder.streams.unseen_fields import UnseenFields
 
@@ -103,15 +104,13 @@ class QueryMachine:
         """Groups of closed windows."""
         self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
         self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
-        self._estimates_size = not (
-            (request.is_whole_topic and request.max_bytes == MAX_ANSWER_BYTES)
-            or (aggregate.limit is not None and aggregate.limit * self._group_bytes <= request.max_bytes)
-        )
-        """Whether to stop when the estimated size of all groups exceeds ``max_bytes``."""
+        self._estimates_size = _estimates_size(request, self._group_bytes)
         self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if request.is_whole_topic else ())
         self.unseen_in_groups = UnseenFields(paths_of(aggregate))
+        self.unseen_in_rows = UnseenFields(fields if fields and self._max_rows else ())
         self._sorter = Sorter(aggregate.limit)
         self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._can_batch() else None
+        self._totals = RunningTotals(aggregate, self._grouping) if self._grouping and can_total(aggregate) else None
 
     def _can_batch(self) -> bool:
         request, aggregate = self._request, self._request.aggregate
@@ -179,7 +178,8 @@ class QueryMachine:
             self.without_number[field].add_value(batch.partition, batch.first_offset + indexes[at], field, value)
 
         self.unseen_in_groups.observe(records)
-        grouping.feed_many(records, times, leave_out)
+        if self._totals is None or not self._totals.add(records):
+            grouping.feed_many(records, times, leave_out)
         self.scanned += len(batch.values)
         self.matched += len(records)
         return True
@@ -256,6 +256,7 @@ class QueryMachine:
 
     def _row(self, batch: Batch, index: int, found: dict[str, Any]) -> bytes:
         if self._project is not None:
+            self.unseen_in_rows.observe((found,))
             found = self._project(found)
         elif self.decoder.is_json:
             return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
@@ -299,6 +300,8 @@ class QueryMachine:
             yield
         if self._grouping is None:
             return
+        if self._totals is not None:
+            yield from self._totals.flush()
         aggregate, window = self._request.aggregate, self._request.window
         names, keys = measure_names(aggregate.measures), field_names(aggregate.group_by)
         groups: Iterator[Group] = chain(self._closed, self._grouping.finish())
@@ -339,7 +342,16 @@ class QueryMachine:
     def release(self) -> Iterator[None]:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         yield from self._sorter.release()
+        if self._totals is not None:
+            yield from self._totals.release()
         while self._closed:
             yield from release_group(self._closed.pop())
         if self._grouping is not None:
             yield from self._grouping.release()
+
+
+def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:
+    """Return whether to stop when the estimated size of all groups exceeds ``max_bytes``."""
+    if request.is_whole_topic and request.max_bytes == MAX_ANSWER_BYTES:
+        return False  # the estimate is several times too high, so rely on the memory limit and on the actual size
+    return request.aggregate.limit is None or request.aggregate.limit * group_bytes > request.max_bytes

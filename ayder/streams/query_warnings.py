@@ -175,6 +175,8 @@ def _about_unseen(request: QueryRequest, run: QueryMachine, record: dict[str, An
         places += [
             (path, "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures") for path in unseen
         ]
+    if run.rows.count and not run.stopped_by:
+        places += [(path, "transform.left_fields") for path in run.unseen_in_rows.paths]
     tested_for_presence = {one.field for one in comparisons_in(request.conditions) if one.op in ("exists", "missing")}
     names = [name for name in islice(record, _MAX_NAMES) if len(name) <= _MAX_NAME_CHARACTERS]
     for path, place in places[:_MAX_NAMES]:

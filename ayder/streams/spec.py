@@ -265,9 +265,7 @@ def read_query(body: Any) -> QueryRequest:
     request: QueryRequest = typed(body, QueryRequest)
     refuse(query_mistakes(request, is_continuous=False))
     if request.is_whole_topic:
-        return structs.replace(
-            request, max_bytes=body.get("max_bytes", MAX_ANSWER_BYTES), max_ms=body.get("max_ms", MAX_SCAN_MS)
-        )
+        return structs.replace(request, max_bytes=body.get("max_bytes", MAX_ANSWER_BYTES), max_ms=body.get("max_ms", MAX_SCAN_MS))
     return request
 
 

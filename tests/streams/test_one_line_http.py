@@ -79,6 +79,7 @@ async def test_rows_come_from_the_whole_topic() -> None:
             found = await ask(client, f"t {text}")
             assert ([row["n"] for row in found["rows"]], found["truncated"]) == (rows, False)
         assert "max_bytes" in (await client.post("/broker/query", {"query": "t", "max_bytes": 100}))["incomplete"]
+        assert (await ask(client, "t select n, nn"))["warnings"][0].endswith("no record has a value in nn; did you mean n?")
         assert "more than one `where`" in (await ask(client, "t where n > 1 where n < 5", ok=400))["message"]
 
 

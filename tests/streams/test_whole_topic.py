@@ -187,7 +187,8 @@ def test_sorting_in_runs_equals_one_stable_sort(monkeypatch: pytest.MonkeyPatch,
 
 
 ODD = [
-    ERASED, b"[1]", b"{", b'{"k":"a","n":1,"x":"\xff"}', b'\xef\xbb\xbf{"k":"a","n":2}', b'{"k":"a","n":NaN}', b'{"k":"a","n":"1,5"}',
+    ERASED, b"[1]", b"{", b'{"k":"a","n":1,"x":"\xff"}', b'\xef\xbb\xbf{"k":"a","n":2}',
+    b'{"k":"a","n":NaN}', b'{"k":"a","n":"1,5"}',
     b'{"k":true,"n":true}', b'{"k":1.0,"n":0.10}', b'{"k":[1],"n":null}', b'{"\\u006b":"a","n":"7"}', b'{"k":"b","n":1,"n":2}',
     b'{"a.b":3}', b'{"a":{"b":4}}', b'{"k":"b","n":1,"pad":"%b"}' % (b"x" * 1000), b'{"k":"a","n":%d}' % 2**70,
 ]  # fmt: skip

@@ -77,7 +77,7 @@ function resultView(response, milliseconds) {
     truncated ? notice("failed", "alert", "Incomplete result", incomplete) : null,
     ...warnings.map((warning) => notice("forbidden", "status", "Warning", warning)),
     h("p.quiet", {}, summary, "."),
-    isLarge ? notice("forbidden", "status", `Showing the first ${count(MAX_SHOWN_ROWS)} rows`, "`ayder query` prints all.") : null,
+    isLarge ? notice("forbidden", "status", `First ${count(MAX_SHOWN_ROWS)} rows only`, "`ayder query` prints all.") : null,
     aggregates.length ? rowTable(aggregates.slice(0, MAX_SHOWN_ROWS).map(flat)) : null,
     rows.length ? rowTable(rows.slice(0, MAX_SHOWN_ROWS)) : null,
     isLarge ? null : h("details", {}, h("summary", {}, "Full response"), valueView(JSON.stringify(response))),

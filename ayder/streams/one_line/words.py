@@ -22,6 +22,8 @@ __all__ = ["WordResolver"]
 _MAX_WORDS: Final = 256
 """Maximum number of words to examine. Only long ``in`` lists have more, and their words are never fields."""
 _MAX_OPERANDS: Final = 8
+_MAX_OBSERVATIONS: Final = 200_000
+"""Maximum number of times that a word is looked up in a record. A query with many words gets a smaller sample."""
 
 
 class _Evidence:
@@ -75,7 +77,7 @@ class WordResolver:
         self.stopped_by: str | None = None
         self._decode = codec.decode
         self._words = self._undecided = [_Evidence(word) for word in words]
-        self._has_records = False
+        self._observations = 0
 
     def feed(self, batch: Batch) -> int:
         for taken, value in enumerate(batch.values, 1):
@@ -84,12 +86,12 @@ class WordResolver:
             except Undecodable:
                 found = None
             if isinstance(found, dict):
-                self._has_records = True
+                self._observations += len(self._undecided)
                 for one in self._undecided:
                     one.observe(found)
                 self._undecided = [one for one in self._undecided if not one.is_decided]
-            if not self._undecided:
-                self.stopped_by = "decided"
+            if not self._undecided or self._observations >= _MAX_OBSERVATIONS:
+                self.stopped_by = "done"
             if self.stopped_by or batch.slice_ended():
                 return taken
         return len(batch.values)
@@ -105,7 +107,7 @@ class WordResolver:
             if one.is_arithmetic:
                 raise ValueError(f"{text} looks like arithmetic, which one-line queries do not support; {USE_SQL}")
             if condition is None:
-                if NUMBER.fullmatch(text) and self._has_records and not one.is_field:
+                if NUMBER.fullmatch(text) and self._observations and not one.is_field:
                     raise ValueError(f"the query has the number {text} where a field name is expected; {USE_SQL}")
             elif one.is_field and not one.is_value and condition["op"] in COMPARISONS:
                 condition["value_field"] = condition.pop("value")
@@ -120,4 +122,4 @@ class WordResolver:
             return True
         if one.is_value or op not in COMPARISONS:
             return False
-        return op != "eq" or one.is_compared_with_numbers or not self._has_records
+        return op != "eq" or one.is_compared_with_numbers or not self._observations

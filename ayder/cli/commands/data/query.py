@@ -86,7 +86,10 @@ def translate(node: Node, text: str, options: Options) -> ParsedQuery:
         parsed, words = (parse_join(text), []) if is_join(text) else parse_with_words(text)
     except ValueError as error:
         raise UsageError(str(error)) from None
-    if not words or options.curl:
+    if not words:
+        return parsed
+    if options.curl:
+        say("this request treats unquoted values as text; to compare two fields, put the second one in backticks")
         return parsed
     try:
         response = _ask(node, options, {"query": text}, dry_run=1)
@@ -140,6 +143,7 @@ def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
     body = {**parsed.body, "max_ms": MAX_PAGE_MS}
     body["emit"]["max_rows"] = min(parsed.limit or MAX_ROWS, MAX_ROWS)
     response = _ask(node, options, body, "join")
+    response["rows"] = response["rows"][: parsed.limit]
     if options.output == "text":
         topics = [(side, body[side]["topic"]) for side in ("left", "right") if body["emit"][f"{side}_fields"]]
         response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]

@@ -55,7 +55,8 @@ _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _CLEANUP_S: Final = 10.0
 """Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
 _ALL_RECORDS: Final = 1 << 63
-_SCAN_READ_RECORDS: Final = 4000
+_SCAN_SCALE: Final = 4
+"""Factor by which a long scan enlarges its reads and batches."""
 _RESPONSE_MS: Final = 30_000
 """Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
 _INCOMPLETE_JOIN: Final = (
@@ -238,7 +239,7 @@ async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QuerySche
         return
     for cursor in opened.cursors:
         if run.stopped_by is None:
-            await execute(run, Merge([cursor], read_records=_SCAN_READ_RECORDS), scheduler, deadline, [run.decoder.codec])
+            await execute(run, Merge([cursor], scale=_SCAN_SCALE), scheduler, deadline, [run.decoder.codec])
 
 
 async def _run_query(
