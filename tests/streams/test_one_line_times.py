@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from ayder.cli.parsing.values import duration_ms
 from ayder.streams.one_line.query import parse_query
 
 
@@ -36,3 +37,8 @@ def test_windows(text: str, window: dict[str, object]) -> None:
 )
 def test_conditions(text: str, condition: dict[str, object]) -> None:
     assert parse_query(f"sales where {text}").body["filter"] == [condition]
+
+
+@pytest.mark.parametrize("text", ["250ms", "90", "1.5s", "1h30m", "7d", "2w"])
+def test_durations_mean_the_same_as_in_flags(text: str) -> None:
+    assert parse_query(f"sales window {text}").body["window"]["size_ms"] == duration_ms(text)
