@@ -30,8 +30,10 @@ DIAGNOSTIC = {
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "history": "history",
+    "queue_scaling": "queue_scaling",
     "rocket": "rocket",
     "continuous": "continuous",
+    "continuous_state": "continuous_state",
     "stalls": "stalls",
     "holds": "holds",
 }

@@ -246,11 +246,12 @@ RESPONSES: Final[dict[str, Schema]] = {
         },
         _LOCAL,
     ),
+    "Ticket": _fields({**_OK, "url": text("The stream's URL with the ticket"), "ticket": text(), "expires_at_ms": integer()}),
     "Schema": _fields(
         {
             **_OK, "name": text(), "version": _VERSION, "id": _SCHEMA_ID, "type": text(choices=("avro", "proto")),
             "schema": text("The schema text, as registered"), "message": _nullable(text("Protobuf only: the message type")),
-            "compatibility": _COMPATIBILITY,
+            "compatibility": _COMPATIBILITY, "schemaType": text("`type` for Confluent's clients", choices=("AVRO", "PROTOBUF")),
         },
         _LOCAL,
     ),
@@ -311,7 +312,10 @@ RESPONSES: Final[dict[str, Schema]] = {
             _MESSAGE_EXTRAS,
         )),
         "count": integer(minimum=0),
-    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED}),
+    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED,
+        "order": text("Present if the worker owns partitions, which it should release when it exits", choices=("partition",)),
+        "incomplete": _boolean("True if the response is empty although records may be due; send the request again")}),
+    "RecordsReleased": _fields({**_OK, "released": integer(minimum=0), **_REFUSED}),
     "Acked": _fields({**_OK, "acked": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "Nacked": _fields(
         {**_OK, "nacked": integer(minimum=1), **_REFUSED},
@@ -380,7 +384,9 @@ RESPONSES: Final[dict[str, Schema]] = {
         "watermark_ms": _nullable(integer()), "warnings": _list(text()),
     }),
     "StreamList": _fields({
-        **_OK, "streams": _list(_fields({"stream": text(), "state": _STREAM_STATE, "lag": integer(minimum=0)})),
+        **_OK, "streams": _list(_fields({"stream": text(), "state": _STREAM_STATE, "lag": integer(minimum=0)}, {
+            "problem": text("Why the stream failed, or which records it dropped if it did so in the last 10 minutes"),
+        })),
     }),
     "Stream": _fields({
         **_OK, "stream": text(), "state": _STREAM_STATE, "reason": _nullable(text("Why the stream failed")),
@@ -395,6 +401,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             name: integer("Total since the stream was created", minimum=0)
             for name in ("records_in", "rows_out", "undecodable", "late", "without_time", "without_key")
         },
+        "dropping": _boolean("Whether the stream dropped records in the last 10 minutes"),
         "rules": integer("Version of the rules for interpreting records", minimum=1), "definition": {"type": "object"},
     }),
     "StreamChanged": _fields({**_OK, "stream": text()}, {

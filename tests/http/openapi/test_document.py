@@ -81,6 +81,7 @@ def queue_calls() -> list[tuple[str, str, str, Any]]:
         ("POST", f"{template}/ack", f"{path}/ack", first),
         ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w&encoding=b64", b""),
         ("POST", f"{template}/nack", f"{path}/nack", second),
+        ("POST", f"{template}/release", f"{path}/release", {"worker": "w"}),
         ("POST", f"{template}/redrive", f"{path}/redrive", b""),
         ("POST", f"{template}/purge", f"{path}/purge", b""),
     ]
@@ -92,6 +93,7 @@ async def test_responses_match_their_schemas() -> None:
     found, components = operations(doc), doc["components"]["schemas"]
     calls: list[tuple[str, str, str, Any]] = [
         ("POST", "/broker/topics", "/broker/topics", {"name": "t", "partitions": 1}),
+        ("POST", "/tickets", "/tickets", {"url": "/broker/topics/t/records"}),
         ("POST", "/broker/topics/{topic}/produce", "/broker/topics/t/produce?timing=1&receipt=1", b"1"),
         ("POST", "/broker/topics/{topic}/produce-ndjson", "/broker/topics/t/produce-ndjson", b"2\n3"),
         ("GET", "/broker/consume/{topic}/{group}/{partition}", "/broker/consume/t/g/0", b""),
