@@ -16,13 +16,42 @@ from ayder.client.keys import Keys
 from ayder.client.locks import Lock, LockLost
 from ayder.client.plans import Awaits, Blocks, Reply
 from ayder.client.producer import Producer
+from ayder.client.queries import Incomplete
 from ayder.client.queues import Job, Queue, Worker
 from ayder.client.records import Message, Record
 from ayder.client.topics import Receipt, Topic
 from ayder.client.transactions import Transaction
 
 __all__ = [
-    "AsyncClient", "Awaits", "AyderError", "Blocks", "Change", "Client", "Conflict", "Entry", "Erasure", "Forbidden",
-    "Group", "GroupRecord", "Invalid", "Job", "Keys", "Lock", "LockLost", "Message", "NotFound", "OutcomeUnknown", "Producer",
-    "Queue", "Receipt", "Record", "Refused", "Reply", "Topic", "Transaction", "Unavailable", "Worker",
+    "AsyncClient",
+    "Awaits",
+    "AyderError",
+    "Blocks",
+    "Change",
+    "Client",
+    "Conflict",
+    "Entry",
+    "Erasure",
+    "Forbidden",
+    "Group",
+    "GroupRecord",
+    "Incomplete",
+    "Invalid",
+    "Job",
+    "Keys",
+    "Lock",
+    "LockLost",
+    "Message",
+    "NotFound",
+    "OutcomeUnknown",
+    "Producer",
+    "Queue",
+    "Receipt",
+    "Record",
+    "Refused",
+    "Reply",
+    "Topic",
+    "Transaction",
+    "Unavailable",
+    "Worker",
 ]  # fmt: skip

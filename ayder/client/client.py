@@ -18,6 +18,7 @@ from ayder.client.groups import Group
 from ayder.client.keys import Keys
 from ayder.client.nodes import Nodes
 from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
+from ayder.client.queries import run_query
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
@@ -116,22 +117,22 @@ class _Client(Resource[W]):
         return Transaction(self._session, idempotency_key, timeout)
 
     @call
-    def query(self, query: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
+    def query(self, query: str | Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:
         """Filter, group and aggregate records.
 
         Args:
-            query: The JSON body of ``POST /broker/query``.
-            timeout: The time limit in seconds (default: the client's), to which 60 seconds are added for the scan.
+            query: A query or join in the one-line syntax of ``ayder query``, or the JSON body of ``POST /broker/query``.
+            timeout: The time limit in seconds (default: the client's), to which the node's limit for the scan is added.
 
         Returns:
             The JSON response, with ``rows`` and ``aggregates``.
 
         Raises:
+            Incomplete: One of the node's limits stopped the query before it had covered the whole topic.
             Invalid: The query is malformed.
             NotFound: The topic does not exist.
         """
-        request = Call("POST", "/broker/query", json_of, body=as_bytes(query), changes=False, timeout=timeout, wait_s=WORK_S)
-        return self._session.policy.execute(request)
+        return run_query(self._session.policy, query, timeout)
 
     @call
     def join(self, join: Mapping[str, Any], *, timeout: float | None = None) -> Plan[Mapping[str, Any]]:

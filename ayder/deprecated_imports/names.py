@@ -80,7 +80,7 @@ MOVED_NAMES: Final = {
         "MOST_PARTITIONS=MAX_PARTITIONS Predecessor=LegacyReader"
     ),
     ("ayder.cli.programs", "ayder.cli.subprocesses"): "signals_to=handle_signals",
-    ("ayder.cli.query_text", "ayder.cli.parsing.query"): "Question=ParsedQuery",
+    ("ayder.cli.query_text", "ayder.streams.one_line.query"): "Question=ParsedQuery",
     ("ayder.cli.record_input", "ayder.cli.parsing.record_input"): "NoCsv=InvalidCsv NoKey=MissingKey",
     ("ayder.cli.record_output", "ayder.cli.output.records"): "LETTERS=PLACEHOLDERS",
     ("ayder.cli.usage", "ayder.cli.parser"): "WordParser=CommandParser",

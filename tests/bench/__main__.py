@@ -21,6 +21,7 @@ PUBLISHED = {
     "client": "client",
     "fan_out": "fan_out --seconds 5",
     "streams": "streams --rounds 1",
+    "whole_topic": "whole_topic",
     "start_up": "start_up",
 }
 DIAGNOSTIC = {

@@ -325,9 +325,11 @@ class _Call(Deferred):
         )
 
 
-def time_limit_s(http: HttpConfig, request: Request) -> float:
+def time_limit_s(http: HttpConfig, request: Request, *, for_election: bool = False) -> float:
     """Return a request's time limit in seconds, from ``timeout_ms`` and ``wait_ms``. Raises ``AyderError`` (invalid_request)."""
     timeout_ms: int = (request.route is not None and request.route.route.time_limit_ms) or http.default_produce_timeout_ms
+    if for_election and request.route is not None and request.route.route.read_only:
+        timeout_ms = http.default_produce_timeout_ms  # a query may run for minutes, but should not wait that long for a leader
     if b"_ms=" not in request.query:
         return timeout_ms / 1000
     query = Query(request.query)

@@ -71,7 +71,7 @@ class LeaderWait:
         if self.moves == since and self._is_known and not error.details.get("leader_url"):
             return False
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
-        left_s = time_limit_s(self._config, request) - waited_s
+        left_s = time_limit_s(self._config, request, for_election=True) - waited_s
         if left_s <= 0:
             return since < 0 and self._is_known and not self._broker.driver.ready
         size = len(request.body)

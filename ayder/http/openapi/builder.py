@@ -26,7 +26,7 @@ from ayder.http.openapi.response_schemas import RESPONSES, Schema, header, integ
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
-from ayder.streams.spec import JoinRequest, QueryRequest
+from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
 
 __all__ = ["OPERATIONS", "document"]
 
@@ -281,7 +281,8 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(
-        reply="QueryResult", body=QueryRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+        reply="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
+        parameters=(_CONSISTENCY, query("dry_run", text("1: only translate a one-line query into JSON", choices=("0", "1")))),
     ),
     ("POST", "/broker/join"): OperationSpec(
         reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS

@@ -157,6 +157,7 @@ _BOUNDS: Final = {
 _BOUNDS_EXTRAS: Final = {
     "as_of_index": integer("With `consistency=local`"), "explain": _with("With `explain`", {"type": "object"}),
     "warnings": _with("Human-readable notes about data that was skipped or may have been misinterpreted", _list(text())),
+    "incomplete": text("Which limit cut an aggregate or a one-line query short, and how to get the complete result"),
 }  # fmt: skip
 _STREAM_ROW: Final = _fields({"key": text(), "value": {"type": "object"}})
 _STREAM_STATE: Final = text(choices=("running", "paused", "failed"))
@@ -335,6 +336,8 @@ RESPONSES: Final[dict[str, Schema]] = {
         "more": _boolean("Whether there may be more dead letters that this request did not examine"),
     }),
     "Purged": _fields({**_OK, "purged": integer("Records", minimum=0)}),
+    "QueryResponse": {"anyOf": [reference(name) for name in ("QueryResult", "JoinResult", "TranslatedQuery")]},
+    "TranslatedQuery": _fields({**_OK, "request": {"type": "object"}, "limit": _nullable(integer()), "warnings": _list(text())}),
     "QueryResult": _fields(
         {
             **_OK, "rows": _list({"type": "object"}), "aggregates": _list({"type": "object"}),

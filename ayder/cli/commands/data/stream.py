@@ -6,15 +6,15 @@ import argparse
 import os
 from typing import Any
 
+from ayder.cli.commands.data.query import translate
 from ayder.cli.exit_codes import DONE, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.parsing.join import ANY_TIME_MS, is_join, parse_join
-from ayder.cli.parsing.query import parse_query
 from ayder.cli.remote.listing import print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options
+from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 
 __all__ = ["ACTIONS"]
 
@@ -73,10 +73,7 @@ def _definition(options: Options) -> Any:
         if options.into or options.table:
             raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
-    try:
-        body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
-    except ValueError as error:
-        raise UsageError(str(error)) from None
+    body, order, limit = translate(Node(options), text, options)
     if order or limit is not None:
         raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
     if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
