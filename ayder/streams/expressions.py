@@ -1,9 +1,9 @@
 """Compiles field paths, filter conditions and projections into functions that run for every record.
 
-Numbers are exact: integers and decimals of any size compare by value. A string in JSON number syntax counts as that number
-(``"10"`` equals ``10`` and ``10.0``, but ``"007"`` is a string). ``true`` and ``false`` compare as the strings of their
-names, and strings compare by code point. ``null``, arrays, objects, NaN and missing fields match no comparison, not even
-``ne``.
+Numbers are exact: integers and decimals of any size compare by value. Two strings compare by code point. When compared with a
+number, a string in JSON number syntax counts as that number (``"10"`` equals ``10`` and ``10.0``, but ``"007"`` does not equal
+``7``); before version 3 of the rules, it always did. ``true`` and ``false`` compare as the strings of their names. ``null``,
+arrays, objects, NaN and missing fields match no comparison, not even ``ne``.
 """
 
 from __future__ import annotations
@@ -11,19 +11,22 @@ from __future__ import annotations
 import datetime
 import operator
 import re
-from collections.abc import Callable, Collection, Iterable, Sequence
-from itertools import chain
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from itertools import chain, repeat
 from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
-from ayder.streams.rules import FIRST, NEWEST, Rules
+from ayder.streams.rules import FIRST, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition, TimeUnit
 from ayder.streams.timestamps import parse_timestamp
 
-__all__ = ["MISSING", "Comparable", "Getter", "Predicate", "comparable", "getter", "predicate", "projection", "segments"]
+__all__ = [
+    "MISSING", "Comparable", "Getter", "Predicate", "column_getter", "comparable", "comparisons_in", "getter", "predicate",
+    "projection", "segments",
+]  # fmt: skip
 
 Getter = Callable[[Any], Any]
 Predicate = Callable[[Any], bool]
@@ -58,6 +61,14 @@ def getter(path: str, rules: Rules = NEWEST) -> Getter:
     no such nested field, names that contain dots are tried: ``a.b`` matches both ``{"a": {"b": 1}}`` and ``{"a.b": 1}``.
     """
     return _getter(segments(path), rules)
+
+
+def column_getter(path: str, rules: Rules = NEWEST) -> Callable[[list[Any]], list[Any]]:
+    """Return a function that applies ``getter(path)`` to each object in a list."""
+    parts, get = segments(path), getter(path, rules)
+    if len(parts) > 1:
+        return lambda records: list(map(get, records))
+    return lambda records: list(map(dict.get, records, repeat(parts[0]), repeat(MISSING)))
 
 
 def _getter(parts: Sequence[str], rules: Rules) -> Getter:
@@ -128,6 +139,14 @@ def _dotted_getter(parts: Sequence[str]) -> Getter:
     return find
 
 
+def comparisons_in(conditions: Iterable[Condition]) -> Iterator[Condition]:
+    """Yield every condition that tests a field, including nested ones."""
+    for one in conditions:
+        if one.field is not None:
+            yield one
+        yield from comparisons_in(chain(one.all or (), one.any or (), (one.not_,) if one.not_ is not None else ()))
+
+
 def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone: str | None = None) -> Predicate | None:
     """Return a function that tests an object against all conditions, or ``None`` if there are no conditions.
 
@@ -169,10 +188,34 @@ def _compile(condition: Condition, search: _Search) -> Predicate:
     get = getter(condition.field, search.rules)
     if condition.op in ("since", "before"):
         return _in_time(get, condition.value, condition.time_unit, search.zone, wanted=condition.op == "since")
-    return _comparison(get, condition.op, condition.value)
+    if condition.value_field is not None:
+        compare, get_other = _comparator(condition.op), getter(condition.value_field, search.rules)
+        return lambda found: compare(get(found), get_other(found))
+    return _comparison(get, condition.op, condition.value, search.rules)
 
 
-def _comparison(get: Getter, op: str, value: Any) -> Predicate:
+def _comparator(op: str) -> Callable[[Any, Any], bool]:
+    """Return a function that applies a comparison operator to two values of any types."""
+    holds = _OPERATORS[op]
+
+    def compare(left: Any, right: Any) -> bool:
+        if type(left) is not str or type(right) is not str:
+            left, right = comparable(left), comparable(right)
+            if left is None or right is None:
+                return False
+            if isinstance(left, str) is not isinstance(right, str):
+                return op == "ne"
+        return bool(holds(left, right))
+
+    return compare
+
+
+def _is_numeric_text(value: Any, rules: Rules) -> bool:
+    """Return whether a constant is a string such as ``"3.10"``, which is text to strings but a number to numbers."""
+    return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
+
+
+def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
     match op:
         case "exists":
             wanted = value is not False
@@ -183,7 +226,10 @@ def _comparison(get: Getter, op: str, value: Any) -> Predicate:
             wanted = value is not False
             return lambda found: ((held := get(found)) is None or held is MISSING) is wanted
         case "in":
-            return _among(get, value)
+            return _among(get, value, rules)
+        case _ if _is_numeric_text(value, rules) or (rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")):
+            compare = _comparator(op)
+            return lambda found: compare(get(found), value)
         case "eq" | "ne":
             return _equality(get, comparable(value), wanted=op == "eq")
         case _:
@@ -215,13 +261,22 @@ def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzin
     return test
 
 
-def _among(get: Getter, values: list[Any]) -> Predicate:
-    constants = {constant for value in values if (constant := comparable(value)) is not None}
-    return lambda found: (value := comparable(get(found))) is not None and value in constants
+def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
+    constants = {comparable(value) for value in values} - {None}
+    for_strings = {value if _is_numeric_text(value, rules) else comparable(value) for value in values}
+
+    def test(found: Any) -> bool:
+        value = get(found)
+        if type(value) is str:
+            return value in for_strings or comparable(value) in for_strings
+        return comparable(value) in constants
+
+    return test
 
 
 def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
     constant = comparable(value)
+    also = value if isinstance(value, str) else (constant,)
     search.conditions += 1
 
     def test(found: Any) -> bool:
@@ -229,7 +284,10 @@ def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
         if isinstance(container, str):
             search.count(len(container))
             return isinstance(value, str) and value in container
-        return constant is not None and isinstance(container, list) and constant in search.items_of(container)
+        if constant is None or not isinstance(container, list):
+            return False
+        items = search.items_of(container)
+        return constant in items or also in items
 
     return test
 
@@ -251,7 +309,7 @@ class _Search:
         self.searched_characters = 0
         """Characters searched in the current record."""
         self._long_array: list[Any] = []
-        self._long_array_items: frozenset[Comparable | None] = frozenset()
+        self._long_array_items: frozenset[Any] = frozenset()
 
     def count(self, characters: int) -> None:
         """Count searched characters, and raise ``Undecodable`` if the limit is exceeded."""
@@ -259,23 +317,36 @@ class _Search:
         if self.searched_characters > _MAX_SEARCHED_CHARACTERS and self.conditions > 1:
             raise Undecodable(f"the record's strings are too long to search with {self.conditions} 'contains' conditions")
 
-    def items_of(self, array: list[Any]) -> Collection[Comparable | None]:
-        """Return an array's items in comparable form, with ``None`` for items that cannot match."""
+    def items_of(self, array: list[Any]) -> Collection[Any]:
+        """Return an array's items in comparable form, with ``None`` for items that cannot match.
+
+        A string in number syntax appears twice: as itself, to match text, and as ``(number,)``, to match numbers.
+        """
         if len(array) < _LONG_ARRAY_ITEMS:
-            return [comparable(each) for each in array]
+            return list(self._comparable_items(array))
         if array is not self._long_array:
             only_integers = set(map(type, array)) == {int}  # fast path that avoids a call per item
-            self._long_array, self._long_array_items = array, frozenset(array if only_integers else map(comparable, array))
+            self._long_array = array
+            self._long_array_items = frozenset(array if only_integers else self._comparable_items(array))
         return self._long_array_items
 
+    def _comparable_items(self, array: list[Any]) -> Iterator[Any]:
+        for item in array:
+            compared = comparable(item)
+            if type(item) is str and type(compared) is not str and self.rules >= THIRD:
+                yield item
+                yield (compared,)
+            else:
+                yield compared
 
-_ORDERS: Final[dict[str, Callable[[Any, Any], bool]]] = {
-    "gt": operator.gt, "ge": operator.ge, "lt": operator.lt, "le": operator.le,
+
+_OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
+    "eq": operator.eq, "ne": operator.ne, "gt": operator.gt, "ge": operator.ge, "lt": operator.lt, "le": operator.le,
 }  # fmt: skip
 
 
 def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
-    holds = _ORDERS[op]
+    holds = _OPERATORS[op]
     if constant is None:
         return lambda _found: False
     is_text = isinstance(constant, str)
