@@ -16,8 +16,9 @@ from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page
-from ayder.broker.state.queues import Queue
-from ayder.broker.state.topics import Topic, partition_for_key
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.queues import BY_KEY, Queue
+from ayder.broker.state.topics import Topic, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
@@ -25,7 +26,15 @@ from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 
-__all__ = ["LeasedRecord", "build_dead_letters", "leased_records", "move_to_dead_letter", "move_to_origin"]
+__all__ = [
+    "LeasedRecord",
+    "build_dead_letters",
+    "can_dead_letter",
+    "dead_letter_topic",
+    "leased_records",
+    "move_to_dead_letter",
+    "move_to_origin",
+]
 
 logger = logging.getLogger("ayder.queues")
 
@@ -52,6 +61,8 @@ class LeasedRecord:
     key: bytes
     value: bytes
     headers: tuple[tuple[str, bytes], ...]
+    timestamp_ms: int | None = None
+    """The timestamp that the producer gave the record, if any."""
 
     @property
     def origin(self) -> Mapping[str, str]:
@@ -69,9 +80,33 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
     offset, partition = page.start_offset, partition_of(page.uid)
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last
-        for value, key, headers in zip(run.values(first, last), run.keys(first, last), run.headers(first, last), strict=True):
-            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)))
+        # The timestamp column of a merged run holds the times at which its records were appended.
+        times = (None if piece.cached.is_merged else run.timestamps(first, last)) or [-1] * (last - first)
+        columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), times, strict=True)
+        for value, key, headers, time_ms in columns:
+            own_ms = None if time_ms < 0 else time_ms
+            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)), own_ms)
             offset += 1
+
+
+def can_dead_letter(broker: Broker, queue: Queue) -> bool:
+    """Return whether the queue limits attempts, and its dead-letter topic is durable or can be created again."""
+    if not queue.settings.max_attempts:
+        return False
+    topics, settings = broker.state.catalogue.by_name, broker.config.topics
+    target = topics.get(queue.settings.dead_letter)
+    return settings.auto_create and len(topics) < settings.max_topics if target is None else target.storage != ROCKET
+
+
+async def dead_letter_topic(broker: Broker, name: str, origin: Topic) -> Topic:
+    """Return a dead-letter topic of ``origin``, creating it if it is missing and that is allowed. Raises ``AyderError``."""
+    if name not in broker.state.catalogue.by_name and broker.config.topics.auto_create:
+        try:
+            await broker.execute(broker.creation_of(name, len(origin.partitions), storage="sealed"))
+        except AyderError as error:
+            if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with a different partition count
+                raise
+    return broker.topic(name)
 
 
 async def move_to_dead_letter(
@@ -82,7 +117,7 @@ async def move_to_dead_letter(
     ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
     exactly one of the two topics.
     """
-    target = broker.topic(queue.settings.dead_letter)
+    target = await dead_letter_topic(broker, queue.settings.dead_letter, origin)
     records = await build_dead_letters(queue, origin, target, held, reason)
     return await _move(broker, queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
 
@@ -102,7 +137,7 @@ async def build_dead_letters(
         number = (
             partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
         )
-        records.append((number, Record(letter.value, letter.key, encode_headers(headers))))
+        records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
         if time_slice.is_over:  # hashing a long key takes half a millisecond
             await time_slice.next()
     return records
@@ -113,12 +148,33 @@ async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRe
 
     ``queue`` is the queue on the dead-letter topic that holds their leases.
     """
-    records = []
+    records, time_slice = [], TimeSlice()
+    receiver = broker.state.queues.by_name.get((target.topic_id, group))
+    by_key = receiver is not None and receiver.settings.order == BY_KEY
     for letter in chosen:
         own = tuple((name, value) for name, value in letter.headers if name not in _ORIGIN)
-        number = letter.number(PARTITION) % len(target.partitions)
-        records.append((number, Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())))))
+        record = Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())), letter.timestamp_ms)
+        records.append((_redrive_partition(letter, target, by_key=by_key), record))
+        if time_slice.is_over:
+            await time_slice.next()
     return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)
+
+
+def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
+    """Return the partition that receives new records like this one, so that they stay in order with it.
+
+    That is the original partition, unless the record was placed by its key and the partition count has changed since. The log
+    does not say whether the producer chose the partition, so the key is tested against the earlier counts. A topic remembers
+    only the recent ones; with key ordering, where a wrong guess breaks the order, every smaller count is tested too.
+    """
+    original, count = letter.number(PARTITION), len(topic.partitions)
+    if not letter.key or (original < count and not topic.growths):
+        return original % count
+    earlier = [growth.before for growth in topic.growths]
+    if by_key and earlier:
+        earlier += range(original + 1, earlier[0])
+    hashed = murmur2(letter.key) & 0x7FFFFFFF
+    return hashed % count if original >= count or any(hashed % before == original for before in earlier) else original
 
 
 async def _move(

@@ -2,31 +2,83 @@
 
 from __future__ import annotations
 
+import math
+import re
+from collections.abc import Iterable
 from typing import Final
 
 from ayder.formats.rfc3339 import parse_time
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.redriven import ONLY_FOR
 from ayder.model.runs import decode_headers
 
-__all__ = ["DELIVER_AFTER_MS", "DELIVER_AT", "MAX_DELAY_MS", "ONLY_FOR", "Delivery", "delivery_of"]
+__all__ = [
+    "DELAY_PREFIX",
+    "DELIVER_AFTER_MS",
+    "DELIVER_AT",
+    "MAX_DELAY_MS",
+    "ONLY_FOR",
+    "Delivery",
+    "accepted_headers",
+    "delivery_of",
+]
 
 DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
 """Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
 DELIVER_AT: Final = "ayder-deliver-at"
 """Header that delays delivery until an RFC 3339 time."""
-ONLY_FOR: Final = "ayder-only-for"
-"""Header that names the only group whose queue receives the record. Other queues skip the record."""
+DELAY_PREFIX: Final = b"ayder-deliver-"
+"""Occurs in the encoded headers of every delayed record."""
 MAX_DELAY_MS: Final = 10 * 366 * 86_400_000
 _MAX_DIGITS: Final = 15
+_NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,30}(\.[0-9]{0,30})?([eE][+-]?[0-9]{1,2})?")
 
 Delivery = tuple[int, str]
 """The earliest delivery time in log time (0 for no delay), and the only group to deliver to (empty for all groups)."""
 
 
+def accepted_headers(headers: Iterable[tuple[str, bytes]]) -> list[tuple[str, bytes]]:
+    """Return a producer's headers as they are stored. Raises ``AyderError`` (invalid_request) for an unreadable delay.
+
+    Delays are rewritten in the form that ``delivery_of`` reads. ``ONLY_FOR`` is removed, because a worker that forwards a
+    redriven record with its headers is sending a new record, which every reader must see.
+    """
+    accepted = []
+    for name, value in headers:
+        lower = name.lower()
+        if lower == DELIVER_AFTER_MS:
+            accepted.append((lower, _checked_delay(value.strip())))
+        elif lower == DELIVER_AT:
+            accepted.append((lower, _checked_time(value.strip())))
+        elif name != ONLY_FOR:
+            accepted.append((name, value))
+    return accepted
+
+
+def _checked_delay(value: bytes) -> bytes:
+    if _NUMBER.fullmatch(value) is None or float(value) > MAX_DELAY_MS:
+        raise _unreadable(DELIVER_AFTER_MS, value, f"a number of milliseconds, up to {MAX_DELAY_MS}")
+    return b"%d" % max(0, math.ceil(float(value)))  # a delay that was computed from a time in the past is negative
+
+
+def _checked_time(value: bytes) -> bytes:
+    try:
+        parse_time(value.decode("latin-1"))
+    except ValueError:
+        raise _unreadable(DELIVER_AT, value, "an RFC 3339 timestamp with a time zone, such as 2026-01-31T12:00:00Z") from None
+    return value
+
+
+def _unreadable(name: str, value: bytes, expected: str) -> AyderError:
+    shown = value[:40].decode("utf-8", "replace")
+    return AyderError(ErrorCode.INVALID_REQUEST, f"header {name}: {shown!r} is not {expected}", parameter=name)
+
+
 def delivery_of(headers: bytes, log_time_ms: int, correction_ms: int) -> Delivery:
-    """Read the delivery constraints from a record's encoded headers. Malformed delays are ignored.
+    """Read the delivery constraints from a record's encoded headers.
 
     ``log_time_ms`` is the time at which the record was appended. Subtracting ``correction_ms`` converts a wall-clock time to
-    log time.
+    log time. Malformed delays, which release 0.2.0 accepted, are ignored.
     """
     until_ms, only_for = 0, ""
     for name, value in decode_headers(headers):

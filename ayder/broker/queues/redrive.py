@@ -1,79 +1,264 @@
 """Redrive: move a queue's dead letters back to their original topic.
 
-A redrive acts as an ordinary worker on the dead-letter topic, in a group of its own. It nacks the dead letters that it does
-not select, so that they are available to the next redrive.
+A queue on the dead-letter topic, in the group ``<group>.redrive``, records which dead letters have been moved. A redrive reads
+the topic itself instead of receiving from that queue, because it must stop at the offsets where the topic ended when it began,
+continue where its previous request stopped, and merge the partitions in the order in which the dead letters were written.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Final
+import heapq
+from collections import deque
+from collections.abc import Callable, Sequence
+from itertools import groupby
+from typing import Final, NamedTuple
 
 import attrs
 import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.dead_letters import GROUP, TOPIC, LeasedRecord, leased_records, move_to_origin
-from ayder.broker.queues.last_attempts import Range
-from ayder.broker.queues.leased_batch import ReceiveOptions
+from ayder.broker.queues.dead_letters import GROUP, OFFSET, TOPIC, LeasedRecord, leased_records, move_to_origin
+from ayder.broker.queues.last_attempts import submit_and_wait
+from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.state.in_flight import FINISHED
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOp, QueueOpKind
 
-__all__ = ["RedriveResult", "redrive"]
+__all__ = ["RedriveCursor", "RedriveResult", "is_redrive_queue", "redrive"]
 
-_MAX_EXAMINED: Final = 100_000
-"""Maximum number of dead letters that one redrive examines."""
-_BATCH: Final = ReceiveOptions(limit=250, max_bytes=4 << 20, lease_ms=60_000)
-"""Limits of one redrive batch. It is small because it is processed without yielding to the event loop."""
-_RELEASE_TIMEOUT_S: Final = 5.0
-_MAX_RELEASED_PER_ENTRY: Final = 2_000
+_MAX_SKIPPED: Final = 100_000
+"""Number of records that one request reads without selecting any, before it returns a cursor."""
+_BATCH_RECORDS: Final = 250
+"""Small, because a batch is processed without yielding to the event loop."""
+_BATCH_BYTES: Final = 4 << 20
+_MIN_PAGE_RECORDS: Final = 16
+_MAX_BUFFERED: Final = 4_000
+"""Approximate number of records that are read ahead in all partitions together."""
 _SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_SUFFIX)
 
 
+class RedriveCursor(NamedTuple):
+    """The part of a dead-letter topic that a redrive has yet to examine."""
+
+    topic_id: int
+    ranges: list[tuple[int, int]]
+    """The next offset and the end offset of each partition."""
+
+
 @attrs.define(slots=True)
 class RedriveResult:
-    """The result of a redrive. ``more`` is true if it stopped at a limit, so that unexamined dead letters may remain."""
+    """The result of one redrive request."""
 
     redriven: int = 0
     looked_at: int = 0
-    more: bool = False
+    failed: int = 0
+    """Number of selected dead letters that could not be moved. They stay available to a later redrive."""
+    cursor: RedriveCursor | None = None
+    """Where to continue, or ``None`` if the redrive is complete."""
+
+
+class _Selected(NamedTuple):
+    """A dead letter to move. Tuples sort in the order in which the dead letters were written."""
+
+    log_time_ms: int
+    original_offset: int
+    partition: int
+    offset: int
+    size: int
+
+
+def is_redrive_queue(queue: Queue) -> bool:
+    """Return whether a queue only records the progress of redrives, and has no workers."""
+    return queue.group.endswith(_SUFFIX)
+
+
+def _redrive_group(group: str) -> str:
+    return group[:_MAX_GROUP_CHARACTERS] + _SUFFIX
 
 
 async def redrive(
-    broker: Broker, coordinator: QueueCoordinator, queue: Queue, topic: Topic, chosen: Callable[[LeasedRecord], bool], limit: int
+    broker: Broker,
+    fetcher: Fetcher,
+    coordinator: QueueCoordinator,
+    queue: Queue,
+    topic: Topic,
+    chosen: Callable[[LeasedRecord], bool],
+    limit: int,
+    cursor: RedriveCursor | None = None,
 ) -> RedriveResult:
-    """Move up to ``limit`` of the queue's dead letters for which ``chosen`` returns true back to ``topic``.
+    """Move up to ``limit`` of the queue's dead letters for which ``chosen`` returns true back to ``topic``, oldest first.
 
     Raises ``AyderError``. Records that were moved before the error stay moved.
     """
     dead = broker.topic(queue.settings.dead_letter)
-    group = queue.group[:_MAX_GROUP_CHARACTERS] + _SUFFIX
-    source = coordinator.find(dead, group) or await coordinator.open(dead, group)
-    found, unselected = RedriveResult(), list[Range]()
-    try:
-        while found.redriven < limit and found.looked_at < _MAX_EXAMINED:
-            batch = await coordinator.receive(source, dead, _BATCH, 0)
-            if not batch.leased:
-                return found
-            for leased in batch.leased:
-                selected = list[LeasedRecord]()
-                for letter in leased_records(leased.page, leased.lease):
-                    found.looked_at += 1
-                    origin = letter.origin
-                    is_own = (origin.get(TOPIC), origin.get(GROUP)) == (topic.name, queue.group)
-                    if is_own and len(selected) + found.redriven < limit and chosen(letter):
-                        selected.append(letter)
-                    else:
-                        unselected.append((letter.partition, letter.offset, 1, letter.lease))
-                if selected:
-                    found.redriven += await move_to_origin(broker, source, selected, topic, queue.group)
-        found.more = True
-        return found
-    finally:
-        # Release these even if the client has disconnected, or other redrives would have to wait for the leases to expire.
-        if unselected:
-            with trio.move_on_after(_RELEASE_TIMEOUT_S, shield=True):
-                for at in range(0, len(unselected), _MAX_RELEASED_PER_ENTRY):
-                    await coordinator.nack(source, dead, unselected[at : at + _MAX_RELEASED_PER_ENTRY], 0, "")
+    ends = [partition.next_offset for partition in dead.partitions]
+    if cursor is None:
+        cursor = RedriveCursor(dead.topic_id, [(0, end) for end in ends])
+    elif (
+        cursor.topic_id != dead.topic_id
+        or len(cursor.ranges) > len(ends)
+        or any(not 0 <= start <= stop <= end for (start, stop), end in zip(cursor.ranges, ends, strict=False))
+    ):
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            "cursor: does not belong to the queue's current dead-letter topic; start again without it",
+            parameter="cursor",
+        )
+    group = _redrive_group(queue.group)
+    progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
+    request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor)
+    async with coordinator.dispatcher(progress, dead).select_lock:  # concurrent redrives would take each other's leases
+        return await request.run(limit)
+
+
+class _Redrive:
+    """The state of one redrive request."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        fetcher: Fetcher,
+        coordinator: QueueCoordinator,
+        queue: Queue,
+        topic: Topic,
+        progress: Queue,
+        dead: Topic,
+        chosen: Callable[[LeasedRecord], bool],
+        cursor: RedriveCursor,
+    ) -> None:
+        self._broker = broker
+        self._fetcher = fetcher
+        self._dispatcher = coordinator.dispatcher(progress, dead)
+        self._group = queue.group
+        self._topic = topic
+        self._progress = progress
+        self._dead = dead
+        self._chosen = chosen
+        self._read_to = [start for start, _ in cursor.ranges]
+        self._ends = [end for _, end in cursor.ranges]
+        self._selected = [deque[_Selected]() for _ in cursor.ranges]
+        self._page_records = min(_BATCH_RECORDS, max(_MIN_PAGE_RECORDS, _MAX_BUFFERED // max(1, len(cursor.ranges))))
+        self._skipped = 0
+        self._time_slice = TimeSlice()
+        self._result = RedriveResult()
+
+    async def run(self, limit: int) -> RedriveResult:
+        result = self._result
+        while await self._read_ahead() and result.redriven + result.failed < limit and any(self._selected):
+            await self._move(self._next_batch(min(_BATCH_RECORDS, limit - result.redriven - result.failed)))
+        starts = [found[0].offset if found else at for found, at in zip(self._selected, self._read_to, strict=True)]
+        if starts != self._ends:
+            result.cursor = RedriveCursor(self._dead.topic_id, list(zip(starts, self._ends, strict=True)))
+        return result
+
+    async def _read_ahead(self) -> bool:
+        """Find the next dead letter to move in every partition. Return ``False`` if this request has read enough."""
+        for number, selected in enumerate(self._selected):
+            while not selected and self._read_to[number] < self._ends[number]:
+                if self._skipped >= _MAX_SKIPPED:
+                    return False
+                await self._read_page(number)
+                if self._time_slice.is_over:
+                    await self._time_slice.next()
+        return True
+
+    async def _read_page(self, number: int) -> None:
+        partition, end = self._dead.partitions[number], self._ends[number]
+        records = self._progress.in_flight[partition.uid]
+        start = self._read_to[number]
+        start = records.unfinished_from(start) if start < records.frontier else records.frontier
+        if start >= end:
+            self._read_to[number] = end
+            return
+        page = await self._fetcher.fetch(partition, start, min(self._page_records, end - start), _BATCH_BYTES)
+        self._read_to[number] = min(page.next_offset, end)
+        unread = list[tuple[int, bool]]()
+        for letter, log_time_ms in zip(leased_records(page, 0), _log_times(page), strict=True):
+            if letter.offset >= end or records.refusal(letter.offset, 0) == FINISHED:
+                continue
+            self._result.looked_at += 1
+            origin = letter.origin
+            if letter.offset >= records.frontier:
+                # Queues with the same group name on different topics share the progress queue.
+                unread.append((letter.offset, GROUP in origin and _redrive_group(origin[GROUP]) == self._progress.group))
+            if (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group) and self._chosen(letter):
+                size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
+                self._selected[number].append(_Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size))
+        if not self._selected[number]:
+            self._skipped += page.count
+        await self._track(number, unread)
+
+    async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
+        """Enter new records in the progress queue, given as (offset, whether any redrive of this group could select it)."""
+        ops = []
+        for is_kept, same in groupby(unread, key=lambda one: one[1]):
+            offsets = [offset for offset, _ in same]
+            ops.append(QueueOp(QueueOpKind.PARK if is_kept else QueueOpKind.SKIP, number, offsets[0], len(offsets), 0, 0))
+        if ops and not all(await self._submit(ops)):
+            # Retention or a group reset moved the progress queue meanwhile, so read these records again.
+            self._selected[number].clear()
+            self._read_to[number] = self._progress.in_flight[self._dead.partitions[number].uid].floor
+            self._skipped += len(unread)
+
+    async def _submit(self, ops: Sequence[QueueOp]) -> Sequence[object]:
+        if self._progress.settings.order != "none":
+            raise AyderError(
+                ErrorCode.QUEUE_BUSY,
+                f"the group {self._progress.group!r} of topic {self._dead.name!r} is reserved for redrive; set its order to none",
+            )
+        with trio.CancelScope(shield=True):  # the next redrive must find the operations applied; the write has a timeout
+            return await submit_and_wait(self._dispatcher, ops)
+
+    def _next_batch(self, limit: int) -> list[_Selected]:
+        """Return the oldest selected dead letters, stopping where a partition must be read further to know which is next."""
+        batch, size = list[_Selected](), 0
+        for one in heapq.merge(*filter(None, self._selected)):
+            batch.append(one)
+            size += one.size
+            is_last_known = one is self._selected[one.partition][-1] and self._read_to[one.partition] < self._ends[one.partition]
+            if is_last_known or len(batch) == limit or size >= _BATCH_BYTES:
+                break
+        return batch
+
+    async def _move(self, batch: Sequence[_Selected]) -> None:
+        """Move a batch up to the first dead letter that cannot be moved, and remove those handled from the selection."""
+        letters = await self._lease(batch)
+        held = [letters.get((one.partition, one.offset)) for one in batch]
+        leading = [letter for letter in held[: held.index(None) if None in held else None] if letter is not None]
+        moved = await move_to_origin(self._broker, self._progress, leading, self._topic, self._group) if leading else 0
+        self._result.redriven += moved
+        self._result.failed += moved < len(batch)
+        for one in batch[: moved + 1]:
+            self._selected[one.partition].popleft()
+
+    async def _lease(self, batch: Sequence[_Selected]) -> dict[tuple[int, int], LeasedRecord]:
+        """Lease and read dead letters, and return those that still exist by (partition, offset).
+
+        The leases expire at once. They stay valid for the move, and an interrupted redrive does not delay the next one.
+        """
+        places = sorted((one.partition, one.offset) for one in batch)
+        ops = []
+        for (number, _), same in groupby(enumerate(places), key=lambda one: (one[1][0], one[1][1] - one[0])):
+            offsets = [offset for _, (_, offset) in same]
+            ops.append(QueueOp(QueueOpKind.LEASE, number, offsets[0], len(offsets), 0, 0))
+        letters = {}
+        for op, lease in zip(ops, await self._submit(ops), strict=True):
+            assert isinstance(lease, int), lease
+            at, end = op.first, op.first + op.count
+            while lease and at < end:
+                page = await self._fetcher.fetch(self._dead.partitions[op.partition], at, end - at, _BATCH_BYTES)
+                # An erased record has lost its origin headers.
+                letters |= {(one.partition, one.offset): one for one in leased_records(page, lease) if one.origin}
+                at = page.next_offset
+        return letters
+
+
+def _log_times(page: Page) -> list[int]:
+    return [
+        piece.cached.timestamp_ms - piece.cached.correction_ms for piece in page.slices for _ in range(piece.first, piece.last)
+    ]

@@ -34,12 +34,20 @@ export function deadLetters(path, { dead_letter: letters }, load, signal) {
     "Redrive",
     async (_form, outcome) => {
       const filter = reason.value ? { filter: { field: "reason", op: "prefix", value: reason.value } } : {};
-      const request = ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, limit: Number(limit.value) }) }];
-      const done = await call(...request);
-      const more = done.more ? " More may remain; redrive again to continue." : "";
-      outcome.replaceChildren(
-        h("div.notice.done", {}, `${plural(done.redriven, "record")} sent back to the queue.${more}`, curlDetails(...request)),
-      );
+      const requestFor = (fields) => ["POST", [...path, "redrive"], { body: JSON.stringify({ ...filter, ...fields }) }];
+      const maximum = Number(limit.value);
+      let [redriven, failed, done] = [0, 0, {}];
+      do {
+        done = await call(...requestFor({ limit: maximum - redriven, cursor: done.next_cursor }));
+        redriven += done.redriven;
+        failed += done.failed ?? 0;
+      } while (done.next_cursor && redriven < maximum && !signal.aborted);
+      const text = [
+        `${plural(redriven, "record")} sent back to the queue.`,
+        failed ? ` ${plural(failed, "record")} could not be moved.` : "",
+        done.more ? " More may remain; redrive again to continue." : "",
+      ];
+      outcome.replaceChildren(h("div.notice.done", {}, text.join(""), curlDetails(...requestFor({ limit: maximum }))));
       await load();
     },
   );

@@ -6,6 +6,7 @@ import { deadLetters } from "./dead_letters.js";
 import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
 
 const SHOWN = 100;
+const SHOWN_PROBLEMS = 20;
 
 export const queuesView = (route) => (route.path.length === 2 ? queueView(route) : listView(route));
 
@@ -55,9 +56,18 @@ async function listView({ page, signal, monitor }) {
     filterText = text;
     update();
   });
-  page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter)), table.element);
+  const problems = h("div");
+  page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter)), problems, table.element);
   monitor.follow(signal, update);
+  await poll(5000, signal, async () => {
+    const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: SHOWN_PROBLEMS }, signal });
+    const link = (item) => [h("a", { href: queueUrl(item) }, `${item.group} on ${item.topic}`), " is "];
+    show(problems, queues.map((item) => problemNotices(item, link(item))));
+  });
 }
+
+const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
+  problems.map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
 
 const deadBadge = (item) => (item.dead ? h("span.badge.bad", {}, count(item.dead)) : "0");
 
@@ -78,7 +88,7 @@ async function queueView({ page, path: [topic, group], signal }) {
   const load = async () => {
     const info = await get(path, { query: { limit: SHOWN }, signal });
     table.update(info.records);
-    show(head, queueStats(info));
+    show(head, problemNotices(info), queueStats(info));
     if (!dead || letters.dataset.topic !== (info.dead_letter ?? "")) {
       letters.dataset.topic = info.dead_letter ?? "";
       dead = deadLetters(path, info, load, signal);
@@ -152,12 +162,23 @@ function settings(path, info, load) {
     field("Maximum attempts", attempts, "Requires a dead-letter topic"),
     field("Retry delays (seconds)", backoff, "One per attempt, separated by commas"),
   );
+  const values = () => ({
+    order: order.value,
+    dead_letter: letters.value || null,
+    max_attempts: (letters.value && Number(attempts.value)) || null,
+    backoff_ms: backoff.value
+      .split(",")
+      .filter((item) => item.trim())
+      .map((item) => Math.round(Number(item) * 1000)),
+  });
+  let saved = values();
   const sheet = form([parts], "Save settings", async () => {
-    const waits = backoff.value.split(",").filter((item) => item.trim());
-    const body = { order: order.value, backoff_ms: waits.map((item) => Math.round(Number(item) * 1000)) };
-    if (letters.value) Object.assign(body, { dead_letter: letters.value, max_attempts: Number(attempts.value) || 5 });
-    await call("PUT", path, { body });
-    notify("Settings saved.");
+    // Send only the edited fields, so that changes that others made since the form was shown are kept.
+    const current = values();
+    const changed = Object.entries(current).filter(([name, value]) => String(value) !== String(saved[name]));
+    const done = await call("PATCH", path, { body: Object.fromEntries(changed) });
+    saved = current;
+    notify(done.warning ? `Settings saved, but ${done.warning}.` : "Settings saved.");
     await load();
   });
   return h("details.sheet", {}, h("summary.button", {}, "Settings"), sheet);

@@ -12,9 +12,9 @@ pytestmark = pytest.mark.usefixtures("node")
 def test_dead_letters_are_shown_and_redriven(cli: Cli) -> None:
     cli("produce", "queue1", "-p", "0", "a", "b")
     said = cli("queue", "set", "queue1", "g", "--attempts", "1", "--dead-letter", "queue1.dead", "--backoff", "5s,1m")
-    assert said.err == "ayder: a failed record is retried after 5s, 1m, and moves to queue1.dead after 1 attempt\n"
+    assert said.err == "ayder: a failed record is not retried, and moves to queue1.dead\n"
     cli("work", "queue1", "g", "--drain", "--", "false")
-    assert cli("queue", "show", "queue1", "g").lines[0] == "queue1, g: ready 0, with workers 0, waiting 0, dead letters so far 2"
+    assert cli("queue", "show", "queue1", "g").lines[0] == "queue1, g: ready 0, in flight 0, delayed 0, dead-lettered 2"
     assert cli("queue", "redrive", "queue1", "g", "--reason", "smtp").err == "ayder: 0 records returned to the queue\n"
     assert cli("queue", "retry", "queue1", "g", "-n", "1").err == "ayder: 1 record returned to the queue\n"
     assert cli("queue", "redrive", "queue1", "g", "--reason", "false ended").err == "ayder: 1 record returned to the queue\n"
@@ -31,3 +31,20 @@ def test_delayed_records_are_shown_until_purged(cli: Cli) -> None:
     assert cli("queue", "set", "queue2", "g", "--attempts", "3").code == 2, "it needs a topic for dead letters"
     assert cli("queue", "purge", "queue2", "g").err == "ayder: 1 record purged from the queue of g\n"
     assert cli("queue", "show", "queue2", "g", "-o", "json").documents[0]["records"] == []
+
+
+def test_one_setting_is_updated_and_problems_are_listed(cli: Cli) -> None:
+    cli("produce", "queue3", "-p", "0", "a")
+    cli("queue", "set", "queue3", "g", "--order", "key", "--dead-letter", "queue3.dead")
+    said = cli("queue", "update", "queue3", "g", "--attempts", "2")
+    assert said.err == "ayder: a failed record is retried after 1s, and moves to queue3.dead after 2 attempts; ordered by key\n"
+    assert cli("queue", "update", "queue3", "g").code == 2
+    assert cli("queue", "ls", "queue3").lines[1].split()[:6] == ["queue3", "g", "1", "0", "0", "0"]
+    cli("topic", "set", "queue3", "--keep", "1h")
+    assert "warning" in cli("queue", "update", "queue3", "g", "--no-dead-letter", "--backoff", "2h").err
+    cli("work", "queue3", "g", "-n", "1", "--", "false")
+    try:
+        assert "queue3, g: retention" in cli("queue", "ls", "--problems").lines[-1]
+        assert any("1 work queue is misconfigured" in line for line in cli("doctor").lines)
+    finally:
+        cli("queue", "purge", "queue3", "g")

@@ -29,7 +29,14 @@ _CLOCK_MS: Final = 500
 _CERTIFICATE_S: Final = 14 * 86_400
 _MIN_FREE_FRACTION: Final = 0.1
 _SOON_S: Final = 7 * 86_400
-_PAGES: Final = {"disk is full": "full-disk", "clock": "time", "timestamps": "time", "token": "renew", "certificate": "renew"}
+_PAGES: Final = {
+    "disk is full": "full-disk",
+    "clock": "time",
+    "timestamps": "time",
+    "token": "renew",
+    "certificate": "renew",
+    "work queue": "queue-problems",
+}
 """Maps a phrase in a node's warning to the manual page that explains it."""
 _SEGMENTS: Final = 4
 """Recommended free disk space, in segments.

@@ -1,20 +1,50 @@
-"""``ayder queue``: show, configure and purge a work queue, and redrive its dead letters. See also ``ayder work``."""
+"""``ayder queue``: list, show, configure and purge work queues, and redrive dead letters. See also ``ayder work``."""
 
 from __future__ import annotations
 
 import argparse
 import math
-from typing import Any
+from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, UsageError
-from ayder.cli.output.progress import amount, records_text
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.values import duration_ms, duration_text
-from ayder.cli.remote.listing import print_json, print_table, report_result
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
 
 __all__ = ["ACTIONS"]
+
+_MAX_REDRIVE_LIMIT: Final = 10_000
+
+
+def _list(options: Options) -> int:
+    found = list(
+        paginate(Node(options), "/broker/queues", "queues", topic=options.topic, problems=1 if options.problems else None)
+    )
+    if options.output == "json":
+        print_json(found)
+        return DONE
+    rows = [
+        (
+            one["topic"], one["group"], *[amount(one[name]) for name in ("ready", "in_flight", "delayed", "dead")],
+            None if one["oldest_ms"] is None else _age(one["oldest_ms"]),
+            ", ".join(dict.fromkeys(problem["kind"] for problem in one.get("problems", ()))) or "ok",
+        )
+        for one in found
+    ]  # fmt: skip
+    print_table(("TOPIC", "GROUP", "READY", "IN FLIGHT", "DELAYED", "DEAD", "OLDEST", "STATE"), rows)
+    for one in found if options.problems else ():
+        for problem in one.get("problems", ()):
+            print(f"{one['topic']}, {one['group']}: {problem['message']}")
+    return DONE
+
+
+def _age(ms: int) -> str:
+    """Format a duration, rounded down to its largest unit."""
+    unit_ms = next((unit for unit in (86_400_000, 3_600_000, 60_000) if ms >= unit), 1000)
+    return duration_text(ms // unit_ms * unit_ms) if ms >= unit_ms else "0s"
 
 
 def _show(options: Options) -> int:
@@ -23,10 +53,12 @@ def _show(options: Options) -> int:
         print_json([response])
         return DONE
     print(
-        f"{options.topic}, {options.group}: ready {amount(response['ready'])}, with workers {amount(response['in_flight'])},"
-        f" waiting {amount(response['delayed'])}, dead letters so far {amount(response['dead'])}"
+        f"{options.topic}, {options.group}: ready {amount(response['ready'])}, in flight {amount(response['in_flight'])},"
+        f" delayed {amount(response['delayed'])}, dead-lettered {amount(response['dead'])}"
     )
     print(_settings(response))
+    for problem in response.get("problems", ()):
+        print(f"{problem['kind']}: {problem['message']}")
     if response["records"]:
         rows = [
             (one["partition"], one["offset"], one["attempt"], one["state"], f"{math.ceil(one['ends_in_ms'] / 1000)}s")
@@ -37,46 +69,71 @@ def _show(options: Options) -> int:
 
 
 def _settings(response: dict[str, Any]) -> str:
-    pauses = ", ".join(map(duration_text, response["backoff_ms"])) if any(response["backoff_ms"]) else ""
     attempts = response["max_attempts"]
-    dead = (
-        f"moves to {response['dead_letter']} after {attempts} attempt{'s' if attempts != 1 else ''}"
-        if response["dead_letter"]
-        else ""
-    )
-    again = f"retried after {pauses}" if pauses else "retried immediately"
+    pauses = response["backoff_ms"][: attempts - 1] if attempts else response["backoff_ms"]
+    again = f"retried after {', '.join(map(duration_text, pauses))}" if any(pauses) else "retried immediately"
     order = "" if response["order"] == "none" else f"; ordered by {response['order']}"
-    return f"a failed record is {again}{f', and {dead}' if dead else ', with no limit on attempts'}{order}"
+    if not response["dead_letter"]:
+        return f"a failed record is {again}, with no limit on attempts{order}"
+    if attempts == 1:
+        return f"a failed record is not retried, and moves to {response['dead_letter']}{order}"
+    return f"a failed record is {again}, and moves to {response['dead_letter']} after {attempts} attempts{order}"
 
 
-def _set(options: Options) -> int:
-    if options.attempts is not None and options.dead_letter is None:
-        raise UsageError("--attempts requires --dead-letter, the topic that receives a record after its last attempt")
-    asked = {
+def _given_settings(options: Options) -> dict[str, Any]:
+    settings = {
         "order": options.order,
         "dead_letter": options.dead_letter,
         "max_attempts": options.attempts,
         "backoff_ms": options.backoff,
     }
-    response = Node(options).json(
-        json_call("PUT", _path(options), {name: value for name, value in asked.items() if value is not None})
-    )
+    return {name: value for name, value in settings.items() if value is not None}
+
+
+def _set(options: Options) -> int:
+    if options.attempts is not None and options.dead_letter is None:
+        raise UsageError(
+            "--attempts requires --dead-letter, the topic that receives a record after its last attempt; "
+            "to change only this setting, use `ayder queue update`"
+        )
+    return _configure(options, "PUT", _given_settings(options))
+
+
+def _update(options: Options) -> int:
+    changes = _given_settings(options)
+    if options.no_dead_letter:
+        if changes.keys() & {"dead_letter", "max_attempts"}:
+            raise UsageError("--no-dead-letter cannot be combined with --dead-letter or --attempts")
+        changes["dead_letter"] = None
+    if not changes:
+        raise UsageError("give at least one setting to change: --order, --dead-letter, --no-dead-letter, --attempts or --backoff")
+    return _configure(options, "PATCH", changes)
+
+
+def _configure(options: Options, method: str, settings: dict[str, Any]) -> int:
+    response = Node(options).json(json_call(method, _path(options), settings))
     report_result(options, response, _settings(response))
+    if "warning" in response:
+        say(f"warning: {response['warning']}")
     return DONE
 
 
 def _redrive(options: Options) -> int:
-    body = {"filter": {"field": "reason", "op": "contains", "value": options.reason}} if options.reason else {}
-    node, left, given = Node(options), options.count, 0
-    while left is None or left > 0:
-        response = node.json(json_call("POST", f"{_path(options)}/redrive", body if left is None else {**body, "limit": left}))
-        given += response["redriven"]
-        left = None if left is None else left - response["redriven"]
-        if (
-            not response["more"] or response["redriven"] == 0
-        ):  # If nothing matched, another request would scan the same dead letters.
+    body: dict[str, Any] = {"filter": {"field": "reason", "op": "contains", "value": options.reason}} if options.reason else {}
+    node, redriven, failed = Node(options), 0, 0
+    while options.count is None or redriven < options.count:
+        if options.count is not None:
+            body["limit"] = min(options.count - redriven, _MAX_REDRIVE_LIMIT)
+        response = node.json(json_call("POST", f"{_path(options)}/redrive", body))
+        redriven += response["redriven"]
+        failed += response.get("failed", 0)
+        if "next_cursor" in response:
+            body["cursor"] = response["next_cursor"]
+        elif not response["more"] or not response["redriven"]:  # release 0.2.0 has no cursor and would scan the same records
             break
-    report_result(options, {"redriven": given}, f"{records_text(given)} returned to the queue")
+    report_result(options, {"redriven": redriven}, f"{records_text(redriven)} returned to the queue")
+    if failed:
+        raise CommandExit(REFUSED, f"{records_text(failed)} could not be moved; redrive again, and check the node's log")
     return DONE
 
 
@@ -93,6 +150,11 @@ def _path(options: Options) -> str:
 def _queue(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("group", metavar="GROUP", help="consumer group of the workers")
+
+
+def _list_flags(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("topic", metavar="TOPIC", nargs="?", help="list only the queues of this topic")
+    parser.add_argument("--problems", action="store_true", help="list only full, stuck and misconfigured queues, with details")
 
 
 def _show_flags(parser: argparse.ArgumentParser) -> None:
@@ -119,6 +181,11 @@ def _set_flags(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _update_flags(parser: argparse.ArgumentParser) -> None:
+    _set_flags(parser)
+    parser.add_argument("--no-dead-letter", action="store_true", help="stop dead-lettering, and retry without a limit")
+
+
 def _redrive_flags(parser: argparse.ArgumentParser) -> None:
     _queue(parser)
     parser.add_argument("--reason", metavar="TEXT", help="redrive only dead letters whose reason contains this text")
@@ -126,8 +193,10 @@ def _redrive_flags(parser: argparse.ArgumentParser) -> None:
 
 
 ACTIONS = {
+    "ls": Action("list queues", _list, _list_flags),
     "show": Action("show a queue's settings and its in-flight and delayed records", _show, _show_flags),
     "set": Action("configure ordering, retries and dead letters; omitted options are reset to their defaults", _set, _set_flags),
+    "update": Action("change the given settings and keep the others", _update, _update_flags),
     "redrive": Action("return dead letters to the queue", _redrive, _redrive_flags),
     "purge": Action("mark every record now in the topic as processed by this group", _purge, _queue),
 }

@@ -1,22 +1,30 @@
-"""Handlers that configure, describe, redrive and purge a queue. The endpoints for workers are in ``routes.py``."""
+"""Handlers that configure, list, describe, redrive and purge a queue. The endpoints for workers are in ``routes.py``."""
 
 from __future__ import annotations
 
+import base64
 from collections.abc import Callable
 from typing import Annotated, Any, Final, Literal
 
 import attrs
 import msgspec
+from msgspec import UNSET, UnsetType
 
 from ayder.broker.queues import dead_letters
 from ayder.broker.queues.coordinator import DEFAULT_QUEUE_SETTINGS
-from ayder.broker.queues.dead_letters import LeasedRecord
+from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic
+from ayder.broker.queues.health import problems_of
+from ayder.broker.queues.redrive import RedriveCursor, is_redrive_queue
 from ayder.broker.queues.redrive import redrive as redrive_letters
 from ayder.broker.queues.stats import queue_stats, records_in_flight
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.handlers.name_scans import scan_names
+from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, existing, target
 from ayder.http.handlers.streams.spec_body import spec_errors
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -28,33 +36,50 @@ from ayder.schemas.errors import Undecodable, check_json_complexity
 from ayder.streams.expressions import predicate
 from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_mistakes, refuse
 
-__all__ = ["ROUTES", "QueueBody", "RedriveBody"]
+__all__ = ["ROUTES", "QueueBody", "QueueChanges", "RedriveBody"]
 
 _DEFAULT_ATTEMPTS: Final = 5
 _MAX_ATTEMPTS: Final = 10_000
 _DEFAULT_LIMIT: Final = 100
 _MAX_RECORDS: Final = 10_000
 
+_Order = Literal["none", "key", "partition"]
+_Attempts = Annotated[int, msgspec.Meta(ge=1, le=_MAX_ATTEMPTS)]
+_Backoff = Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MAX_DURATION_MS)], ...], msgspec.Meta(max_length=100)]
+
 
 class QueueBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``PUT /broker/queue/{topic}/{group}``. Omitted fields take their default values."""
 
-    order: Literal["none", "key", "partition"] = "none"
-    max_attempts: Annotated[int, msgspec.Meta(ge=1, le=_MAX_ATTEMPTS)] | None = None
+    order: _Order = "none"
+    max_attempts: _Attempts | None = None
     dead_letter: str | None = None
-    backoff_ms: Annotated[tuple[Annotated[int, msgspec.Meta(ge=0, le=MAX_DURATION_MS)], ...], msgspec.Meta(max_length=100)] = (
-        DEFAULT_QUEUE_SETTINGS.backoff_ms
-    )
+    backoff_ms: _Backoff = DEFAULT_QUEUE_SETTINGS.backoff_ms
+
+
+class QueueChanges(msgspec.Struct, forbid_unknown_fields=True):
+    """Body of ``PATCH /broker/queue/{topic}/{group}``. Omitted fields keep their values, and null restores the default."""
+
+    order: _Order | UnsetType | None = UNSET
+    max_attempts: _Attempts | UnsetType | None = UNSET
+    dead_letter: str | UnsetType | None = UNSET
+    backoff_ms: _Backoff | UnsetType | None = UNSET
 
 
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True):
-    """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``."""
+    """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``.
+
+    ``cursor`` is the ``next_cursor`` of the previous response.
+    """
 
     filter: Condition | Annotated[list[Condition], msgspec.Meta(max_length=MAX_CONDITIONS)] = []
     limit: Annotated[int, msgspec.Meta(ge=1, le=_MAX_RECORDS)] = 1000
+    cursor: str | None = None
 
 
 _decode_queue = msgspec.json.Decoder(QueueBody).decode
+_decode_changes = msgspec.json.Decoder(QueueChanges).decode
+_decode_cursor = msgspec.msgpack.Decoder(RedriveCursor).decode
 _decode_redrive = msgspec.json.Decoder(RedriveBody).decode
 
 
@@ -64,26 +89,71 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
     require_ready(context)
     topic, group = target(context, parameters)
     body: QueueBody = decode_json(_decode_queue, request.body)
-    dead_letter = _dead_letter(context, request, topic, body)
-    max_attempts = (body.max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0
-    settings = QueueSettings(body.order, max_attempts, dead_letter, body.backoff_ms)
+    return _configure(context, request, topic, group, QueueChanges(**msgspec.structs.asdict(body)))
+
+
+def patch_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PATCH /broker/queue/{topic}/{group}``: change the given settings, creating the queue if needed."""
+    require_ready(context)
+    topic, group = target(context, parameters)
+    return _configure(context, request, topic, group, decode_json(_decode_changes, request.body))
+
+
+def _configure(context: Context, request: Request, topic: Topic, group: str, changes: QueueChanges) -> Work:
+    if isinstance(changes.dead_letter, str):
+        _check_dead_letter(context, request, topic, changes.dead_letter)
+
+    def change(settings: QueueSettings) -> QueueSettings:
+        changed = _changed(settings, changes)
+        if changed.dead_letter:  # the other settings decide which records are written to it
+            request.principal.require("produce", changed.dead_letter)
+        return changed
 
     async def run() -> Response:
-        if dead_letter and dead_letter not in context.broker.state.catalogue.by_name:
-            await context.broker.execute(context.broker.creation_of(dead_letter, len(topic.partitions), storage="sealed"))
-        queue = await context.queues.open(topic, group, settings)
-        return json_response({"ok": True, "topic": topic.name, "group": group, **_settings(queue)})
+        if isinstance(changes.dead_letter, str):
+            await dead_letter_topic(context.broker, changes.dead_letter, topic)
+        queue = await context.queues.update(topic, group, change)
+        return json_response(
+            {"ok": True, "topic": topic.name, "group": group, **_settings(queue), **_warning(context, topic, queue)}
+        )
 
     return Work(run)
 
 
-def _dead_letter(context: Context, request: Request, topic: Topic, body: QueueBody) -> str:
-    """Validate and return the name of the dead-letter topic, or an empty string if there is none."""
-    if body.dead_letter is None:
-        if body.max_attempts is not None:
-            raise invalid("max_attempts", "requires dead_letter, the topic that receives a record after its last attempt")
-        return ""
-    name = check_name("topic", body.dead_letter)
+def _changed(settings: QueueSettings, changes: QueueChanges) -> QueueSettings:
+    """Apply ``changes`` to ``settings``. Raises ``AyderError`` (invalid_request) if the result is inconsistent."""
+    order = settings.order if changes.order is UNSET else changes.order
+    dead_letter = settings.dead_letter if changes.dead_letter is UNSET else changes.dead_letter
+    max_attempts = settings.max_attempts if changes.max_attempts is UNSET else changes.max_attempts
+    backoff_ms = settings.backoff_ms if changes.backoff_ms is UNSET else changes.backoff_ms
+    if isinstance(changes.max_attempts, int) and not dead_letter:
+        raise invalid("max_attempts", "requires dead_letter, the topic that receives a record after its last attempt")
+    return QueueSettings(
+        order or "none",
+        (max_attempts or _DEFAULT_ATTEMPTS) if dead_letter else 0,
+        dead_letter or "",
+        DEFAULT_QUEUE_SETTINGS.backoff_ms if backoff_ms is None else backoff_ms,
+    )
+
+
+def _warning(context: Context, topic: Topic, queue: Queue) -> dict[str, str]:
+    """Return a ``warning`` field if retention deletes a failing record before its retries are over."""
+    backoff, retries = queue.settings.backoff_ms, queue.settings.max_attempts - 1
+    waits_ms = (
+        sum(backoff) if retries < 0 or not backoff else sum(backoff[:retries]) + backoff[-1] * max(0, retries - len(backoff))
+    )
+    limits = (context.broker.state.catalogue.effective_retention(topic, number).ttl_ms for number in range(len(topic.partitions)))
+    ttl_ms = min(filter(None, limits), default=None)
+    if ttl_ms is None or waits_ms < ttl_ms:
+        return {}
+    return {
+        "warning": f"the retry delays add up to {waits_ms} ms, but retention deletes records after {ttl_ms} ms, so a failing "
+        "record is deleted before its retries are over; shorten backoff_ms or raise the topic's ttl_ms"
+    }
+
+
+def _check_dead_letter(context: Context, request: Request, topic: Topic, name: str) -> None:
+    check_name("topic", name)
     request.principal.require("produce", name)
     if name == topic.name:
         raise invalid("dead_letter", "must be different from the queue's own topic")
@@ -92,7 +162,6 @@ def _dead_letter(context: Context, request: Request, topic: Topic, body: QueueBo
         context.broker.topic(name)  # raises topic_not_found
     if existing_topic is not None and existing_topic.storage == ROCKET:
         raise invalid("dead_letter", "must not be a rocket topic, because its records are lost when the node stops")
-    return name
 
 
 def _settings(queue: Queue) -> dict[str, object]:
@@ -106,6 +175,46 @@ def _settings(queue: Queue) -> dict[str, object]:
 
 
 # -- status -------------------------------------------------------------------------------------------------------
+def list_queues(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/queues``: list the queues of the topics that the token may see, ordered by ``topic/group``."""
+    query = Query(request.query)
+    page, only_topic, with_problems = name_page(query), query.text("topic"), query.flag("problems")
+    return linearizable(
+        context, lambda: Work(lambda: _list(context, request.principal, page, only_topic, with_problems=with_problems))
+    )
+
+
+async def _list(context: Context, principal: Principal, page: NamePage, only_topic: str, *, with_problems: bool) -> Response:
+    broker, time_slice = context.broker, TimeSlice()
+    if only_topic:
+        principal.require("describe", check_name("topic", only_topic))
+    topic_ids = [broker.topic(only_topic).topic_id] if only_topic else list(broker.state.queues.of_topic)
+    by_name: dict[str, tuple[Topic, Queue]] = {}
+    for topic in map(broker.state.catalogue.by_id.get, topic_ids):
+        if topic is not None and principal.allows("describe", topic.name):
+            queues = broker.state.queues.of_topic.get(topic.topic_id, ())
+            by_name |= {f"{topic.name}/{queue.group}": (topic, queue) for queue in queues if not is_redrive_queue(queue)}
+        if time_slice.is_over:
+            await time_slice.next()
+    names, next_after = await scan_names(
+        page, by_name, lambda name: not with_problems or bool(problems_of(broker, by_name[name][1]))
+    )
+    found = []
+    for name in names:
+        found.append(await _summary(context, *by_name[name]))
+        if time_slice.is_over:
+            await time_slice.next()
+    return json_response({"ok": True, "queues": found, "next_after": next_after})
+
+
+async def _summary(context: Context, topic: Topic, queue: Queue) -> dict[str, object]:
+    """Return a queue's name, settings and counts, and its problems if it has any."""
+    stats = await queue_stats(context.broker, queue)
+    summary = {"topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats)}
+    problems = [problem._asdict() for problem in problems_of(context.broker, queue)]
+    return {**summary, "problems": problems} if problems else summary
+
+
 def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/queue/{topic}/{group}``: return the settings, the counts, and the leased and delayed records."""
     limit = Query(request.query).limit(_DEFAULT_LIMIT, _MAX_RECORDS)
@@ -118,7 +227,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
-    stats = await queue_stats(context.broker, queue)
+    summary = await _summary(context, topic, queue)
     now_ms = context.broker.driver.clock_ms()
     records = [
         {
@@ -133,7 +242,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     owners = {}
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [queue.in_flight[partition.uid].owner or None for partition in topic.partitions]}
-    body = {"ok": True, "topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats), **owners}
+    body = {"ok": True, **summary, **owners}
     return json_response({**body, "records": records})
 
 
@@ -156,11 +265,25 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         refuse(query_mistakes(query))
     chosen = _letter_filter(query.conditions)
 
+    cursor = None if body.cursor is None else _parse_cursor(body.cursor)
+
     async def run() -> Response:
-        found = await redrive_letters(context.broker, context.queues, queue, topic, chosen, body.limit)
-        return json_response({"ok": True, **attrs.asdict(found)})
+        found = await redrive_letters(context.broker, context.fetcher, context.queues, queue, topic, chosen, body.limit, cursor)
+        fields: dict[str, object] = {"redriven": found.redriven, "looked_at": found.looked_at, "more": found.cursor is not None}
+        if found.cursor is not None:
+            fields["next_cursor"] = base64.urlsafe_b64encode(msgspec.msgpack.encode(found.cursor)).decode()
+        if found.failed:
+            fields["failed"] = found.failed
+        return json_response({"ok": True, **fields})
 
     return Work(run)
+
+
+def _parse_cursor(text: str) -> RedriveCursor:
+    try:
+        return _decode_cursor(base64.urlsafe_b64decode(text))
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        raise invalid("cursor", "must be the next_cursor of a redrive response") from None
 
 
 def _letter_filter(conditions: list[Condition]) -> Callable[[LeasedRecord], bool]:
@@ -209,6 +332,8 @@ _CONSUME: Final = Scope("consume", 0)
 _QUEUE: Final = "/broker/queue/{topic}/{group}"
 ROUTES = (
     Route("PUT", _QUEUE, put_queue, _CONSUME, summary="Create a queue or replace its settings"),
+    Route("PATCH", _QUEUE, patch_queue, _CONSUME, summary="Change some of a queue's settings"),
+    Route("GET", "/broker/queues", list_queues, Scope("describe"), summary="List queues"),
     Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="Describe a queue and its in-flight records"),
     Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Return dead letters to the queue"),
     Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Acknowledge all records in a queue"),

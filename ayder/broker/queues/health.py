@@ -1,0 +1,158 @@
+"""Detect queues that are full, stuck or misconfigured.
+
+``problems_of`` examines one queue. ``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so
+that the cost of ``/ready`` and of the metrics does not depend on the number of queues.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues import limits
+from ayder.broker.queues.dead_letters import can_dead_letter
+from ayder.broker.queues.redrive import is_redrive_queue
+from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+from ayder.model.records import partition_of
+
+__all__ = ["KINDS", "Problem", "QueueMonitor", "problems_of"]
+
+FULL: Final = "full"
+STUCK: Final = "stuck"
+MISCONFIGURED: Final = "misconfigured"
+KINDS: Final = (FULL, STUCK, MISCONFIGURED)
+
+_STUCK_ATTEMPTS: Final = 10
+"""Number of deliveries after which a record is stuck if it has no attempt limit; 7 minutes with the default backoff."""
+_INTERVAL_S: Final = 5.0
+_QUEUES_PER_INTERVAL: Final = 2_000
+_PARTITIONS_PER_REQUEST: Final = 64
+"""Work that one ``/ready`` request does itself, so that with few queues it reports a change at once."""
+
+
+class Problem(NamedTuple):
+    """A problem of one queue. The field names are also JSON fields."""
+
+    kind: str
+    message: str
+
+
+def problems_of(broker: Broker, queue: Queue) -> list[Problem]:
+    """Return a queue's problems. Only the oldest and newest unfinished records of each partition are examined."""
+    topic = broker.state.catalogue.by_id.get(queue.topic_id)
+    if topic is None or is_redrive_queue(queue):
+        return []
+    return [*_full(broker, queue), *_stuck(broker, queue), *_misconfigured(broker, queue, topic)]
+
+
+def _full(broker: Broker, queue: Queue) -> Iterator[Problem]:
+    leased = sum(records.leased for records in queue.in_flight.values())
+    waiting = sum(records.size for records in queue.in_flight.values()) - leased
+    if leased >= broker.config.topics.max_in_flight:
+        yield Problem(FULL, f"{leased} records are in flight, the limit (topics.max_in_flight); no new ones are delivered")
+    if waiting >= limits.MAX_WAITING:
+        yield Problem(FULL, f"{waiting} records are delayed, the limit; new records may not be delivered until some are finished")
+
+
+def _stuck(broker: Broker, queue: Queue) -> Iterator[Problem]:
+    if can_dead_letter(broker, queue):
+        return
+    for uid, records in queue.in_flight.items():
+        if records.chunks and (attempts := max(records.chunks[0].attempts)) >= _STUCK_ATTEMPTS:
+            offset = records.chunks[0].offsets[records.chunks[0].attempts.index(attempts)]
+            yield Problem(
+                STUCK,
+                f"the record at offset {offset} of partition {partition_of(uid)} has been delivered {attempts} times and will be "
+                "retried indefinitely; fix the worker, or set a dead-letter topic",
+            )
+            return
+
+
+def _misconfigured(broker: Broker, queue: Queue, topic: Topic) -> Iterator[Problem]:
+    if queue.settings.dead_letter and not can_dead_letter(broker, queue):
+        yield Problem(
+            MISCONFIGURED,
+            f"max_attempts has no effect, because the dead-letter topic {queue.settings.dead_letter!r} is a rocket topic, or was "
+            "deleted and cannot be created automatically; create it as a sealed topic",
+        )
+    now_ms = broker.driver.clock_ms()
+    for uid, records in queue.in_flight.items():
+        ttl_ms = broker.state.catalogue.effective_retention(topic, partition_of(uid)).ttl_ms if records.chunks else None
+        if ttl_ms and any(_is_delayed_beyond(chunk, now_ms + ttl_ms) for chunk in (records.chunks[0], records.chunks[-1])):
+            yield Problem(
+                MISCONFIGURED,
+                f"retention ({ttl_ms} ms) will delete records of partition {partition_of(uid)} before their delay expires; "
+                "raise the topic's ttl_ms",
+            )
+            return
+
+
+def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
+    return max(chunk.until) > time_ms and any(
+        until_ms > time_ms and not lease for until_ms, lease in zip(chunk.until, chunk.leases, strict=True)
+    )
+
+
+class QueueMonitor:
+    """Examines all queues in rotation, and counts those that have problems. It runs on every node."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._affected: dict[str, set[int]] = {kind: set() for kind in KINDS}
+        """The ids of the queues that have each kind of problem."""
+        self._pending: list[int] = []
+        """The ids of the queues that the current rotation has not reached."""
+
+    async def run(self) -> None:
+        """Examine queues in the background until cancelled."""
+        while True:
+            await trio.sleep(_INTERVAL_S)
+            time_slice = TimeSlice()
+            for _ in range(min(_QUEUES_PER_INTERVAL, self._rotation_length())):
+                self._examine_next()
+                if time_slice.is_over:
+                    await time_slice.next()
+
+    def count(self, kind: str) -> int:
+        """Return the number of queues that had this kind of problem when they were last examined."""
+        return len(self._affected[kind])
+
+    def warnings(self) -> list[str]:
+        """Return the health warnings (``Node.warning_sources``). They are public, so they do not name the queues."""
+        partitions = 0
+        for _ in range(self._rotation_length()):
+            partitions += self._examine_next()
+            if partitions >= _PARTITIONS_PER_REQUEST:
+                break
+        return [
+            f"{count} work queue{' is' if count == 1 else 's are'} {kind}; run `ayder queue ls --problems`"
+            for kind in KINDS
+            if (count := self.count(kind))
+        ]
+
+    def _rotation_length(self) -> int:
+        """Return an upper bound on the steps that reach every queue, and every deleted queue that is still counted."""
+        return len(self._pending) + len(self._broker.state.queues.by_id) + sum(map(len, self._affected.values()))
+
+    def _examine_next(self) -> int:
+        """Examine the next queue, and return its number of partitions as a measure of the work done."""
+        queues = self._broker.state.queues.by_id
+        if not self._pending:
+            self._pending = list(set(queues).union(*self._affected.values()))
+        if not self._pending:
+            return 1
+        queue_id = self._pending.pop()
+        queue = queues.get(queue_id)
+        kinds = set() if queue is None else {problem.kind for problem in problems_of(self._broker, queue)}
+        for kind, affected in self._affected.items():
+            if kind in kinds:
+                affected.add(queue_id)
+            else:
+                affected.discard(queue_id)
+        return 1 if queue is None else len(queue.in_flight)

@@ -1,0 +1,36 @@
+"""Changing a queue's settings and redriving its dead letters, against a real node."""
+
+import pytest
+
+from ayder.client import Client
+
+
+def test_redrive_selects_by_reason_filter_and_limit(ayder: Client) -> None:
+    ayder.topic("redriven").send_batch([{"n": number} for number in range(6)], partition=0)
+    queue = ayder.queue("redriven", "g")
+    queue.configure(max_attempts=1, dead_letter="redriven.dead")
+    for job in queue.jobs(follow=False):
+        with job:
+            job.retry(reason="smtp down" if job.json()["n"] == 5 else "other")
+    assert queue.redrive(reason="smtp") == 1
+    assert queue.redrive(filter={"field": "value.n", "op": "eq", "value": 4}) == 1
+    assert [queue.redrive(limit=1), queue.redrive(), queue.redrive()] == [1, 3, 0]
+    with pytest.raises(TypeError, match="limit"):
+        queue.redrive(limit="3")
+
+
+def test_update_keeps_the_other_settings(ayder: Client) -> None:
+    ayder.topic("updated").create()
+    queue = ayder.queue("updated", "g")
+    queue.configure(order="key", dead_letter="updated.dead")
+    queue.update(max_attempts=2)
+    assert [queue.info()[name] for name in ("order", "max_attempts", "dead_letter")] == ["key", 2, "updated.dead"]
+    queue.update(dead_letter="")
+    assert [queue.info()[name] for name in ("order", "max_attempts", "dead_letter")] == ["key", None, None]
+
+
+def test_a_delay_longer_than_retention_is_logged_once(ayder: Client, caplog: pytest.LogCaptureFixture) -> None:
+    ayder.api("POST", "/broker/topics", b'{"name":"short-lived","retention":{"ttl_ms":60000}}')
+    for _ in range(2):
+        ayder.topic("short-lived").send("x", delay=3600)
+    assert caplog.text.count("longer than the retention") == 1

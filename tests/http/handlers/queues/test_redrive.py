@@ -1,0 +1,177 @@
+"""A redrive ends, reaches every dead letter once and in order, and affects only its own group."""
+
+from __future__ import annotations
+
+import random
+
+import msgspec
+import pytest
+import trio
+
+from ayder.broker.queues import redrive
+from ayder.broker.state.topics import partition_for_key
+from tests.http.handlers.queues.test_queues import QUEUE, put, receipts, receive, values
+from tests.support.clocks import Clocks
+from tests.support.in_process import running
+
+TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
+
+
+@pytest.fixture(autouse=True)
+def clocks(monkeypatch):
+    return Clocks().use(monkeypatch)
+
+
+async def send(client, *records, topic="t", ok=200):
+    body = b"\n".join(map(msgspec.json.encode, records))
+    return (await client.call("POST", f"/broker/topics/{topic}/produce-ndjson", body, headers=TYPED, ok=ok)).json()
+
+
+async def create(client, partitions=1, **settings):
+    await client.post("/broker/topics", {"name": "t", "partitions": partitions})
+    await put(client, max_attempts=1, dead_letter="dead", **settings)
+
+
+async def finish_all(client, verb, queue=QUEUE, limit=1):
+    """Acknowledge or nack every record, and return the records."""
+    seen = []
+    while held := await receive(client, f"limit={limit}&worker=w", queue):
+        await client.post(f"{queue}/{verb}", receipts(held))
+        seen += held
+    return seen
+
+
+async def redrive_all(client, between=None, **body):
+    total = 0
+    for _ in range(200):
+        response = await client.post(f"{QUEUE}/redrive", body)
+        assert "failed" not in response
+        total += response["redriven"]
+        if not response["more"]:
+            return total
+        body["cursor"] = response["next_cursor"]
+        if between:
+            await between()
+    raise AssertionError("the redrive does not end")
+
+
+async def test_a_redrive_ends_although_its_records_fail_again():
+    async with running() as client:
+        await create(client)
+        await client.produce("t", *[b"x"] * 10)
+        await finish_all(client, "nack", limit=10)
+        assert await redrive_all(client, lambda: finish_all(client, "nack"), limit=3) == 10
+        await finish_all(client, "nack")
+        assert await redrive_all(client) == 10
+
+
+async def test_a_filter_reaches_the_last_dead_letter_and_leaves_the_others(monkeypatch):
+    monkeypatch.setattr(redrive, "_MAX_SKIPPED", 200)
+    async with running() as client:
+        await create(client)
+        await client.produce("t", *[b"x"] * 700)
+        await finish_all(client, "nack", limit=700)
+        last = {"field": "offset", "op": "eq", "value": 699}
+        assert (await client.post(f"{QUEUE}/redrive", {"filter": last}))["more"]
+        assert await redrive_all(client, filter=last) == 1
+        assert await redrive_all(client) == 699
+
+
+async def test_concurrent_redrives_move_each_dead_letter_once():
+    async with running() as client:
+        await create(client)
+        await client.produce("t", *[b"%d" % number for number in range(20)])
+        await finish_all(client, "nack", limit=20)
+        async with trio.open_nursery() as nursery:
+            for _ in range(3):
+                nursery.start_soon(lambda: redrive_all(client, limit=4))
+        assert values(await finish_all(client, "ack", limit=50)) == [str(number) for number in range(20)]
+
+
+async def test_queues_that_share_a_dead_letter_topic_get_only_their_own_records():
+    async with running() as client:
+        queues = [QUEUE, "/broker/queue/t/other", "/broker/queue/u/g"]
+        await client.produce("t", b"from t")
+        await client.produce("u", b"from u")
+        for queue in queues:
+            await client.call("PUT", queue, {"max_attempts": 1, "dead_letter": "dead"}, ok=200)
+            await finish_all(client, "nack", queue)
+        for queue in queues:
+            assert (await client.post(f"{queue}/redrive"))["redriven"] == 1
+        assert [values(await finish_all(client, "ack", queue)) for queue in queues] == [["from t"], ["from t"], ["from u"]]
+
+
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("order", ["key", "partition"])
+async def test_order_and_timestamps_survive_added_partitions(clocks, order, seed):
+    chance = random.Random(seed)
+    async with running() as client:
+        await create(client, chance.choice((1, 2)), order=order)
+        sent, counts = [], {"t": 2, "dead": 2}
+        for _ in range(3):
+            batch = [
+                {"key": chance.choice("abcdef"), "value": str(len(sent) + at), "timestamp_ms": chance.randrange(99)}
+                for at in range(6)
+            ]
+            sent += batch
+            await send(client, *batch)
+            await finish_all(client, "nack")
+            clocks.pass_ms(1)
+            counts = {name: count + chance.randint(1, 3) for name, count in counts.items()}
+            for name, count in counts.items():
+                await client.call("PUT", f"/broker/topics/{name}", {"partitions": count}, ok=200)
+        assert await redrive_all(client, limit=chance.randint(1, 9)) == len(sent)
+        again = await finish_all(client, "ack")
+        for key in "abcdef":
+            expected = [(one["value"], one["timestamp_ms"]) for one in sent if one["key"] == key]
+            assert [(one["value"], one["timestamp_ms"]) for one in again if one["key"] == key] == expected
+        assert all(one["partition"] == partition_for_key(one["key"].encode(), counts["t"]) for one in again)
+
+
+async def test_records_return_in_order_to_the_partition_that_their_producer_chose():
+    async with running() as client:
+        await create(client, 4, order="partition")
+        await send(client, *[{"key": key, "value": key, "partition": 0} for key in "abcdefgh"])
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        assert [(one["partition"], one["value"]) for one in await finish_all(client, "ack")] == [(0, key) for key in "abcdefgh"]
+
+
+async def test_a_cursor_of_another_topic_is_rejected():
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b"0", b"1")
+        await finish_all(client, "nack")
+        cursor = (await client.post(f"{QUEUE}/redrive", {"limit": 1}))["next_cursor"]
+        await client.call("DELETE", "/broker/topics/dead", ok=200)
+        await finish_all(client, "nack")
+        for wrong in (cursor, "", "nonsense", "é"):
+            assert (await client.post(f"{QUEUE}/redrive", {"cursor": wrong}, ok=400))["parameter"] == "cursor"
+
+
+async def test_queries_count_a_redriven_record_once():
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b'{"amount":100}')
+        await finish_all(client, "nack")
+        assert await redrive_all(client) == 1
+        assert (await client.post("/broker/query", {"source": {"topic": "t", "partition": 0}}))["rows"] == [{"amount": 100}]
+
+
+async def test_a_forwarded_copy_reaches_every_reader():
+    async with running(topics__default_partitions=1) as client:
+        await create(client)
+        await send(client, {"value": "{}", "headers": {"trace": "17"}})
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        (job,) = await receive(client)
+        assert job["headers"] == {"trace": "17", "ayder-only-for": "g"}
+        await send(
+            client, {"value": "{}", "headers": job["headers"]}, {"value": "{}", "headers": {"ayder-erased": ""}}, topic="next"
+        )
+        await client.call("POST", "/broker/topics/next/produce", b"{}", headers={b"ayder-header-ayder-only-for": b"g"}, ok=200)
+        await client.post(
+            "/broker/transaction", {"operations": [{"produce": {"topic": "next", "value": "{}", "headers": job["headers"]}}]}
+        )
+        assert len(await receive(client, queue="/broker/queue/next/other")) == 4
+        assert len((await client.post("/broker/query", {"source": {"topic": "next"}}))["rows"]) == 4
