@@ -15,6 +15,8 @@ __all__ = ["ONLY_FOR", "redriven_indexes"]
 ONLY_FOR: Final = "ayder-only-for"
 """Header that marks a redriven copy and names the group that it is for. Only a redrive can set it."""
 _ENCODED_NAME: Final = bytes((len(ONLY_FOR),)) + ONLY_FOR.encode()
+_SMALL_RUN_BYTES: Final = 2048
+"""Size up to which searching a whole run is faster than locating its headers."""
 
 
 def redriven_indexes(run: Run, first: int, last: int, group: str = "") -> list[int]:
@@ -22,7 +24,9 @@ def redriven_indexes(run: Run, first: int, last: int, group: str = "") -> list[i
 
     Omit ``group`` for a reader that belongs to none, such as a query. A run without copies costs one substring search.
     """
-    if not run.flags & HEADERS or _ENCODED_NAME not in bytes(run.blob_columns(HEADERS, first, last)[1]):
+    if not run.flags & HEADERS:
+        return []
+    if _ENCODED_NAME not in (run.data if len(run.data) <= _SMALL_RUN_BYTES else bytes(run.blob_columns(HEADERS, first, last)[1])):
         return []
     own = (b"", group.encode())
     return [

@@ -15,6 +15,8 @@ def test_redrive_selects_by_reason_filter_and_limit(ayder: Client) -> None:
     assert queue.redrive(reason="smtp") == 1
     assert queue.redrive(filter={"field": "value.n", "op": "eq", "value": 4}) == 1
     assert [queue.redrive(limit=1), queue.redrive(), queue.redrive()] == [1, 3, 0]
+    ayder.topic("redriven").send({"n": 6}, partition=0)
+    assert [record.json()["n"] for record in ayder.group("audit").read("redriven", follow=False)] == list(range(7))
     with pytest.raises(TypeError, match="limit"):
         queue.redrive(limit="3")
 

@@ -7,6 +7,7 @@ import random
 import msgspec
 import pytest
 import trio
+import trio.testing
 
 from ayder.broker.queues import redrive
 from ayder.broker.state.topics import partition_for_key
@@ -155,7 +156,46 @@ async def test_queries_count_a_redriven_record_once():
         await client.produce("t", b'{"amount":100}')
         await finish_all(client, "nack")
         assert await redrive_all(client) == 1
-        assert (await client.post("/broker/query", {"source": {"topic": "t", "partition": 0}}))["rows"] == [{"amount": 100}]
+        result = await client.post(
+            "/broker/query", {"source": {"topic": "t"}, "aggregate": {"measures": [{"op": "count", "as": "n"}]}}
+        )
+        assert result["aggregates"][0]["n"] == 1
+        assert (await client.call("GET", "/broker/topics/t/records?limit=5")).json()["count"] == 2, "the log has both"
+
+
+@pytest.mark.parametrize("path", ["/broker/consume/t/{group}/0?", "/broker/topics/t/records?group={group}&"])
+async def test_other_consumer_groups_skip_redriven_copies(path):
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b"a", b"b", b"c")
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        other = path.format(group="other")
+        page = await client.get(other)
+        assert (values(page["messages"]), page["count"], page["truncated"]) == (["a", "b", "c"], 3, False)
+        assert (await client.get(path.format(group="g")))["count"] == 3, "its own copies"
+        await client.post("/broker/commit", {"topic": "t", "group": "other", "partition": 0, "offset": 2})
+        pages = []
+
+        async def poll():
+            pages.append(await client.get(f"{other}limit=1&wait_ms=20000"))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(poll)
+            await trio.testing.wait_all_tasks_blocked()
+            await client.produce("t", b"d")
+        for page in (*pages, await client.get(f"{other}limit=1")):
+            assert (values(page["messages"]), page["count"]) == (["d"], 1)
+            assert not page.keys() & {"skipped", "skipped_to"}
+
+
+async def test_a_key_search_finds_a_redriven_record_once():
+    async with running() as client:
+        await create(client)
+        await send(client, {"key": "k", "value": "v"})
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        assert (await client.get("/broker/topics/t/0/records?key=k"))["count"] == 1
 
 
 async def test_a_forwarded_copy_reaches_every_reader():
@@ -174,4 +214,4 @@ async def test_a_forwarded_copy_reaches_every_reader():
             "/broker/transaction", {"operations": [{"produce": {"topic": "next", "value": "{}", "headers": job["headers"]}}]}
         )
         assert len(await receive(client, queue="/broker/queue/next/other")) == 4
-        assert len((await client.post("/broker/query", {"source": {"topic": "next"}}))["rows"]) == 4
+        assert (await client.post("/broker/query", {"source": {"topic": "next"}}))["aggregates"][0]["count"] == 4

@@ -1,0 +1,114 @@
+"""Read a topic for a consumer group, leaving out the copies that were redriven for other groups.
+
+A page is empty only at the end of the topic, because released clients stop reading at an empty page.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import attrs
+import trio
+
+from ayder.broker.record_filter import FilteredPage
+from ayder.broker.record_reader import Fetcher, Page, Slice
+from ayder.broker.state.partition import Partition
+from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
+from ayder.model.records import TopicPosition
+from ayder.model.redriven import redriven_indexes
+from ayder.model.runs import HEADERS
+
+__all__ = ["PartitionGroupReader", "TopicGroupReader", "hides_records"]
+
+_SCAN_RECORDS = 2000
+_SCAN_BYTES = 1 << 20
+
+
+def hides_records(pages: Sequence[Page], group: str) -> bool:
+    """Return whether any record in ``pages`` must be hidden from ``group``. Nothing is hidden from a reader without a group."""
+    for page in pages if group else ():
+        for piece in page.slices:
+            if piece.cached.run.flags & HEADERS and redriven_indexes(piece.cached.run, piece.first, piece.last, group):
+                return True
+    return False
+
+
+def _visible(page: Page, group: str) -> Page:
+    if not hides_records([page], group):
+        return page
+    slices = []
+    for piece in page.slices:
+        first = piece.first
+        for hidden in (*redriven_indexes(piece.cached.run, piece.first, piece.last, group), piece.last):
+            if first < hidden:
+                slices.append(Slice(piece.cached, first, hidden))
+            first = hidden + 1
+    return FilteredPage(page.uid, page.start_offset, page.next_offset, page.log_start_offset, page.high_watermark, slices)
+
+
+async def _first_visible(fetcher: Fetcher, partition: Partition, offset: int, group: str) -> int:
+    """Return the offset of the next record for ``group``, in large steps, so that a small page limit does not make it slow."""
+    while offset < partition.next_offset:
+        await trio.lowlevel.checkpoint()
+        page = _visible(await fetcher.fetch(partition, offset, _SCAN_RECORDS, _SCAN_BYTES), group)
+        if page.start_offset > offset:
+            break  # retention has overtaken the scan; the next read reports the gap
+        if page.slices:
+            return page.slices[0].cached.base_offset + page.slices[0].first
+        offset = page.next_offset
+    return offset
+
+
+@attrs.define(slots=True)
+class PartitionGroupReader:
+    """Reads one page of a partition. Each round of a long poll continues where the last one ended."""
+
+    fetcher: Fetcher
+    partition: Partition
+    group: str
+    offset: int
+    limit: int
+    max_bytes: int
+    _start_offset: int = attrs.field(init=False, default=attrs.Factory(lambda self: self.offset, takes_self=True))
+    """The start offset to report. A later one than was requested tells the client that retention deleted records."""
+
+    async def read(self) -> Page:
+        """Raises like ``Fetcher.fetch``."""
+        while True:
+            page = _visible(await self.fetcher.fetch(self.partition, self.offset, self.limit, self.max_bytes), self.group)
+            if page.start_offset > self.offset:
+                self._start_offset = page.start_offset
+            self.offset = page.next_offset
+            if page.slices or not page.truncated:
+                break
+            self.offset = await _first_visible(self.fetcher, self.partition, self.offset, self.group)
+        if page.start_offset == self._start_offset:
+            return page
+        return FilteredPage(
+            page.uid, self._start_offset, page.next_offset, page.log_start_offset, page.high_watermark, page.slices
+        )
+
+
+@attrs.define(slots=True)
+class TopicGroupReader:
+    """Reads one page of all partitions. Each round of a long poll continues where the last one ended."""
+
+    fetcher: Fetcher
+    partitions: Sequence[Partition]
+    group: str
+    position: TopicPosition
+    limit: int
+    max_bytes: int
+
+    async def read(self) -> TopicPage:
+        """Raises like ``Fetcher.fetch``."""
+        while True:
+            request = TopicRead(self.partitions, self.position, end_of(self.partitions), self.limit, self.max_bytes)
+            page = await request.fetch(self.fetcher)
+            self.position = page.reached
+            page.parts = [visible for part in page.parts if (visible := _visible(part, self.group)).slices]
+            if not page.is_empty or not page.truncated:
+                return page
+            places = zip(self.partitions, self.position.within(len(self.partitions)), strict=False)
+            offsets = [await _first_visible(self.fetcher, partition, offset, self.group) for partition, offset in list(places)]
+            self.position = TopicPosition(tuple(offsets), self.position.turn)
