@@ -31,9 +31,11 @@ __all__ = [
     "build_dead_letters",
     "can_dead_letter",
     "dead_letter_topic",
+    "is_redrive_queue",
     "leased_records",
     "move_to_dead_letter",
     "move_to_origin",
+    "redrive_group",
 ]
 
 logger = logging.getLogger("ayder.queues")
@@ -48,6 +50,8 @@ _ORIGIN: Final = frozenset((TOPIC, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
 _NOT_COPIED: Final = _DELIVERY | _ORIGIN
 _MAX_DIGITS: Final = 18
+_REDRIVE_SUFFIX: Final = ".redrive"
+_MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
 _EXPIRED_REASON: Final = "the lease ended without an answer"
 
 
@@ -87,6 +91,16 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
             own_ms = None if time_ms < 0 else time_ms
             yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)), own_ms)
             offset += 1
+
+
+def is_redrive_queue(queue: Queue) -> bool:
+    """Return whether a queue only records the progress of redrives, and has no workers."""
+    return queue.group.endswith(_REDRIVE_SUFFIX)
+
+
+def redrive_group(group: str) -> str:
+    """Return the name of the group that records the progress of this group's redrives."""
+    return group[:_MAX_GROUP_CHARACTERS] + _REDRIVE_SUFFIX
 
 
 def can_dead_letter(broker: Broker, queue: Queue) -> bool:

@@ -13,8 +13,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues import limits
-from ayder.broker.queues.dead_letters import can_dead_letter
-from ayder.broker.queues.redrive import is_redrive_queue
+from ayder.broker.queues.dead_letters import can_dead_letter, is_redrive_queue
 from ayder.broker.state.in_flight import Chunk
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic

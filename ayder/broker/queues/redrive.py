@@ -18,7 +18,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.dead_letters import GROUP, OFFSET, TOPIC, LeasedRecord, leased_records, move_to_origin
+from ayder.broker.queues.dead_letters import GROUP, OFFSET, TOPIC, LeasedRecord, leased_records, move_to_origin, redrive_group
 from ayder.broker.queues.last_attempts import submit_and_wait
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import FINISHED
@@ -28,7 +28,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 
-__all__ = ["RedriveCursor", "RedriveResult", "is_redrive_queue", "redrive"]
+__all__ = ["RedriveCursor", "RedriveResult", "redrive"]
 
 _MAX_SKIPPED: Final = 100_000
 """Number of records that one request reads without selecting any, before it returns a cursor."""
@@ -38,8 +38,6 @@ _BATCH_BYTES: Final = 4 << 20
 _MIN_PAGE_RECORDS: Final = 16
 _MAX_BUFFERED: Final = 4_000
 """Approximate number of records that are read ahead in all partitions together."""
-_SUFFIX: Final = ".redrive"
-_MAX_GROUP_CHARACTERS: Final = 128 - len(_SUFFIX)
 
 
 class RedriveCursor(NamedTuple):
@@ -72,15 +70,6 @@ class _Selected(NamedTuple):
     size: int
 
 
-def is_redrive_queue(queue: Queue) -> bool:
-    """Return whether a queue only records the progress of redrives, and has no workers."""
-    return queue.group.endswith(_SUFFIX)
-
-
-def _redrive_group(group: str) -> str:
-    return group[:_MAX_GROUP_CHARACTERS] + _SUFFIX
-
-
 async def redrive(
     broker: Broker,
     fetcher: Fetcher,
@@ -109,7 +98,7 @@ async def redrive(
             "cursor: does not belong to the queue's current dead-letter topic; start again without it",
             parameter="cursor",
         )
-    group = _redrive_group(queue.group)
+    group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor)
     async with coordinator.dispatcher(progress, dead).select_lock:  # concurrent redrives would take each other's leases
@@ -185,7 +174,7 @@ class _Redrive:
             origin = letter.origin
             if letter.offset >= records.frontier:
                 # Queues with the same group name on different topics share the progress queue.
-                unread.append((letter.offset, GROUP in origin and _redrive_group(origin[GROUP]) == self._progress.group))
+                unread.append((letter.offset, GROUP in origin and redrive_group(origin[GROUP]) == self._progress.group))
             if (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
                 self._selected[number].append(_Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size))
@@ -212,7 +201,8 @@ class _Redrive:
                 f"the group {self._progress.group!r} of topic {self._dead.name!r} is reserved for redrive; set its order to none",
             )
         with trio.CancelScope(shield=True):  # the next redrive must find the operations applied; the write has a timeout
-            return await submit_and_wait(self._dispatcher, ops)
+            outcomes = await submit_and_wait(self._dispatcher, ops)
+        return outcomes
 
     def _next_batch(self, limit: int) -> list[_Selected]:
         """Return the oldest selected dead letters, stopping where a partition must be read further to know which is next."""
@@ -246,7 +236,7 @@ class _Redrive:
         for (number, _), same in groupby(enumerate(places), key=lambda one: (one[1][0], one[1][1] - one[0])):
             offsets = [offset for _, (_, offset) in same]
             ops.append(QueueOp(QueueOpKind.LEASE, number, offsets[0], len(offsets), 0, 0))
-        letters = {}
+        letters: dict[tuple[int, int], LeasedRecord] = {}
         for op, lease in zip(ops, await self._submit(ops), strict=True):
             assert isinstance(lease, int), lease
             at, end = op.first, op.first + op.count

@@ -12,9 +12,9 @@ from msgspec import UNSET, UnsetType
 
 from ayder.broker.queues import dead_letters
 from ayder.broker.queues.coordinator import DEFAULT_QUEUE_SETTINGS
-from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic
+from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic, is_redrive_queue
 from ayder.broker.queues.health import problems_of
-from ayder.broker.queues.redrive import RedriveCursor, is_redrive_queue
+from ayder.broker.queues.redrive import RedriveCursor
 from ayder.broker.queues.redrive import redrive as redrive_letters
 from ayder.broker.queues.stats import queue_stats, records_in_flight
 from ayder.broker.rocket_topics import ROCKET

@@ -214,4 +214,6 @@ async def test_a_forwarded_copy_reaches_every_reader():
             "/broker/transaction", {"operations": [{"produce": {"topic": "next", "value": "{}", "headers": job["headers"]}}]}
         )
         assert len(await receive(client, queue="/broker/queue/next/other")) == 4
-        assert (await client.post("/broker/query", {"source": {"topic": "next"}}))["aggregates"][0]["count"] == 4
+        assert (await client.post("/broker/query", {"source": {"topic": "next"}, "aggregate": {"measures": [{"op": "count"}]}}))[
+            "aggregates"
+        ][0]["count"] == 4
