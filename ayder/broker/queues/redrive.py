@@ -201,8 +201,8 @@ class _Redrive:
                 f"the group {self._progress.group!r} of topic {self._dead.name!r} is reserved for redrive; set its order to none",
             )
         with trio.CancelScope(shield=True):  # the next redrive must find the operations applied; the write has a timeout
-            outcomes = await submit_and_wait(self._dispatcher, ops)
-        return outcomes
+            return await submit_and_wait(self._dispatcher, ops)
+        raise AssertionError("nothing cancels the shielded scope")
 
     def _next_batch(self, limit: int) -> list[_Selected]:
         """Return the oldest selected dead letters, stopping where a partition must be read further to know which is next."""

@@ -90,12 +90,14 @@ async def test_a_delay_longer_than_retention_is_reported():
         assert "warning" not in await patch(client, max_attempts=3)
         for delay_ms, is_lost in ((10_000, False), (50_000, True)):
             record = {"value": "x", "headers": {AFTER: str(delay_ms)}}
+            header = {f"ayder-header-{AFTER}".encode(): b"%d" % delay_ms}
             responses = [
                 await client.post(f"/broker/topics/t/produce?deliver_after_ms={delay_ms}", b"x"),
                 await send(client, {"value": "now"}, record),
+                (await client.call("POST", "/broker/topics/t/produce-ndjson", b"x", headers=header, ok=200)).json(),
                 await client.post("/broker/transaction", {"operations": [{"produce": {"topic": "t", **record}}]}),
             ]
-            assert ["warning" in one for one in responses] == [is_lost] * 3
+            assert ["warning" in one for one in responses] == [is_lost] * 4
             await receive(client)
             assert await problems(client) == ["misconfigured"] * is_lost
         await client.post("/broker/retention", {"topic": "t", "ttl_ms": 0})
