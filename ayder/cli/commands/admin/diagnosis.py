@@ -35,6 +35,7 @@ _PAGES: Final = {
     "timestamps": "time",
     "token": "renew",
     "certificate": "renew",
+    "continuous quer": "stream-processing",
     "work queue": "queue-problems",
 }
 """Maps a phrase in a node's warning to the manual page that explains it."""
@@ -205,6 +206,17 @@ def _node(ready: dict[str, Any]) -> Results:
         yield OK, "the node is ready and has no warnings"
 
 
+def _streams(listing: dict[str, Any]) -> Results:
+    """Name the continuous queries that the node's warnings only count."""
+    for one in listing["streams"]:
+        name = one["stream"]
+        if one["state"] == "failed":
+            text = f"continuous query {name} failed: {one.get('problem', f'see `ayder stream show {name}`')}"
+            yield WARNING, text, f"remove the cause, then run `ayder stream resume {name}`"
+        elif "problem" in one:
+            yield WARNING, f"continuous query {name} {one['problem']}", "correct or filter the records, or allow more lateness"
+
+
 def _release(release: str) -> Results:
     yield OK, f"this node runs {release}"
 
@@ -250,6 +262,7 @@ def _replicas(nodes: list[dict[str, Any]]) -> Results:
 
 _CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
     "node": (_node, ("ready",)),
+    "streams": (_streams, ("streams",)),
     "release": (_release, ("release",)),
     "members": (_members, ("members",)),
     "copies": (_replicas, ("nodes",)),
