@@ -59,6 +59,17 @@ groups:
         expr: ayder_group_lag_records > 1000 and deriv(ayder_group_lag_records[30m]) > 0
         for: 30m
         annotations: {summary: "consumer lag of {{ $labels.group }} on {{ $labels.topic }} is growing"}
+      - alert: AyderQueueProblem
+        expr: ayder_queues_full > 0 or ayder_queues_stuck > 0 or ayder_queues_misconfigured > 0
+        for: 5m
+        annotations: {summary: "a work queue is full, stuck or misconfigured; run ayder queue ls --problems"}
+      - alert: AyderQueueBacklog # raise the threshold for queues that are drained periodically
+        expr: ayder_queue_oldest_seconds{group!~".+[.]redrive"} > 3600 and ayder_queue_ready_records > 0
+        for: 15m
+        annotations: {summary: "records of {{ $labels.topic }} have waited over an hour for {{ $labels.group }}"}
+      - alert: AyderQueueRecordsRemoved
+        expr: increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0
+        annotations: {summary: "retention deleted records of {{ $labels.topic }} before {{ $labels.group }} finished them"}
       - alert: AyderDeadLetters
         expr: increase(ayder_queue_dead_records_total[15m]) > 0
         annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}

@@ -13,6 +13,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.broker.topic_reader import Skipped, TopicPage
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.records import TopicPosition
+from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS, KEYS
 
 __all__ = ["FilteredPage", "KeySearch", "RecordFilter"]
@@ -27,7 +28,7 @@ _MAX_HELD_BYTES: Final = 16 << 20
 
 @attrs.frozen(slots=True)
 class RecordFilter:
-    """Conditions that a record must meet. Erased records never do."""
+    """Conditions that a record must meet. Erased records and redriven copies never do."""
 
     key: bytes = b""
     """The required key; empty for any key."""
@@ -57,6 +58,8 @@ class RecordFilter:
         elif run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
             headers = enumerate(run.headers(first, last), first)
             found = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
+        if copies := set(redriven_indexes(run, first, last)):
+            found = [index for index in found if index not in copies]
         if self.since_ms is None and self.until_ms is None:
             return found
         default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)

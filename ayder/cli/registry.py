@@ -21,7 +21,7 @@ CLIENT_COMMANDS: Final = {
     "Topics and other resources": {
         "topic": "list, create, show, change, trim and delete topics",
         "group": "list, show, reset and delete consumer groups",
-        "queue": "show, configure and purge work queues, and redrive dead letters",
+        "queue": "list, configure and purge work queues, and redrive dead letters",
         "kv": "read, write, list, lock and watch keys in the KV store",
         "schema": "list, show, register, check and delete schemas",
         "stream": "create, try, show, pause and delete continuous queries",

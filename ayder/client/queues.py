@@ -17,6 +17,7 @@ from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError
 from ayder.client.job_batch import JobBatch, close_abandoned
 from ayder.client.plans import Pages, Pause, Plan, Reply, W, Wait, call, pages
+from ayder.client.queue_admin import redrive, settings_call
 from ayder.client.records import Record, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
@@ -76,7 +77,7 @@ class Queue(Resource[W]):
         dead_letter: str | None = None,
         backoff: Sequence[float] | None = None,
     ) -> Plan[None]:
-        """Replace the queue's settings. Omitted settings are reset to their defaults.
+        """Replace the queue's settings. Omitted settings are reset to their defaults; to keep them, use ``update``.
 
         Args:
             order: ``"none"`` (default), or ``"key"`` or ``"partition"`` to deliver the records of each in order.
@@ -89,12 +90,30 @@ class Queue(Resource[W]):
             Conflict: The order cannot be changed while records are in flight or delayed.
             NotFound: The topic does not exist.
         """
-        if isinstance(backoff, int | float | str | timedelta):
-            raise TypeError(f"backoff must be a list of delays, such as [1, 10, 60], not {type(backoff).__name__}")
-        backoff_ms = None if backoff is None else [round(seconds_of("each backoff", delay) * 1000) for delay in backoff]
-        settings = {"order": order, "max_attempts": max_attempts, "dead_letter": dead_letter, "backoff_ms": backoff_ms}
-        body = as_bytes({name: value for name, value in settings.items() if value is not None})
-        return self._session.policy.execute(Call("PUT", self.path, lambda _reply: None, body=body))
+        return self._session.policy.execute(settings_call("PUT", self.path, order, max_attempts, dead_letter, backoff))
+
+    @call
+    def update(
+        self,
+        *,
+        order: str | None = None,
+        max_attempts: int | None = None,
+        dead_letter: str | None = None,
+        backoff: Sequence[float] | None = None,
+    ) -> Plan[None]:
+        """Like ``configure``, but keep the omitted settings. ``dead_letter=""`` turns dead-lettering off."""
+        request = settings_call("PATCH", self.path, order, max_attempts, dead_letter, backoff)
+        return self._session.policy.execute(request)
+
+    @call
+    def redrive(
+        self, *, reason: str | None = None, filter: Mapping[str, Any] | None = None, limit: int | None = None
+    ) -> Plan[int]:
+        """Return up to ``limit`` of the current dead letters to the queue, and return how many were moved.
+
+        ``reason`` selects those whose reason contains the text, and ``filter`` those that match a query condition.
+        """
+        return redrive(self._session.policy, self.path, reason, filter, limit)
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:

@@ -164,6 +164,8 @@ class Reader(Generic[R]):
             surplus = sum(one.end - one.waiting[0].offset for one in self._partitions.values() if one.waiting) - int(newest)
             while surplus > 0:
                 dropped = self._in_order(surplus)
+                if not dropped:  # the remaining offsets hold records that were redriven for another group
+                    break
                 surplus -= len(dropped)
                 for one in self._partitions.values():
                     if one.needs_fetch:

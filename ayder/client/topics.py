@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from ayder.client.batches import batch_call
+from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
@@ -211,14 +212,14 @@ def _fits_in_query(key: bytes) -> bool:
 
 
 def _receipt(reply: Reply) -> Receipt:
-    fields = json_of(reply)
+    fields = json_with_warning(reply)
     return Receipt(
         fields["partition"], fields.get("offset", fields.get("first_offset")), fields["duplicate"], fields.get("count", 1)
     )
 
 
 def _receipts(reply: Reply) -> Sequence[Receipt]:
-    fields = json_of(reply)
+    fields = json_with_warning(reply)
     return [
         Receipt(one["partition"], one["first_offset"], one["duplicate"], one["count"]) for one in fields.get("results", [fields])
     ]

@@ -7,10 +7,11 @@ from types import TracebackType
 from typing import Any
 
 from ayder.client.groups import commit_fields, execute_commits
+from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
 from ayder.client.queues import Job
 from ayder.client.records import Data, Delay, Message, Record, as_bytes, milliseconds_of, text_or_base64
-from ayder.client.retry_policy import Call, json_of
+from ayder.client.retry_policy import Call
 from ayder.client.session import Resource, Session
 
 __all__ = ["Transaction"]
@@ -125,4 +126,4 @@ class Transaction(Resource[W]):
 
 
 def _results(reply: Reply) -> Sequence[Mapping[str, Any]]:
-    return list(json_of(reply)["results"])
+    return list(json_with_warning(reply)["results"])

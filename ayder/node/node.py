@@ -26,6 +26,7 @@ from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.queues.coordinator import QueueCoordinator
+from ayder.broker.queues.health import KINDS as QUEUE_PROBLEMS
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.settings import Config
@@ -140,6 +141,8 @@ class Node:
     def supply_gauges(self) -> None:
         """Register the gauges that are read from the components at each scrape."""
         supply, broker = self.metrics.supply, self.broker
+        for kind in QUEUE_PROBLEMS:
+            supply(f"ayder_queues_{kind}", partial(self.queues.monitor.count, kind))
         supply("ayder_queue_bytes", lambda: broker.proposals.queued_bytes)
         supply("ayder_aof_pending_writes", lambda: broker.proposals.queued_blocks)
         supply("ayder_sealed_queue_depth", lambda: broker.proposals.queued_blocks)
@@ -359,6 +362,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
     node.warning_sources.append(node.streams.health.warnings)
+    node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
         node.archive, cleaner.archived_index = archive, archive.reach

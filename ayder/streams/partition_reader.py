@@ -5,6 +5,7 @@ from __future__ import annotations
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.partition import Partition
 from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
 from ayder.streams.merge import Chunk
@@ -31,7 +32,10 @@ class PartitionReader:
 
 
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
-    """Convert the records of a page below ``end_offset`` to a columnar chunk."""
+    """Convert the records of a page below ``end_offset`` to a columnar chunk.
+
+    Redriven copies are marked like erased records, so that no operator counts a record twice.
+    """
     values: list[bytes] = []
     times: list[int] = []
     arrivals: list[int] = []
@@ -43,7 +47,9 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
         found = cached.run.values(first, last)
         if cached.run.flags & HEADERS:
             headers = cached.run.headers(first, last)
-            found = [ERASED if head == ERASED_HEADERS else value for value, head in zip(found, headers, strict=True)]
+            found = [ERASED if head == ERASED_HEADERS and not one else one for one, head in zip(found, headers, strict=True)]
+            for index in redriven_indexes(cached.run, first, last):
+                found[index - first] = ERASED
         values += found
         if keys is not None:
             keys += cached.run.keys(first, last)

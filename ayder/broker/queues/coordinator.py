@@ -6,7 +6,7 @@ the next leader rebuilds it from the replicated state.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from typing import Final
 
@@ -15,6 +15,7 @@ import trio
 from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.queues.health import QueueMonitor
 from ayder.broker.queues.last_attempts import (
     NackPlan,
     NackResult,
@@ -53,6 +54,7 @@ class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels) -> None:
+        self.monitor = QueueMonitor(broker)
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
@@ -69,8 +71,10 @@ class QueueCoordinator:
             dispatcher.forget_records()
 
     async def run(self) -> None:
-        """Run the prefetcher until cancelled."""
-        await self._prefetcher.run()
+        """Run the prefetcher and the monitor until cancelled."""
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self.monitor.run)
+            nursery.start_soon(self._prefetcher.run)
 
     def leadership_changed(self) -> None:
         """Discard all dispatchers, because the term, this node's role or the leader has changed."""
@@ -93,6 +97,12 @@ class QueueCoordinator:
             if settings is None and (queue := self.find(topic, group)) is not None:
                 return queue
             return await self._put(topic, group, settings)
+
+    async def update(self, topic: Topic, group: str, change: Callable[[QueueSettings], QueueSettings]) -> Queue:
+        """Replace a queue's settings with ``change(settings)``, creating the queue if needed. Raises ``AyderError``."""
+        async with self._opening:
+            queue = self.find(topic, group)
+            return await self._put(topic, group, change(DEFAULT_QUEUE_SETTINGS if queue is None else queue.settings))
 
     async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
         limit = self._broker.config.topics.max_groups

@@ -11,6 +11,7 @@ from __future__ import annotations
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.queues.dead_letters import can_dead_letter
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
 from ayder.broker.queues.growth import KeysAcrossGrowth
 from ayder.broker.queues.leased_batch import (
@@ -293,7 +294,7 @@ class Dispatcher:
     def exhausted_prefix(self, number: int, first: int, count: int) -> tuple[int, bool]:
         """Return how many leading records of a range must all, or must all not, be dead-lettered, and which is the case."""
         settings = self.queue.settings
-        if not settings.max_attempts or settings.dead_letter not in self._broker.state.catalogue.by_name:
+        if not can_dead_letter(self._broker, self.queue):
             return count, False
         attempts = self.queue.in_flight[self.topic.partitions[number].uid].attempts_of(first, count)
         return uniform_prefix([one >= settings.max_attempts for one in attempts])

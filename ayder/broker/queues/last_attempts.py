@@ -12,7 +12,14 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
-from ayder.broker.queues.dead_letters import LeasedRecord, build_dead_letters, leased_records, move_to_dead_letter
+from ayder.broker.queues.dead_letters import (
+    LeasedRecord,
+    build_dead_letters,
+    can_dead_letter,
+    dead_letter_topic,
+    leased_records,
+    move_to_dead_letter,
+)
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.leased_batch import erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
@@ -86,7 +93,7 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
 def split_by_last_attempt(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
     """Yield (record range, whether it is on its last attempt), splitting ranges that contain records of both kinds."""
     limit = queue.settings.max_attempts
-    dead_letters_enabled = limit > 0 and queue.settings.dead_letter in broker.state.catalogue.by_name
+    dead_letters_enabled = can_dead_letter(broker, queue)
     for whole in ranges:
         partition, first, count, lease = whole
         records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
@@ -193,7 +200,7 @@ async def plan_nack(
         # Either a lease was lost, or partition ordering requires these records to be redelivered.
         return NackPlan(tuple(ranges))
     found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
-    target = broker.topic(queue.settings.dead_letter) if found.exhausted else topic
+    target = await dead_letter_topic(broker, queue.settings.dead_letter, topic) if found.exhausted else topic
     header_bytes = 0
     for partition, first, count, lease in found.exhausted:
         at = first

@@ -22,6 +22,7 @@ from ayder.http.handlers.consume.commit import (
     position_of,
     require_topic_id,
 )
+from ayder.http.handlers.produce.delay_warnings import first_delay_warning
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, JsonRecord, typed_record
 from ayder.http.handlers.produce.options import idempotency_key_of
 from ayder.http.handlers.produce.submission import choose_partition
@@ -135,6 +136,8 @@ class Plan:
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
     """The reason given by each nack that includes a record on its last attempt, by operation index."""
+    warning: str = ""
+    """Text for the response's ``warning`` field."""
     key_bytes: int = 0
     """Number of bytes that the puts add to the KV store."""
     _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
@@ -241,6 +244,8 @@ class Plan:
         records = self.records.setdefault(uid, [])
         self.operations.append(Append(uid, len(records), body.expected_offset))
         records.append(record)
+        if record.headers and not self.warning:
+            self.warning = first_delay_warning(self.context.broker, topic, number, (record,))
         _, numbers, values = self.values.setdefault(topic.name, (topic, [], []))
         numbers.append(len(self.operations) - 1)
         values.append(record.value)

@@ -22,6 +22,7 @@ from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
 from ayder.http.handlers.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.handlers.consume.commit import group_evictions
+from ayder.http.handlers.produce.delay_warnings import with_warning
 from ayder.http.handlers.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.handlers.write_acks import WriteAck, ack_options
 from ayder.http.messages import Answer, Request, Response, Work
@@ -191,7 +192,8 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
     summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
-    acknowledgement = _Acknowledgement.start(context, ack_options(Query(request.query)), None, summary)
+    ack = with_warning(ack_options(Query(request.query)), plan.warning)
+    acknowledgement = _Acknowledgement.start(context, ack, None, summary)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size))
     return acknowledgement
 

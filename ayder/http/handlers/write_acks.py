@@ -39,6 +39,8 @@ class AckOptions:
     """Whether to add the ack level and replica count to the response."""
     plain: bool
     """True if none of ``ack``, ``timing`` and ``receipt`` was given, so the response has no optional fields."""
+    warning: str = ""
+    """Text for the response's ``warning`` field. Requires ``plain`` to be false."""
 
 
 def ack_options(query: Query) -> AckOptions:
@@ -107,6 +109,8 @@ class WriteAck(Deferred):
             copies = {"copies": consensus.copies(log_index), "voters": len(consensus.voters)}
             position = {"term": self._term_of(log_index), "index": log_index}
             fields += b',"ack":' + msgspec.json.encode(reached | copies | position)
+        if self.ack.warning:
+            fields += b',"warning":' + msgspec.json.encode(self.ack.warning)
         if self.ack.timing:
             fields += b"," + msgspec.json.encode(self._timing())[1:-1]
         self.resolve(Response(200, body[:-1] + fields + b"}"))

@@ -44,7 +44,7 @@ class BodyFormats:
 
         Raises ``AyderError`` (unsupported_media_type) before the body is read.
         """
-        if request.method not in ("POST", "PUT"):
+        if request.method not in ("POST", "PUT", "PATCH"):
             return match
         headers, route = request.headers, match.route
         if route.body is not Body.CONTROL and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:

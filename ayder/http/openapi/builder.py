@@ -266,13 +266,23 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
     ),
+    ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
+        reply="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+    ),
+    ("GET", "/broker/queues"): OperationSpec(
+        reply="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
+        parameters=(
+            *_PAGING, query("topic", text("List only the queues of this topic")),
+            query("problems", integer("1: list only queues that are full, stuck or misconfigured")),
+        ),
+    ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
         parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)),),
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         reply="Redriven", body=settings.RedriveBody, body_required=False,
-        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.STORAGE_DAMAGED),
+        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
     ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(

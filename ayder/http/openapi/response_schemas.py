@@ -84,13 +84,13 @@ _DURABLE: Final = {
 }  # fmt: skip
 _EPOCH: Final = {"epoch": text("Rocket topics only: the epoch within which the offset is valid")}
 _RECEIPT_EXTRAS: Final = {
-    **_EPOCH,
+    **_EPOCH, "warning": text("Present if retention will delete a delayed record before it is due"),
     "ack": _with("Replication details, with `receipt=1` or `ack`", {"type": "object"}),
     **{
         name: integer("With `timing=1`; microseconds")
         for name in ("queue_us", "recv_parse_us", "server_us", "produce_us", "sync_wait_us")
     },
-}
+}  # fmt: skip
 _CAS: Final = integer("Version of the key. It increases with every change and is never reused", minimum=1)
 _REVISION: Final = integer("Revision of the whole KV store, which increases by one with every change", minimum=0)
 _RETRIED: Final = {"duplicate": _boolean("Whether the idempotency key was seen before")}
@@ -138,6 +138,7 @@ _RECORDS_LEFT: Final = {
     "removed": integer("Total number of unacknowledged records that retention removed", minimum=0),
     "oldest_ms": _nullable(integer("Age of the oldest unacknowledged record; null if there is none", minimum=0)),
 }  # fmt: skip
+_ISSUES: Final = {"problems": _list(_fields({"kind": text(choices=("full", "stuck", "misconfigured")), "message": text()}))}
 _QUEUE_SETTINGS: Final = {
     "topic": text(), "group": text(), "order": text(choices=("none", "key", "partition")),
     "max_attempts": _nullable(integer("Null means unlimited", minimum=1)), "dead_letter": _nullable(text("Dead-letter topic")),
@@ -319,18 +320,19 @@ RESPONSES: Final[dict[str, Schema]] = {
         {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0)},
     ),
     "Extended": _fields({**_OK, "extended": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
-    "QueuePut": _fields({**_OK, **_QUEUE_SETTINGS}),
+    "QueuePut": _fields({**_OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),
+    "QueueList": _fields({**_OK, "queues": _list(_fields(_QUEUE_SETTINGS | _RECORDS_LEFT, _ISSUES)), "next_after": _NEXT_AFTER}),
     "Queue": _fields(
         {**_OK, **_QUEUE_SETTINGS, **_RECORDS_LEFT, "records": _list(_fields({
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
         }))},
-        {"workers": _with("For queues ordered by partition: the worker assigned to each partition", _list(_nullable(text())))},
+        {"workers": _with("With partition ordering, the worker of each partition", _list(_nullable(text()))), **_ISSUES},
     ),
     "Redriven": _fields({
         **_OK, "redriven": integer(minimum=0), "looked_at": integer("Number of dead letters examined", minimum=0),
         "more": _boolean("Whether there may be more dead letters that this request did not examine"),
-    }),
+    }, {"next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not moved")}),
     "Purged": _fields({**_OK, "purged": integer("Records", minimum=0)}),
     "QueryResult": _fields(
         {

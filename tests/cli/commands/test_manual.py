@@ -49,7 +49,7 @@ def test_page_names_of_earlier_releases_still_work(release: str, tmp_path: Path,
 
 def test_search_prints_the_page_the_heading_and_context(cli: Cli) -> None:
     said = cli("docs", "--search", "Redrive", "dead", "letters")
-    assert (said.code, said.lines[0]) == (0, "guides/work-queues: Redrive dead letters")
+    assert (said.code, said.lines[0]) == (0, "guides/dead-letters: Redrive dead letters")
     assert "dead letters" in said.lines[1]
 
 

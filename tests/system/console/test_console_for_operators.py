@@ -230,6 +230,24 @@ def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     browser.see("Ready\n3")
 
 
+def test_a_stuck_queue_is_shown_and_one_setting_is_changed(browser: Browser, node: Node) -> None:
+    queue = "/broker/queue/poisoned/eater"
+    node.produce("poisoned", {"value": "bad"})
+    for _ in range(10):
+        (held,) = node.call("POST", f"{queue}/receive")["messages"]
+        node.call("POST", f"{queue}/nack", {"receipts": [held["receipt"]], "delay_ms": 0})
+    sign_in(browser, node)
+    browser.click("nav a", "Queues")
+    browser.click(".notice a", "eater on poisoned")
+    browser.see("This queue is stuck")
+    browser.click("summary", "Settings")
+    node.call("PATCH", queue, {"backoff_ms": [7]})
+    browser.fill("Dead-letter topic", "poisoned.dead")
+    browser.click("button", "Save settings")
+    browser.see("Settings saved.")
+    assert [node.call("GET", queue)[name] for name in ("dead_letter", "backoff_ms")] == ["poisoned.dead", [7]]
+
+
 def test_no_column_is_clipped_on_a_phone(browser: Browser, node: Node) -> None:
     node.produce("phone", {"json": {"a-long-field-name": "x" * 300, "n": 1}, "partition": 0, "key": "k" * 80})
     node.call("POST", "/broker/commit", {"topic": "phone", "group": "readers", "partition": 0, "offset": 0})

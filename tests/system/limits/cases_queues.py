@@ -33,7 +33,7 @@ def leased(api, count, partitions=1):
     return queue, receive(api, queue, count)
 
 
-@case(f"PUT {QUEUE}", group=Range(NAME, 8), attempts=Range(10_000, minimum=1), pauses=Range(100),
+@case(f"PUT {QUEUE}", f"PATCH {QUEUE}", group=Range(NAME, 8), attempts=Range(10_000, minimum=1), pauses=Range(100),
       pause_ms=Range(YEAR_MS, minimum=0), dead_letter=Range(NAME, 8), partitions=OneOf(1, 1024),
       order=OneOf("none", "key", "partition"))  # fmt: skip
 def queue_settings(api, group, attempts, pauses, pause_ms, dead_letter, partitions, order):

@@ -59,7 +59,7 @@ _ARGUMENTS: Final = {
     "produce": ["topic"], "consume": ["topic"], "tail": ["topic"], "query": ["topic"], "import": [], "work": ["topic", "group"],
     "topic show": ["topic"], "topic set": ["topic"], "topic trim": ["topic"], "topic rm": ["topic"],
     "queue show": ["topic", "group"], "queue set": ["topic", "group"], "queue redrive": ["topic", "group"],
-    "queue purge": ["topic", "group"],
+    "queue purge": ["topic", "group"], "queue update": ["topic", "group"], "queue ls": ["topic"],
     "group show": ["group"], "group seek": ["group", "topic"], "group rm": ["group"],
     "kv get": ["key"], "kv put": ["key"], "kv rm": ["key"], "kv ls": ["key"], "kv watch": ["key"], "kv lock": ["key"],
     "schema show": ["schema"], "schema put": ["schema"], "schema check": ["schema"], "schema rm": ["schema"],

@@ -14,6 +14,7 @@ from typing import TypeVar
 import attrs
 import trio
 
+from ayder.broker.group_reader import PartitionGroupReader, hides_records
 from ayder.broker.record_filter import KeySearch
 from ayder.broker.record_reader import Page
 from ayder.broker.rocket import RocketPartition, require_epoch
@@ -120,6 +121,7 @@ class _Reader:
     accept: bytes
     skips: bool
     """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
+    group: str = ""
 
 
 def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -160,6 +162,8 @@ def _read_here(
     committed = None if group is None else groups.get(group, partition.uid)
     accept = request.header(b"accept") or b""
     reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
+    if group and not options.start.startswith("tail:"):  # clients find the last N records by counting offsets
+        reader.group = group
     if group is not None and context.config.topics.group_idle_ms:
         context.node.group_reads(group)
     if accept and wants_stream(accept):
@@ -175,7 +179,7 @@ def _read_here(
     start = _start_in_memory(reader)
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
-        if page is not None and (page.slices or not options.wait_ms):
+        if page is not None and (page.slices or not options.wait_ms) and not hides_records([page], reader.group):
             return _response(reader, start, page)
     return Work(lambda: _fetch(reader))
 
@@ -183,12 +187,13 @@ def _read_here(
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     options, partition, fetcher = reader.options, reader.partition, reader.context.fetcher
+    source = PartitionGroupReader(fetcher, partition, reader.group, start, options.limit, options.max_bytes)
     page = await long_poll(
         reader.context,
         options.wait_ms,
         partition,
-        lambda: fetcher.fetch(partition, start, options.limit, options.max_bytes),
-        lambda deadline: fetcher.wait_for_records(partition, max(start, partition.log_start_offset), deadline),
+        source.read,
+        lambda deadline: fetcher.wait_for_records(partition, max(source.offset, partition.log_start_offset), deadline),
     )
     return await response_of(_response(reader, start, page))
 

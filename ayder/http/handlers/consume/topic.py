@@ -12,6 +12,7 @@ from __future__ import annotations
 import attrs
 import msgspec
 
+from ayder.broker.group_reader import TopicGroupReader, hides_records
 from ayder.broker.rocket import require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
@@ -47,6 +48,7 @@ class _Reader:
     accept: bytes
     start: TopicPosition | None
     """The start position, or ``None`` if it must be resolved from the ``from`` parameter, which may need the disk."""
+    group: str = ""
 
 
 def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -77,7 +79,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
             start = None if options.start else _committed_position(context, topic, cursors, group)
         if group and context.config.topics.group_idle_ms:
             context.node.group_reads(group)
-        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
+        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group))
 
     return read() if options.local else linearizable(context, read)
 
@@ -102,7 +104,7 @@ def _respond(reader: _Reader) -> Response | Work:
         return Work(lambda: _tail(reader))
     if start is not None:
         page = _read_from(reader, start).from_memory(context.fetcher)
-        if page is not None and not (page.is_empty and options.wait_ms):
+        if page is not None and not (page.is_empty and options.wait_ms) and not hides_records(page.parts, reader.group):
             return _page(reader, page)
     return Work(lambda: _fetch(reader))
 
@@ -133,12 +135,13 @@ async def _start(reader: _Reader) -> TopicPosition:
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
+    source = TopicGroupReader(fetcher, partitions, reader.group, start, reader.options.limit, reader.options.max_bytes)
     page = await long_poll(
         reader.context,
         reader.options.wait_ms,
         partitions[0],
-        lambda: _read_from(reader, start).fetch(fetcher),
-        lambda deadline: wait_for_records(fetcher, partitions, start, deadline),
+        source.read,
+        lambda deadline: wait_for_records(fetcher, partitions, source.position, deadline),
     )
     return await response_of(_page(reader, page))
 

@@ -19,6 +19,7 @@ from typing import NamedTuple
 
 import msgspec
 
+from ayder.broker.queues.delays import accepted_headers
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
@@ -255,12 +256,13 @@ def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
     values = [text.encode() for text in headers.values()]
     if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
         return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))
-    return encode_headers(zip(headers, values, strict=True))
+    encoded = encode_headers(zip(headers, values, strict=True))
+    return encode_headers(accepted_headers(zip(headers, values, strict=True))) if b"ayder-" in encoded.lower() else encoded
 
 
 def checked_headers(headers: object, max_headers: int) -> tuple[tuple[str, bytes], ...]:
-    """Return the headers as a tuple. Raise ``AyderError`` if there are too many, or a name or value has an invalid length."""
-    checked: tuple[tuple[str, bytes], ...] = tuple(headers)  # type: ignore[arg-type]
+    """Return the headers to store. Raise ``AyderError`` if there are too many, or a name, value or delay is invalid."""
+    checked = tuple(accepted_headers(headers))  # type: ignore[arg-type]
     if len(checked) > max_headers:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {len(checked)} headers; the maximum is {max_headers}")
     for name, value in checked:

@@ -13,6 +13,7 @@ from typing import cast
 import trio
 
 from ayder.broker.pending_block import AppendWaiter
+from ayder.broker.queues.delays import DELAY_PREFIX
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.formats.csv_numbers import DECIMALS, Decimals
@@ -20,6 +21,7 @@ from ayder.formats.csv_rows import delimiter_of
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_repeatable, with_defaults
+from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, parse_records, split_lines
 from ayder.http.handlers.produce.options import (
     CLOUDEVENTS_BATCH,
@@ -81,7 +83,10 @@ def _submit_record(context: Context, request: Request, head: ProduceHead, topic:
         number = broker.choose_partition(topic, options.key)
     else:
         number = choose_partition(broker, topic, options.partition, options.key, head.idempotency_key)
-    write_ack = RecordAck.start(context, options.ack, topic.write_mode, number)
+    ack = options.ack
+    if head.headers and DELAY_PREFIX in head.headers:
+        ack = with_warning(ack, delay_warning(broker, topic, number, head.headers))
+    write_ack = RecordAck.start(context, ack, topic.write_mode, number)
     if head.idempotency_key:
         run = encode_one(topic.topic_id, number, value, options.key, head.headers, producer_section(head.idempotency_key, value))
         broker.produce_run(topic.partitions[number].uid, run, write_ack)
@@ -196,7 +201,8 @@ class _LinesSubmission(Submission):
             return store_lines(context, self._request, topic, head, lines)
         require_no_epoch(head)
         number = self.first_partition(topic)
-        write_ack = LinesAck.start(context, head.options.ack, topic.write_mode, number)
+        ack = with_warning(head.options.ack, delay_warning(context.broker, topic, number, head.headers))
+        write_ack = LinesAck.start(context, ack, topic.write_mode, number)
         producer = producer_section(head.idempotency_key, self._request.body)
         run = encode_lines(topic.topic_id, number, lines, head, producer)
         context.broker.produce_run(topic.partitions[number].uid, run, write_ack)
@@ -221,12 +227,13 @@ class _LinesSubmission(Submission):
 class _TypedSubmission(Submission):
     """Submits a batch of typed records, grouped by partition."""
 
-    __slots__ = ("_encoded", "_records")
+    __slots__ = ("_encoded", "_records", "_warning")
 
     def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
         super().__init__(context, request, head)
         self._records = with_defaults(context.config, head, records)
         self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
+        self._warning = ""
 
     def respond_typed(self) -> Answer:
         """Submit the batch and return its response. A missing topic is created if it would have every requested partition."""
@@ -248,6 +255,7 @@ class _TypedSubmission(Submission):
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
             self._encoded = topic, choices, runs
+            self._warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
         return self._encoded[2]
 
     def submit(self, topic: Topic) -> Deferred:
@@ -256,7 +264,7 @@ class _TypedSubmission(Submission):
             return store_records(context, self._request, topic, head, self._records)
         require_no_epoch(head)
         encoded = self.encode(topic, self.choices(topic))
-        write_ack = TypedBatchAck.start(context, head.options.ack, topic.write_mode, len(encoded))
+        write_ack = TypedBatchAck.start(context, with_warning(head.options.ack, self._warning), topic.write_mode, len(encoded))
         waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number) for number in encoded]
         runs = [(topic.partitions[number].uid, run) for number, run in encoded.items()]
         context.broker.produce_batch(runs, waiters, producer=producer_section(head.idempotency_key, self._request.body))

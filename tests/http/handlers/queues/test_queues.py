@@ -318,7 +318,9 @@ async def test_expired_leases_also_create_dead_letters(clocks: Clocks) -> None:
 
 
 async def test_a_record_is_redelivered_if_the_dead_letter_topic_is_missing() -> None:
-    async with running() as client:
+    async with running(topics__auto_create=False) as client:
+        for name in ("t", "t.dead"):
+            await client.post("/broker/topics", {"name": name})
         await client.produce("t", b"0")
         await put(client, max_attempts=1, dead_letter="t.dead", backoff_ms=[])
         await client.call("DELETE", "/broker/topics/t.dead", ok=200)
