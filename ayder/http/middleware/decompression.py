@@ -44,7 +44,7 @@ class BodyFormats:
 
         Raises ``AyderError`` (unsupported_media_type) before the body is read.
         """
-        if request.method not in ("POST", "PUT"):
+        if request.method not in ("POST", "PUT", "PATCH"):
             return match
         headers, route = request.headers, match.route
         drops_type = route.body is not Body.CONTROL and route.scope is not None  # a webhook stores it, so a form stays readable

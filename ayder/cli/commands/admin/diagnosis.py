@@ -37,6 +37,7 @@ _PAGES: Final = {
     "token": "renew",
     "certificate": "renew",
     "continuous quer": "stream-processing",
+    "work queue": "queue-problems",
 }
 """Maps a phrase in a node's warning to the manual page that explains it."""
 _SEGMENTS: Final = 4
