@@ -190,11 +190,13 @@ MOVED_NAMES: Final = {
     ("ayder.http.readiness", "ayder.runtime.poller"): "READERS_A_TURN=MAX_CALLBACKS_PER_ITERATION Readiness=Poller",
     ("ayder.http.receipts", "ayder.http.handlers.write_acks"): "Asked=AckOptions answer_at=WriteAck durability_facts=WriteAck",
     ("ayder.http.renewal", "ayder.http.reload.credentials"): "Renewals=CredentialReloader Renewed=Credential",
+    ("ayder.http.reply_schemas", "ayder.http.openapi.json_schema"): "Schema header integer query reference text",
     ("ayder.http.reply_schemas", "ayder.http.openapi.response_schemas"): "REPLIES=RESPONSES",
     ("ayder.http.rocket", "ayder.http.handlers.produce.rocket"): (
         "take_lines=store_lines take_one=store_one take_records=store_records"
     ),
     ("ayder.http.routes", "ayder.http.router"): "Body Match Router Scope",
+    ("ayder.http.schemas", "ayder.http.openapi.json_schema"): "Schema header integer query reference text",
     ("ayder.http.schemas", "ayder.http.openapi.response_schemas"): "REPLIES=RESPONSES",
     ("ayder.http.server", "ayder.http.connection.listener"): "turn_away=reject_client",
     ("ayder.http.specs", "ayder.http.handlers.streams.spec_body"): "decoded=decode_body refusing=spec_errors",

@@ -23,7 +23,8 @@ from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings
 from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
-from ayder.http.openapi.response_schemas import RESPONSES, Schema, header, integer, query, reference, text
+from ayder.http.openapi.json_schema import Schema, header, integer, query, reference, text
+from ayder.http.openapi.response_schemas import RESPONSES
 from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.http.openapi.response_schemas import integer, query, text
+from ayder.http.openapi.json_schema import integer, query, text
 
 __all__ = ["EXPORT_QUERY", "KEY_FILTER"]
 

@@ -4,17 +4,9 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.http.openapi.response_schemas import Schema, integer, text
+from ayder.http.openapi.json_schema import fields, integer, nullable, text
 
 __all__ = ["WEBHOOK_RESPONSES"]
-
-
-def _object(properties: Schema) -> Schema:
-    return {"type": "object", "properties": properties, "required": list(properties)}
-
-
-def _or_null(schema: Schema) -> Schema:
-    return {**schema, "type": [schema["type"], "null"]}
 
 
 _DELIVERY: Final = {
@@ -24,8 +16,8 @@ _DELIVERY: Final = {
     ),
     "delivered": integer("Requests that got a 2xx response since this node started", minimum=0),
     "failed": integer("Other requests since this node started", minimum=0),
-    "last_status": _or_null(integer("Status code of the latest request, if it got a response")),
-    "last_error": _or_null(text("Why the latest request failed, or why the queue cannot be read")),
+    "last_status": nullable(integer("Status code of the latest request, if it got a response")),
+    "last_error": nullable(text("Why the latest request failed, or why the queue cannot be read")),
 }
 _INBOUND: Final = {
     "name": text("Name of the hook in its URL"),
@@ -34,7 +26,7 @@ _INBOUND: Final = {
     "stored": integer("Events stored since this node started", minimum=0),
     "duplicates": integer("Events whose delivery id was already known", minimum=0),
     "rejected": {"type": "object", "additionalProperties": integer(minimum=0), "description": "Error responses by reason"},
-    "error": _or_null(text("Why the hook cannot store events")),
+    "error": nullable(text("Why the hook cannot store events")),
 }
 _OUTBOUND: Final = {
     "topic": text(),
@@ -46,13 +38,13 @@ _OUTBOUND: Final = {
 }
 
 WEBHOOK_RESPONSES: Final = {
-    "WebhookDelivery": _object(_DELIVERY),
-    "Webhooks": _object(
+    "WebhookDelivery": fields(_DELIVERY),
+    "Webhooks": fields(
         {
             "ok": {"type": "boolean", "const": True},
             "node_id": text("The node whose counts these are"),
-            "in": {"type": "array", "items": _object(_INBOUND)},
-            "out": {"type": "array", "items": _object(_OUTBOUND)},
+            "in": {"type": "array", "items": fields(_INBOUND)},
+            "out": {"type": "array", "items": fields(_OUTBOUND)},
         }
     ),
 }

@@ -1,0 +1,84 @@
+"""Builders of JSON Schemas (2020-12) and OpenAPI parameters."""
+
+from __future__ import annotations
+
+from typing import Any, Final
+
+__all__ = [
+    "INT64_MAX",
+    "OK",
+    "Schema",
+    "array",
+    "boolean",
+    "described",
+    "fields",
+    "header",
+    "integer",
+    "nullable",
+    "query",
+    "reference",
+    "text",
+]
+
+Schema = dict[str, Any]
+INT64_MAX: Final = (1 << 63) - 1
+
+
+def integer(description: str = "", *, minimum: int | None = None, maximum: int | None = None) -> Schema:
+    """Return the schema of a 64-bit integer."""
+    limits = {"minimum": minimum, "maximum": maximum}
+    return described(description, {"type": "integer", "format": "int64", **{k: v for k, v in limits.items() if v is not None}})
+
+
+def text(description: str = "", *, choices: tuple[str, ...] = ()) -> Schema:
+    """Return the schema of a string, optionally restricted to ``choices``."""
+    return described(description, {"type": "string", "enum": list(choices)} if choices else {"type": "string"})
+
+
+def described(description: str, schema: Schema) -> Schema:
+    """Return ``schema`` with a description, unless that is empty."""
+    return {**schema, "description": description} if description else schema
+
+
+def boolean(description: str = "") -> Schema:
+    """Return the schema of a boolean."""
+    return described(description, {"type": "boolean"})
+
+
+def nullable(schema: Schema) -> Schema:
+    """Return a schema that also accepts null."""
+    return {**schema, "type": [schema["type"], "null"]}
+
+
+def array(items: Schema) -> Schema:
+    """Return the schema of an array."""
+    return {"type": "array", "items": items}
+
+
+def fields(required: dict[str, Schema], optional: dict[str, Schema] | None = None) -> Schema:
+    """Return the schema of an object with these properties."""
+    return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
+
+
+def reference(name: str) -> Schema:
+    """Return a reference to a schema in the document's components."""
+    return {"$ref": f"#/components/schemas/{name}"}
+
+
+def query(name: str, schema: Schema) -> Schema:
+    """Return an optional query parameter, which takes its description from ``schema``."""
+    return _parameter("query", name, schema)
+
+
+def header(name: str, schema: Schema) -> Schema:
+    """Return an optional request header, which takes its description from ``schema``."""
+    return _parameter("header", name, schema)
+
+
+def _parameter(place: str, name: str, schema: Schema) -> Schema:
+    described = {"description": schema["description"]} if "description" in schema else {}
+    plain = {key: value for key, value in schema.items() if key != "description"}
+    return {"name": name, "in": place, "required": False, **described, "schema": plain}
+
+
+OK: Final = {"ok": {"type": "boolean", "const": True}}
