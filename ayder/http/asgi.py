@@ -114,6 +114,8 @@ class AsgiLaunch:
         self._worker: trio.CancelScope | None = None
         self.server: ServerState | None = None
         self.clients: ClientCounter | None = None
+        self.certificate = ""
+        """The file given to hypercorn with ``--certfile``, if any."""
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         if scope["type"] == "lifespan":
@@ -418,13 +420,15 @@ def _expected_causes(error: Exception) -> list[Exception]:
     return [error] if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == "ayder" else []
 
 
-async def _worker_serve(app: Any, *arguments: Any, **kwargs: Any) -> None:
+async def _worker_serve(app: Any, config: Any, *arguments: Any, **kwargs: Any) -> None:
     """Wrap hypercorn's ``worker_serve``, which the ``hypercorn`` command calls, to add signal handling and an exit status."""
-    serve = partial(hypercorn_worker_serve, app, *arguments, **kwargs)
+    serve = partial(hypercorn_worker_serve, app, config, *arguments, **kwargs)
     launch = getattr(app, "app", None)
     if not isinstance(launch, AsgiLaunch):
         await serve()
-    elif kwargs.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
+        return
+    launch.certificate = config.certfile or ""
+    if kwargs.get("shutdown_trigger") is None and threading.current_thread() is threading.main_thread():
         # Only --workers 0 preserves the exit status, and in that mode hypercorn does not handle signals on Trio.
         with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals:
             await launch.run_worker(partial(serve, shutdown_trigger=partial(anext, signals)))
@@ -476,6 +480,7 @@ async def _open_real_node() -> AsyncIterator[tuple[RunningNode, HttpConfig]]:
         if multiprocessing.parent_process() is not None:  # hypercorn's parent process discards its workers' exit status
             logger.warning("hypercorn exits with status 0 if this node fails: pass --workers 0, or restart it on every exit")
         served = ServedNode(node)
+        served.application.forwarder.own_certificate = app.certificate or config.http.tls_certificate
         nursery.start_soon(served.run)  # hypercorn manages the HTTPS certificate, so it is not reloaded here
         nursery.start_soon(freeze_survivors)
         yield served, config.http

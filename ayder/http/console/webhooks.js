@@ -23,7 +23,7 @@ export async function webhooksView({ page, signal }) {
       { title: "Scheme", of: ({ scheme }) => scheme },
       number("Stored", "stored"),
       number("Duplicates", "duplicates"),
-      { title: "Rejected", of: rejections },
+      { title: "Errors", of: rejections },
       { title: "Error", kind: "long", of: ({ error }) => error ?? "–" },
     ],
     { key: ({ name }) => name, empty: "No inbound webhooks. Add them to webhooks.in in the settings." },

@@ -76,13 +76,16 @@ class Forwarder:
     """
 
     def __init__(self, config: Config, poller: Poller, leader_host: Callable[[], str] = str) -> None:
+        self.own_certificate = config.http.tls_certificate
+        """The file with this node's HTTPS certificate chain, whose issuers are trusted to have signed the leader's."""
         self._leader_host = leader_host
         self._config = config
         self._poller = poller
         self._limit = max(MAX_FORWARDED_REQUESTS, config.http.max_connections)
         node_id = config.raft.node_id
         self._own_lines = b"%b\r\n%b: %b\r\n" % (via_entry(node_id), _FORWARDED_BY, node_id.encode())
-        self._pools: dict[str, ConnectionPool] = {}
+        self._pools: dict[tuple[str, bool], ConnectionPool] = {}
+        """The pools by URL. Requests that wait for records have their own, so that writes never queue behind them."""
         self._has_pools = trio.Event()
         self._calls: dict[bool, set[_Call]] = {False: set(), True: set()}
         """The requests in progress, by whether they wait for records."""
@@ -111,8 +114,9 @@ class Forwarder:
         """
         template = self._config.cluster.forward_url
         url = template.replace("{host}", self._leader_host()) if template else leader_url
-        pool = self._pools[url] if url in self._pools else self._add_pool(url)
-        call = _Call(leader_url, request, self._calls[_waits(request)], is_exclusive=True)
+        waits = _waits(request)
+        pool = self._pools[url, waits] if (url, waits) in self._pools else self._add_pool(url, waits)
+        call = _Call(leader_url, request, self._calls[waits], is_exclusive=True)
         call.deadline = trio.current_time() + time_limit_s(self._config.http, request) + _GRACE_S
         if len(call.peers) >= self._limit:
             raise AyderError(
@@ -136,15 +140,15 @@ class Forwarder:
         # HEAD is sent as GET, because this node's server computes Content-Length from the body.
         return pool.head("GET" if request.method == "HEAD" else request.method, target, b"".join(lines), len(request.body))
 
-    def _add_pool(self, url: str) -> ConnectionPool:
+    def _add_pool(self, url: str, waits: bool) -> ConnectionPool:
         max_idle_s = self._config.http.idle_timeout_ms / 2000  # the leader is assumed to have the same setting
         pool = ConnectionPool(url, self._tls_context, self._poller, connect_timeout_s=_CONNECT_S, max_idle_s=max_idle_s)
-        self._pools[url] = pool
+        self._pools[url, waits] = pool
         self._has_pools.set()
         return pool
 
     def _tls_context(self) -> ssl.SSLContext:
-        return client_context(self._config.cluster.tls_ca, self._config.http.tls_certificate)
+        return client_context(self._config.cluster.tls_ca, self.own_certificate)
 
     def leader_changed(self, leader_url: str | None) -> None:
         """Stop waiting for reads and event streams from any node but the new leader, because that node may be frozen or cut off.

@@ -455,7 +455,8 @@ def _path(route: Route) -> str:
 
 def _operation(route: Route, entry: OperationSpec, body_schema: Schema | None) -> Schema:
     names = re.findall(r"\{([a-z_]+)\*?\}", route.template)
-    path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": "string"}} for name in names]
+    kinds = {name: "integer" if name == "partition" else "string" for name in names}
+    path_parameters = [{"name": name, "in": "path", "required": True, "schema": {"type": kinds[name]}} for name in names]
     operation: Schema = {
         "operationId": route.handler.__name__,
         "summary": route.summary,
@@ -473,6 +474,14 @@ def _operation(route: Route, entry: OperationSpec, body_schema: Schema | None) -
     return operation
 
 
+def _success(entry: OperationSpec) -> Schema:
+    """Describe a 200 response. Alternatives to JSON are only named, or generated clients would not know the response's type."""
+    if not entry.reply:
+        return {"description": "Success", "content": {kind: {} for kind in entry.other_replies}}
+    others = f". With an Accept header, also available as {', '.join(entry.other_replies)}" if entry.other_replies else ""
+    return {"description": f"Success{others}", "content": {_JSON: {"schema": reference(entry.reply)}}}
+
+
 def _responses(route: Route, entry: OperationSpec) -> Schema:
     errors = {*_SERVER_ERRORS, *entry.errors}
     if route.method != "GET" or route.body is Body.PRODUCE:
@@ -487,10 +496,7 @@ def _responses(route: Route, entry: OperationSpec) -> Schema:
             by_status.setdefault(STATUS[code], []).append(code.wire)
     responses: Schema = {}
     if entry.reply or entry.other_replies:
-        content: Schema = {kind: {} for kind in entry.other_replies}
-        if entry.reply:
-            content = {_JSON: {"schema": reference(entry.reply)}, **content}
-        responses["200"] = {"description": "Success", "content": content}
+        responses["200"] = _success(entry)
     if entry.not_modified:
         responses["304"] = {"description": "Not modified"}
     for status, codes in sorted(by_status.items()):

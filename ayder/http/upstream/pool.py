@@ -24,6 +24,8 @@ from ayder.runtime.tls import TlsSocket
 
 __all__ = ["ConnectionPool", "UpstreamError"]
 
+_MAX_CONNECTING: Final = 32
+"""Maximum number of connections being opened. Thousands at once would stall the event loop until they all timed out."""
 _MAX_PIPELINED: Final = 16
 """The default of ``http.max_pipelined_requests``."""
 _MAX_PIPELINED_BYTES: Final = 16 << 10
@@ -54,6 +56,7 @@ class ConnectionPool:
         self._poller = poller
         self._connect_timeout_s = connect_timeout_s
         self._max_idle_s = max_idle_s
+        self._connecting = trio.CapacityLimiter(_MAX_CONNECTING)
         self._open: set[Connection] = set()
         self._idle: dict[Connection, float] = {}
         """The time at which each idle connection expires, earliest first."""
@@ -95,7 +98,10 @@ class ConnectionPool:
     async def start(self, head: bytes, body: bytes, max_buffered: int) -> Exchange:
         """Send a request. The caller sets the deadline, and must read or abort the exchange. Raises ``UpstreamError``."""
         await trio.lowlevel.checkpoint_if_cancelled()
-        connection = self._take_idle() or await self._connect()
+        connection = self._take_idle()
+        if connection is None:
+            async with self._connecting:
+                connection = self._take_idle() or await self._connect()
         return await connection.send(head, body, max_buffered)
 
     async def request(

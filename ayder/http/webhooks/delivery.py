@@ -184,7 +184,7 @@ class Delivery:
         """Acknowledge, nack or release a record. ``result`` is ``None`` if its request was cancelled or never started."""
         queues, queue, held = self._node.queues, lease.queue, lease.event.range
         if result is not None and not result.error:
-            self._succeeded(result)
+            self._succeeded(lease, result)
             await submit_and_wait(queues.dispatcher(queue, lease.topic), [QueueOp(QueueOpKind.ACK, *held, 0)])
         elif result is not None and self._failed(lease, result):
             delay_ms = int(result.retry_after_s * 1000) or BACKOFF_MS
@@ -192,11 +192,12 @@ class Delivery:
         else:
             await queues.release(queue, lease.topic, [held])
 
-    def _succeeded(self, result: Result) -> None:
+    def _succeeded(self, lease: _Lease, result: Result) -> None:
         if self.health.is_down:
             logger.info("a webhook receiver has recovered", extra=self._labels)
         self._counts["delivered"] += 1
-        self.health.succeeded(result)
+        self.problem = ""
+        self.health.succeeded(result, lease.event.webhook_id)
 
     def _failed(self, lease: _Lease, result: Result) -> bool:
         """Record a failure, and return whether it uses an attempt."""

@@ -1,7 +1,8 @@
 """A circuit breaker that decides when a receiver is called, and whether a failure uses one of the record's attempts.
 
 A failure uses an attempt if the record may be its cause. It does not if the request never reached the receiver, if the receiver
-asked for a pause, or if the receiver is down. Times are seconds on any monotonic clock.
+asked for a pause, or if the receiver is unavailable or down. A record that fails again after another one has succeeded is taken
+to be the cause, whatever the status, and says nothing about the receiver. Times are seconds on any monotonic clock.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ MAX_RETRY_AFTER_S: Final = 3600
 _OUTAGE_FAILURES: Final = 10
 _FIRST_PAUSE_S: Final = 1.0
 _MAX_PAUSE_S: Final = 30.0
-_PROBE_DEPTHS: Final = 11
-"""Number of probes after which the probe depth, which doubles each time, starts again from 1."""
+_PROBE_DEPTHS: Final = (1, 8, 64, 1024)
+_MAX_SUSPECTS: Final = 10_000
 _UNAVAILABLE: Final = (None, 502, 503, 504)
 
 
@@ -49,6 +50,9 @@ class ReceiverHealth:
         self._failed_records: set[bytes] = set()
         """The ids of the first few records among the consecutive failures."""
         self._probes = 0
+        self._successes = 0
+        self._suspects: dict[bytes, int] = {}
+        """For each record that has failed, the value of ``_successes`` at its first failure."""
 
     @property
     def is_down(self) -> bool:
@@ -61,25 +65,36 @@ class ReceiverHealth:
 
         It varies, or a few records that the receiver always rejects would look like an outage and block the queue forever.
         """
-        return 1 << (self._probes % _PROBE_DEPTHS) if self.last is not None and self.last.sent else 1
+        return _PROBE_DEPTHS[self._probes % len(_PROBE_DEPTHS)] if self.last is not None and self.last.sent else 1
 
-    def succeeded(self, result: Result) -> None:
+    def succeeded(self, result: Result, record_id: bytes = b"") -> None:
         """Record a 2xx response."""
+        self._successes += 1
+        self._suspects.pop(record_id, None)
         self.last, self.failures, self._probes = result, 0, 0
         self._failed_records.clear()
 
     def failed(self, result: Result, record_id: bytes, now: float, *, is_probe: bool) -> bool:
         """Record a failure, and return whether it uses one of the record's attempts."""
         self.last = result
+        self.is_gone = self.is_gone or result.status == 410
+        may_be_record = result.sent and not (result.asks_for_pause or self.is_gone)
+        if may_be_record and self._is_known_to_fail(record_id) and not self.is_down:
+            return True
         self.failures += 1
         self._probes += is_probe
-        self.is_gone = self.is_gone or result.status == 410
         if len(self._failed_records) < _OUTAGE_FAILURES:
             self._failed_records.add(record_id)
         # Repeated rejections of the same few records are more likely caused by those records than by an outage.
         is_outage = self.is_down and (result.status in _UNAVAILABLE or len(self._failed_records) >= _OUTAGE_FAILURES)
-        uses_attempt = result.sent and not (is_outage or result.asks_for_pause or self.is_gone)
+        uses_attempt = may_be_record and not is_outage and result.status not in (502, 503)
         if self.is_down or not uses_attempt:
-            pause = min(_FIRST_PAUSE_S * 2 ** min(self._probes, _PROBE_DEPTHS), _MAX_PAUSE_S)
+            pause = min(_FIRST_PAUSE_S * 2 ** min(self._probes, 8), _MAX_PAUSE_S)
             self.paused_until = max(self.paused_until, now + max(pause, result.retry_after_s))
         return uses_attempt
+
+    def _is_known_to_fail(self, record_id: bytes) -> bool:
+        """Remember a failed record, and return whether another one has succeeded since it first failed."""
+        if len(self._suspects) >= _MAX_SUSPECTS and record_id not in self._suspects:
+            del self._suspects[next(iter(self._suspects))]
+        return self._suspects.setdefault(record_id, self._successes) < self._successes

@@ -95,6 +95,7 @@ async def test_responses_match_their_schemas() -> None:
     found, components = operations(doc), doc["components"]["schemas"]
     calls: list[tuple[str, str, str, Any]] = [
         ("POST", "/broker/topics", "/broker/topics", {"name": "t", "partitions": 1}),
+        ("GET", "/broker/webhooks", "/broker/webhooks", b""),
         ("POST", "/tickets", "/tickets", {"url": "/broker/topics/t/records"}),
         ("POST", "/broker/topics/{topic}/produce", "/broker/topics/t/produce?timing=1&receipt=1", b"1"),
         ("POST", "/broker/topics/{topic}/produce-ndjson", "/broker/topics/t/produce-ndjson", b"2\n3"),
@@ -191,6 +192,7 @@ async def test_responses_match_their_schemas() -> None:
     }
     elsewhere = {("POST", "/ha/membership/{change}"), ("POST", "/admin/snapshot")}
     elsewhere |= {("POST", "/broker/erase"), ("GET", "/broker/erase/{id}")}
+    elsewhere |= {("POST", "/hooks/{name}"), ("POST", "/hooks/{name}/{secret}")}
     assert with_json - described == elsewhere, (
-        "refused here: see tests/http/handlers/admin/test_cluster.py, test_backup.py, test_erase.py"
+        "refused here: see tests/http/handlers/admin/test_cluster.py, test_backup.py, test_erase.py and tests/http/webhooks"
     )

@@ -78,7 +78,7 @@ async def test_a_read_is_rejected_if_it_would_return_other_records_than_requeste
 async def test_a_request_without_a_token_to_a_new_node_is_told_the_default_token() -> None:
     async with running() as client:
         refused = await client.holding("").get("/broker/topics", ok=401)
-        assert refused["message"].endswith("'Authorization: Bearer TOKEN'; this node accepts the token 'dev' from localhost")
+        assert refused["message"].endswith("Basic password; this node accepts the token 'dev' from localhost")
     async with running(scoped_tokens()) as client:  # with configured tokens, every client gets the same generic message
         refused = await client.holding("").get("/broker/topics", ok=401)
-        assert refused["message"].endswith("'Authorization: Bearer TOKEN'")
+        assert refused["message"].endswith("Basic password")

@@ -240,7 +240,7 @@ def test_retry_after_is_parsed_and_capped(value, seconds):
 
 def test_pauses_grow_during_an_outage():
     health, pauses = ReceiverHealth(), []
-    assert [health.failed(Result(502, "failed"), b"%d" % n, 0, is_probe=False) for n in range(10)] == [True] * 9 + [False]
+    assert [health.failed(Result(504, "failed"), b"%d" % n, 0, is_probe=False) for n in range(10)] == [True] * 9 + [False]
     for _ in range(6):
         pauses.append(health.paused_until)
         assert not health.failed(Result(502, "failed"), b"0", 0, is_probe=True)
@@ -293,3 +293,20 @@ async def test_https_receivers_are_verified(tmp_path, out, monkeypatch, short_pa
         assert receiver.calls == []
         trusted.append(str(tmp_path / "ca.pem"))
         await drained(node)
+
+
+@pytest.mark.parametrize("status", [502, 503])
+def test_an_unavailable_receiver_uses_no_attempts_unless_other_records_succeed(status):
+    health = ReceiverHealth()
+    assert not any(health.failed(Result(status, "failed"), b"only", 0, is_probe=False) for _ in range(30)) and health.is_down
+    health.succeeded(Result(200), b"other")
+    assert health.failed(Result(status, "failed"), b"only", 0, is_probe=False)
+
+
+def test_retries_of_bad_records_do_not_make_a_healthy_receiver_look_down():
+    health, bad = ReceiverHealth(), [b"%d" % number for number in range(30)]
+    for record in bad:
+        health.failed(Result(500, "failed"), record, 0, is_probe=False)
+        health.succeeded(Result(200), b"good")
+    assert all(health.failed(Result(500, "failed"), record, 0, is_probe=False) for record in bad * 3)
+    assert not health.is_down and health.paused_until == 0
