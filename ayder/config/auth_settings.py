@@ -1,4 +1,4 @@
-"""The ``[auth]`` section of the settings. Only the SHA-256 of a token is kept."""
+"""The ``[auth]`` and ``[sqs]`` sections of the settings. They hold a token's SHA-256 and a secret key's path, never a secret."""
 
 import re
 
@@ -7,7 +7,7 @@ import attrs
 from ayder.config.declaration import not_empty, path_prefixes, setting
 from ayder.config.misplaced_tokens import shown_scope
 
-__all__ = ["SCOPE", "AuthConfig", "TokenConfig"]
+__all__ = ["SCOPE", "AccessKeyConfig", "AuthConfig", "SqsConfig", "TokenConfig"]
 
 SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
 _SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
@@ -64,3 +64,37 @@ class AuthConfig:
     )
     insecure_dev: bool = setting(False, "accept the token `dev`, with full access, from any address")
     rate_limits: bool = setting(True, "enforce the tokens' rate limits")
+
+
+def _access_key_id(value: str) -> str | None:
+    return None if re.fullmatch(r"[A-Za-z0-9._-]{1,128}", value) else "must be 1 to 128 letters, digits, '.', '_' or '-'"
+
+
+@attrs.frozen(kw_only=True)
+class AccessKeyConfig:
+    """An access key for SQS clients, with its scopes and rate limits."""
+
+    access_key_id: str = setting(attrs.NOTHING, "the client's `AWS_ACCESS_KEY_ID`, which is not secret", check=_access_key_id)
+    secret_file: str = setting(attrs.NOTHING, "file that holds the client's `AWS_SECRET_ACCESS_KEY`", check=not_empty)
+    scopes: tuple[str, ...] = setting(("*",), "scopes granted, as for a token; a queue's name is its topic's name", check=_scopes)
+    requests_per_second: int | None = setting(None, "sustained request rate; omit for no limit", check=_limit)
+    burst: int | None = setting(None, "maximum burst of requests; defaults to `requests_per_second`", check=_limit)
+    daily: int | None = setting(None, "maximum requests per UTC day; omit for no limit", check=_limit)
+
+
+def _unique_keys(keys: tuple[AccessKeyConfig, ...]) -> str | None:
+    return "two entries have the same access_key_id" if len({key.access_key_id for key in keys}) < len(keys) else None
+
+
+@attrs.frozen(kw_only=True)
+class SqsConfig:
+    """Access to the Amazon SQS protocol.
+
+    Tokens cannot be used for it, because verifying an AWS signature needs the secret itself and not only its hash.
+    """
+
+    credentials: tuple[AccessKeyConfig, ...] = setting(
+        (),
+        "accepted access keys, one table each, with access_key_id, secret_file, scopes and limits; reloaded like tokens",
+        check=_unique_keys,
+    )

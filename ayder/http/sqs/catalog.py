@@ -1,0 +1,156 @@
+"""Finds SQS queues, and stores the attributes that have no equivalent in a topic or its queue.
+
+An SQS queue exists if its topic, the queue of the group ``sqs`` and its ``Metadata`` all exist. The metadata is one key in an
+internal KV namespace, so it is replicated, backed up and archived. Retention and the redrive policy are not copied into it:
+they are read from the topic and the queue, so that both APIs always agree.
+"""
+
+from __future__ import annotations
+
+import re
+from typing import Final
+
+import msgspec
+
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.auth import Principal
+from ayder.http.context import Context
+from ayder.http.messages import Request
+from ayder.http.middleware.forwarding import client_host
+from ayder.http.sqs.errors import no_such_queue
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
+from ayder.model.commands import KV_DELETE, KV_PUT
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = [
+    "ACCOUNT", "DEDUPLICATION_ENTRIES", "DEDUPLICATION_MS", "GROUP", "MAX_MESSAGE_BYTES", "QUEUE_NAME", "Call", "Metadata",
+    "SqsQueue", "created_by_sqs", "delete_metadata", "find_queue", "message_id_format", "store_metadata",
+]  # fmt: skip
+
+GROUP: Final = "sqs"
+ACCOUNT: Final = "123456789012"
+"""The account id in queue URLs and ARNs. It is the placeholder that the AWS documentation uses."""
+QUEUE_NAME: Final = re.compile(r"(?=.{1,80}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.fifo)?")
+MAX_MESSAGE_BYTES: Final = 1 << 20
+DEDUPLICATION_MS: Final = 5 * 60_000
+DEDUPLICATION_ENTRIES: Final = 1_000_003
+"""Enough for five minutes at 3,300 sends per second. The unusual value also marks the topic: see ``created_by_sqs``."""
+_PREFIX: Final = namespace_prefix("_sqs")
+
+
+class Metadata(msgspec.Struct):
+    """The stored attributes and tags of a queue. This is a stored format: do not rename fields, and give new ones a default."""
+
+    topic_id: int
+    """Distinguishes the topic from an earlier one of the same name that was deleted through the native API."""
+    created_s: int
+    modified_s: int
+    delay_s: int = 0
+    max_message_bytes: int = MAX_MESSAGE_BYTES
+    wait_s: int = 0
+    visibility_s: int = 30
+    content_deduplication: bool = False
+    deduplication_scope: str = "queue"
+    throughput_limit: str = "perQueue"
+    tags: dict[str, str] = {}
+
+
+_decode_metadata = msgspec.json.Decoder(Metadata).decode
+
+
+class SqsQueue(msgspec.Struct):
+    topic: Topic
+    queue: Queue
+    metadata: Metadata
+    is_fifo: bool
+
+
+class Call(msgspec.Struct):
+    """An authenticated SQS request."""
+
+    context: Context
+    request: Request
+    principal: Principal
+    region: str
+    body_hash: bytes
+
+    def queue(self, url: str, action: str) -> SqsQueue:
+        """Return the queue that a URL or name refers to, if the caller may perform ``action`` on it. Raises ``AyderError``.
+
+        Only the last path segment is read, so a URL from another node, a load balancer or Amazon works too.
+        """
+        name = url.rstrip("/").rpartition("/")[2]
+        self.principal.require(action, name[:128])
+        found = find_queue(self.context, name)
+        if found is None:
+            raise no_such_queue()
+        return found
+
+    def url_of(self, name: str) -> str:
+        """Return a queue's URL at the address that the client called."""
+        default = b"https" if self.context.config.http.tls_certificate else b"http"
+        scheme = "https" if self.request.headers.get(b"x-forwarded-proto", default).startswith(b"https") else "http"
+        return f"{scheme}://{client_host(self.request).decode('latin-1')}/{ACCOUNT}/{name}"
+
+    def arn_of(self, name: str) -> str:
+        """Return a queue's ARN in the region that the client signed for."""
+        return f"arn:aws:sqs:{self.region}:{ACCOUNT}:{name}"
+
+
+def find_queue(context: Context, name: str) -> SqsQueue | None:
+    """Return the SQS queue with this name, or ``None``. Raises ``AyderError`` if the KV store is damaged."""
+    topic = context.broker.state.catalogue.by_name.get(name)
+    queue = None if topic is None else context.queues.find(topic, GROUP)
+    if topic is None or queue is None:
+        return None
+    store, key = context.kv.store, _PREFIX + name.encode()
+    try:
+        entry = store.get(key)
+    except KvDamaged as damage:
+        store.report(damage)
+        entry = None
+    if entry is None:
+        if store.damage:
+            raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the queue's attributes, is being rebuilt; retry")
+        return None
+    metadata = _decode_metadata(entry.value)
+    return SqsQueue(topic, queue, metadata, name.endswith(".fifo")) if metadata.topic_id == topic.topic_id else None
+
+
+def created_by_sqs(topic: Topic) -> bool:
+    """Return whether ``CreateQueue`` created this topic. SQS operations never reconfigure or delete any other topic.
+
+    The idempotency window serves as the mark because it is set atomically with the topic's creation and never changes. A flag in
+    the metadata would be missing if the leader failed between the two writes.
+    """
+    return (topic.idempotency_window_entries, topic.idempotency_window_ms) == (DEDUPLICATION_ENTRIES, DEDUPLICATION_MS)
+
+
+def message_id_format(context: Context, topic: Topic) -> str:
+    """Return a format string that turns (partition, offset) into a message id, which has the form of a version 4 UUID.
+
+    The id is derived, not stored, so a retried send gets the same id and records written through the native API have one too.
+    """
+    identity = topic.identity(context.broker.store.cluster_id)
+    return f"{identity[:8]}-{identity[8:12]}-4{identity[12:15]}-8%03x-%012x"
+
+
+async def store_metadata(context: Context, name: str, metadata: Metadata) -> None:
+    """Write a queue's metadata and wait until it is applied. Raises ``AyderError``."""
+    body = encode_put(_PREFIX + name.encode(), msgspec.json.encode(metadata), ANY_VERSION, 0)
+    context.kv.check_capacity(len(body))
+    await _execute(context, KV_PUT, body)
+
+
+async def delete_metadata(context: Context, name: str) -> None:
+    """Delete a queue's metadata and wait until that is applied. Raises ``AyderError``."""
+    await _execute(context, KV_DELETE, encode_delete(_PREFIX + name.encode(), ANY_VERSION))
+
+
+async def _execute(context: Context, tag: int, body: bytes) -> None:
+    waiter = CommandWaiter(context.broker.clock_ns() + context.config.http.default_produce_timeout_ms * 1_000_000)
+    context.broker.submit(tag, body, waiter)
+    await waiter.result()

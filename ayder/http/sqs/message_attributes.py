@@ -1,0 +1,164 @@
+"""Converts message attributes to and from record headers, and computes their checksum.
+
+The attribute ``Color`` is stored as the header ``sqs.Color`` with the value ``TYPE:VALUE``, such as ``String:red``. The prefix
+keeps a sender from setting the headers that control delivery. This is a stored format.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from typing import Final
+from urllib.parse import quote, unquote
+
+from ayder.http.sqs.errors import SqsError
+from ayder.http.sqs.requests import AttributeValue
+
+__all__ = [
+    "DEDUPLICATION_ID", "TRACE_HEADER", "as_text", "attribute_bytes", "attribute_headers", "attributes_md5",
+    "has_invalid_characters", "selected_attributes", "trace_header",
+]  # fmt: skip
+
+DEDUPLICATION_ID: Final = "sqs-deduplication-id"
+TRACE_HEADER: Final = "sqs-trace-header"
+_PREFIX: Final = "sqs."
+_MAX_ATTRIBUTES: Final = 10
+_MAX_NAME: Final = 255 - len(_PREFIX)
+_MAX_HEADER_BYTES: Final = 0xFFFF
+_NAME_CHARACTERS: Final = re.compile(r"[A-Za-z0-9_.-]+")
+_RESERVED_NAME: Final = re.compile(r"^(aws\.|amazon\.|\.)|\.\.|\.$", re.IGNORECASE)
+_TYPE: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?")
+_NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
+_CONTROL_CHARACTERS: Final = bytes(set(range(0x20)) - set(b"\t\n\r"))
+
+Attributes = Mapping[str, AttributeValue]
+
+
+def has_invalid_characters(text: bytes) -> bool:
+    """Return whether valid UTF-8 has a character that SQS forbids: U+FFFE, U+FFFF, or a control other than tab, LF or CR."""
+    if len(text.translate(None, _CONTROL_CHARACTERS)) < len(text):
+        return True
+    return not text.isascii() and (b"\xef\xbf\xbe" in text or b"\xef\xbf\xbf" in text)
+
+
+def as_text(data: bytes) -> str | None:
+    """Return ``data`` as a string, or ``None`` if SQS does not allow it as text."""
+    try:
+        return None if has_invalid_characters(data) else data.decode()
+    except UnicodeDecodeError:
+        return None
+
+
+def _value(attribute: AttributeValue) -> bytes:
+    return attribute.binary_value or (attribute.string_value or "").encode()
+
+
+def attribute_bytes(attributes: Attributes) -> int:
+    """Return the size that attributes add to a message."""
+    return sum(len(name) + len(one.data_type.encode()) + len(_value(one)) for name, one in attributes.items())
+
+
+def attributes_md5(attributes: Attributes) -> str:
+    """Return the checksum of message attributes, as the SDKs compute it."""
+    md5 = hashlib.md5(usedforsecurity=False)
+    for name in sorted(attributes):
+        one = attributes[name]
+        md5.update(_with_length(name.encode()) + _with_length(one.data_type.encode()))
+        md5.update((b"\2" if one.binary_value else b"\1") + _with_length(_value(one)))
+    return md5.hexdigest()
+
+
+def _with_length(data: bytes) -> bytes:
+    return len(data).to_bytes(4, "big") + data
+
+
+# -- sending ------------------------------------------------------------------------------------------------------
+def _invalid(message: str) -> SqsError:
+    return SqsError("InvalidParameterValue", message)
+
+
+def attribute_headers(attributes: Attributes) -> list[tuple[str, bytes]]:
+    """Validate message attributes and return them as record headers. Raises ``SqsError``."""
+    if len(attributes) > _MAX_ATTRIBUTES:
+        raise _invalid(f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum [{_MAX_ATTRIBUTES}].")
+    headers = []
+    for name, attribute in attributes.items():
+        if not _NAME_CHARACTERS.fullmatch(name):
+            raise _invalid(
+                f"The message attribute name '{name}' is invalid. Attribute name can contain A-Z, a-z, 0-9, underscore (_), "
+                "hyphen (-), and period (.) characters."
+            )
+        if len(name) > _MAX_NAME or _RESERVED_NAME.search(name):
+            raise _invalid(
+                f"The message attribute name '{name}' is invalid. A name has at most {_MAX_NAME} characters, does not start "
+                "with 'AWS.' or 'Amazon.', and has no leading, trailing or consecutive periods."
+            )
+        headers.append((_PREFIX + name, _header_value(name, attribute)))
+    return headers
+
+
+def trace_header(attributes: Attributes) -> tuple[str, bytes]:
+    """Validate a message's system attributes, of which only one exists, and return it as a header. Raises ``SqsError``."""
+    for name, attribute in attributes.items():
+        if name != "AWSTraceHeader" or attribute.data_type != "String":
+            raise _invalid(f"The message system attribute '{name}' is invalid. Only AWSTraceHeader of type String is supported.")
+        _header_value(name, attribute)
+    return TRACE_HEADER, _value(attributes["AWSTraceHeader"])
+
+
+def _header_value(name: str, attribute: AttributeValue) -> bytes:
+    data_type, value = attribute.data_type, _value(attribute)
+    if not _TYPE.fullmatch(data_type):
+        raise _invalid(
+            f"The message attribute '{name}' has an invalid message attribute type, the set of supported type prefixes is "
+            "Binary, Number, and String."
+        )
+    if attribute.string_list_values or attribute.binary_list_values:
+        raise SqsError("UnsupportedOperation", "StringListValues and BinaryListValues are not supported in message attributes.")
+    is_binary = data_type.startswith("Binary")
+    if not value or (attribute.string_value if is_binary else attribute.binary_value):
+        field = "BinaryValue" if is_binary else "StringValue"
+        raise _invalid(f"The message attribute '{name}' must contain a non-empty {field} and no other value.")
+    if not is_binary and has_invalid_characters(value):
+        raise _invalid(f"The message attribute '{name}' contains a control character or a Unicode noncharacter.")
+    if data_type.startswith("Number") and not _NUMBER.fullmatch(attribute.string_value or ""):
+        raise _invalid(f"Can't cast the value of message attribute '{name}' to a number.")
+    stored = b"%b:%b" % (quote(data_type).encode(), value)
+    if len(stored) > _MAX_HEADER_BYTES:
+        raise _invalid(f"The message attribute '{name}' is too long. Its type and value must fit in {_MAX_HEADER_BYTES} bytes.")
+    return stored
+
+
+# -- receiving ----------------------------------------------------------------------------------------------------
+def selected_attributes(headers: Iterable[tuple[str, bytes]], patterns: Sequence[str]) -> dict[str, AttributeValue]:
+    """Return the message attributes that match a receive request's ``MessageAttributeNames``.
+
+    The headers of a record that was written through the native API or by a webhook are attributes too, except for ayder's own.
+    """
+    prefixes = tuple("" if one in ("All", ".*") else one[:-1] for one in patterns if one == "All" or one.endswith("*"))
+    found = {}
+    for header, stored in headers:
+        name = header.removeprefix(_PREFIX)
+        if header.startswith("ayder-") or header in (DEDUPLICATION_ID, TRACE_HEADER) or not _NAME_CHARACTERS.fullmatch(name):
+            continue
+        if stored and (name in patterns or name.startswith(prefixes)):
+            found[name] = (_typed(stored) if name != header else None) or _untyped(stored)
+    return found
+
+
+def _typed(stored: bytes) -> AttributeValue | None:
+    """Parse ``TYPE:VALUE``. Return ``None`` if it is malformed, which is possible because any producer can write headers."""
+    quoted, _, value = stored.partition(b":")
+    data_type = unquote(quoted.decode("latin-1"))
+    if not value or not _TYPE.fullmatch(data_type):
+        return None
+    if data_type.startswith("Binary"):
+        return AttributeValue(data_type, binary_value=value)
+    text = as_text(value)
+    return None if text is None else AttributeValue(data_type, text)
+
+
+def _untyped(stored: bytes) -> AttributeValue:
+    text = as_text(stored)
+    return AttributeValue("Binary", binary_value=stored) if text is None else AttributeValue("String", text)

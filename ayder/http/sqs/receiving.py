@@ -1,0 +1,197 @@
+"""``ReceiveMessage``: leases records through the queue coordinator and presents them as messages.
+
+The visibility timeout is the lease time. A timeout of 0 becomes a lease of 1 ms, so that the receipt can still delete the
+message until someone else receives it.
+"""
+
+from __future__ import annotations
+
+import base64
+import time
+from hashlib import md5
+from typing import Final
+
+import msgspec
+import trio
+
+from ayder.broker.queues import dead_letters
+from ayder.broker.queues.dead_letters import LeasedRecord
+from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch
+from ayder.broker.record_reader import Slice
+from ayder.broker.state.queues import BY_PARTITION
+from ayder.http.errors import error_response
+from ayder.http.messages import Answer, Deferred, Response, Work
+from ayder.http.middleware.revocation import until_revoked
+from ayder.http.sqs import requests
+from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue, message_id_format
+from ayder.http.sqs.errors import SqsError
+from ayder.http.sqs.message_attributes import DEDUPLICATION_ID, TRACE_HEADER, as_text, attributes_md5, selected_attributes
+from ayder.http.sqs.queue_attributes import ATTRIBUTE_NAMES, MAX_VISIBILITY_S, MAX_WAIT_S, unknown_attribute
+from ayder.http.sqs.receipts import handle_prefix
+from ayder.http.sqs.responses import response
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import write_receipts
+from ayder.model.records import partition_of
+from ayder.model.runs import decode_headers
+from ayder.runtime import clocks
+
+__all__ = ["receive_message"]
+
+_SYSTEM_ATTRIBUTES: Final = ATTRIBUTE_NAMES | {
+    "ApproximateFirstReceiveTimestamp", "ApproximateReceiveCount", "AWSTraceHeader", "DeadLetterQueueSourceArn",
+    "MessageDeduplicationId", "MessageGroupId", "SenderId", "SentTimestamp", "SequenceNumber",
+}  # fmt: skip
+"""The names that a receive accepts. The API declares ``AttributeNames`` with the queue attributes' type, so those are valid."""
+_BASE64: Final = {"ayder.encoding": requests.AttributeValue("String", "base64")}
+"""Marks a record that is not text. It is returned even if not requested, because the body is misleading without it."""
+_MAX_NAMES: Final = 100
+_FULL_QUEUE_PAUSE_S: Final = 1.0
+
+
+class _Message(msgspec.Struct, rename="pascal", omit_defaults=True, gc=False):
+    message_id: str
+    receipt_handle: str
+    body: str
+    md5_of_body: str = msgspec.field(name="MD5OfBody")
+    attributes: dict[str, str] | None = None
+    message_attributes: dict[str, requests.AttributeValue] | None = None
+    md5_of_message_attributes: str | None = msgspec.field(default=None, name="MD5OfMessageAttributes")
+
+
+def receive_message(call: Call, body: requests.ReceiveMessage) -> Answer:
+    queue = call.queue(body.queue_url, "consume")
+    visibility_s = queue.metadata.visibility_s if body.visibility_timeout is None else body.visibility_timeout
+    wait_s = queue.metadata.wait_s if body.wait_time_seconds is None else body.wait_time_seconds
+    requests.check_range("WaitTimeSeconds", wait_s, 0, MAX_WAIT_S)
+    options = ReceiveOptions(
+        limit=requests.check_range("MaxNumberOfMessages", body.max_number_of_messages, 1, requests.MAX_BATCH_ENTRIES),
+        max_bytes=MAX_MESSAGE_BYTES,
+        lease_ms=requests.check_range("VisibilityTimeout", visibility_s, 0, MAX_VISIBILITY_S) * 1000 or 1,
+    )
+    system_names = frozenset(body.attribute_names + body.message_system_attribute_names)
+    if unknown := system_names - _SYSTEM_ATTRIBUTES:
+        raise unknown_attribute(min(unknown))
+    if len(body.message_attribute_names) > _MAX_NAMES:
+        raise SqsError("InvalidParameterValue", f"MessageAttributeNames can have at most {_MAX_NAMES} elements.")
+    if queue.queue.settings.order == BY_PARTITION:
+        raise SqsError("UnsupportedOperation", "The queue's order was set to 'partition', which SQS clients cannot use.")
+    receive = _Receive(call, queue, system_names, body.message_attribute_names)
+    batch = receive.lease_nowait(options)
+    if batch is None:
+        return Work(lambda: receive.wait(options, wait_s))
+    pending = _PendingReceive(receive, batch)
+    batch.on_done = pending.applied
+    return pending
+
+
+class _PendingReceive(Deferred):
+    """The response to a receive that found its records in memory, sent once their leases are applied."""
+
+    receive: _Receive
+    batch: LeasedBatch
+
+    def applied(self, error: AyderError | None) -> None:
+        if self.abandoned:
+            queue = self.receive.queue
+            self.receive.call.context.queues.release_nowait(queue.queue, queue.topic, self.batch.ranges)
+        self.resolve(self.receive.response(self.batch) if error is None else error_response(error))
+
+
+class _Receive(msgspec.Struct):
+    """A validated receive request."""
+
+    call: Call
+    queue: SqsQueue
+    system_names: frozenset[str]
+    attribute_patterns: tuple[str, ...]
+
+    def lease_nowait(self, options: ReceiveOptions) -> LeasedBatch | None:
+        """Propose leases for records that are in memory. Return ``None`` if the caller must use ``wait``."""
+        try:
+            return self.call.context.queues.receive_nowait(self.queue.queue, self.queue.topic, options)
+        except AyderError as error:
+            if error.code is not ErrorCode.QUEUE_FULL:
+                raise
+            return None
+
+    async def wait(self, options: ReceiveOptions, wait_s: int) -> Response:
+        """Wait for messages. Time already spent on the request, such as during an election, counts towards ``wait_s``."""
+        context = self.call.context
+        spent_ms = (time.monotonic_ns() - self.call.request.received_ns) // 1_000_000
+        wait_ms = max(0, min(wait_s * 1000 - spent_ms, context.config.http.max_long_poll_ms))
+        with until_revoked(self.call.principal.rights):
+            try:
+                batch = await context.queues.receive(self.queue.queue, self.queue.topic, options, wait_ms)
+            except AyderError as error:
+                if error.code is not ErrorCode.QUEUE_FULL:
+                    raise
+                if not wait_s:
+                    raise SqsError("OverLimit", error.message, 403) from None
+                # Amazon also returns nothing to a long poll here, and Celery's worker would stop on an error.
+                await trio.sleep(_FULL_QUEUE_PAUSE_S)
+                batch = empty_batch()
+        return self.response(batch)
+
+    def response(self, batch: LeasedBatch) -> Response:
+        messages = [message for leased in batch.leased for message in self._messages(leased)]
+        result = response({"Messages": messages} if messages else {})
+        self.call.context.metrics.records_out(self.queue.topic.topic_id, len(messages), len(result.body))
+        return result
+
+    def _messages(self, leased: LeasedRange) -> list[_Message]:
+        page, partition = leased.page, partition_of(leased.page.uid)
+        id_format, prefix = message_id_format(self.call.context, self.queue.topic), handle_prefix(self.queue)
+        receipts = iter(write_receipts(partition, page.start_offset, page.count, leased.lease))
+        # Retention may have removed some of the records since they were leased, and their counts with them.
+        attempts = iter(leased.attempts if leased.attempts and len(leased.attempts) == page.count else [1] * page.count)
+        messages = []
+        for piece in page.slices:
+            run, first, last = piece.cached.run, piece.first, piece.last
+            columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), _times(piece), strict=True)
+            for offset, (value, key, headers, sent_ms) in enumerate(columns, piece.cached.base_offset + first):
+                text, attempt = as_text(value), next(attempts)
+                data = base64.b64encode(value) if text is None else value
+                message = _Message(
+                    id_format % (partition, offset),
+                    prefix + next(receipts).decode(),
+                    data.decode() if text is None else text,
+                    md5(data, usedforsecurity=False).hexdigest(),
+                )
+                if headers or self.system_names or text is None:
+                    record = LeasedRecord(partition, offset, leased.lease, key, value, tuple(decode_headers(headers)))
+                    self._add_attributes(message, record, attempt, sent_ms, is_base64=text is None)
+                messages.append(message)
+        return messages
+
+    def _add_attributes(self, message: _Message, record: LeasedRecord, attempt: int, sent_ms: int, *, is_base64: bool) -> None:
+        context, source = self.call.context, record.origin.get(dead_letters.TOPIC)
+        if (origin := context.broker.state.catalogue.by_name.get(source or "")) is not None:  # a dead letter keeps its id
+            position = record.number(dead_letters.PARTITION) % (1 << 12), record.number(dead_letters.OFFSET) % (1 << 48)
+            message.message_id = message_id_format(context, origin) % position
+        attributes = selected_attributes(record.headers, self.attribute_patterns) if self.attribute_patterns else {}
+        if is_base64:
+            attributes |= _BASE64
+        if attributes:
+            message.message_attributes, message.md5_of_message_attributes = attributes, attributes_md5(attributes)
+        if not self.system_names:
+            return
+        headers = dict(record.headers)
+        system = {
+            "ApproximateReceiveCount": str(attempt),
+            "ApproximateFirstReceiveTimestamp": str(clocks.wall_clock_ms()) if attempt == 1 else None,  # it is not stored
+            "SentTimestamp": str(sent_ms),
+            "SenderId": ACCOUNT,
+            "MessageGroupId": as_text(record.key),
+            "MessageDeduplicationId": as_text(headers.get(DEDUPLICATION_ID, b"")),
+            "SequenceNumber": f"{record.offset:020d}" if self.queue.is_fifo else None,
+            "AWSTraceHeader": as_text(headers.get(TRACE_HEADER, b"")),
+            "DeadLetterQueueSourceArn": source and self.call.arn_of(source),
+        }
+        wanted = system if "All" in self.system_names else self.system_names
+        message.attributes = {name: value for name, value in system.items() if value and name in wanted} or None
+
+
+def _times(piece: Slice) -> list[int]:
+    """Return each record's timestamp in Unix milliseconds: its own if it has one, otherwise the time of its log entry."""
+    appended_ms, own = piece.cached.timestamp_ms, piece.cached.run.timestamps(piece.first, piece.last)
+    return [appended_ms] * (piece.last - piece.first) if own is None else [appended_ms if one < 0 else one for one in own]

@@ -1,0 +1,267 @@
+"""``SendMessage`` and ``SendMessageBatch``: each message becomes one record, with its group id as the key.
+
+Deduplication uses the topic's idempotency window. In a FIFO queue each message has its own idempotency key, made from its
+deduplication id. In a standard queue the request has one, made from the invocation id that SDKs repeat when they retry.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from hashlib import blake2b, md5, sha256
+from typing import Final
+
+import msgspec
+
+from ayder.broker.queues.delays import DELIVER_AFTER_MS
+from ayder.http.awaiting import response_of
+from ayder.http.context import require_ready
+from ayder.http.errors import error_response
+from ayder.http.handlers.produce.ndjson import checked_headers
+from ayder.http.handlers.produce.submission import choose_partition
+from ayder.http.messages import Answer, Deferred, Response, Work
+from ayder.http.sqs import requests
+from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs, message_id_format
+from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
+from ayder.http.sqs.message_attributes import (
+    DEDUPLICATION_ID,
+    attribute_bytes,
+    attribute_headers,
+    attributes_md5,
+    has_invalid_characters,
+    trace_header,
+)
+from ayder.http.sqs.queue_attributes import MAX_DELAY_S
+from ayder.http.sqs.responses import response
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import Record
+from ayder.model.runs import DIGEST_BYTES, encode_headers, encode_records, encode_values
+
+__all__ = ["send_message", "send_message_batch"]
+
+_ID: Final = re.compile(r"[!-~]{1,128}")
+_WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
+_ANY_BODY: Final = bytes(DIGEST_BYTES)
+"""Replaces the body's digest, because SQS treats a repeated deduplication id as a duplicate even if the body differs."""
+
+
+class _Outgoing(msgspec.Struct, gc=False):
+    """A validated message."""
+
+    value: bytes
+    result: dict[str, str]
+    """The message's part of the response. Its id is added once the record has an offset."""
+    key: bytes = b""
+    headers: bytes = b""
+    deduplication_key: bytes = b""
+
+
+def send_message(call: Call, body: requests.SendMessage) -> Answer:
+    queue = call.queue(body.queue_url, "produce")
+    _require_fifo_parameters(queue, [body])
+    message = _outgoing(call, queue, body)
+    return _send(call, queue, [message], message.result)
+
+
+def send_message_batch(call: Call, body: requests.SendMessageBatch) -> Answer:
+    """Store the valid entries in one log entry, and report the invalid ones individually."""
+    queue = call.queue(body.queue_url, "produce")
+    requests.check_batch("SendMessageBatch", body.entries)
+    if len(call.request.body) > MAX_MESSAGE_BYTES and (size := sum(map(_size, body.entries))) > MAX_MESSAGE_BYTES:
+        text = f"Batch requests cannot be longer than {MAX_MESSAGE_BYTES} bytes. You have sent {size} bytes."
+        raise SqsError("BatchRequestTooLong", text)
+    _require_fifo_parameters(queue, body.entries)
+    messages, failed = [], []
+    for entry in body.entries:
+        try:
+            message = _outgoing(call, queue, entry)
+        except SqsError as error:
+            failed.append(error.batch_entry(entry.id))
+        else:
+            message.result["Id"] = entry.id
+            messages.append(message)
+    result = {"Successful": [message.result for message in messages], "Failed": failed}
+    return _send(call, queue, messages, result) if messages else response(result)
+
+
+# -- validation ---------------------------------------------------------------------------------------------------
+def _size(message: requests.Message) -> int:
+    return len(message.message_body.encode()) + attribute_bytes(message.message_attributes or {})
+
+
+def _require_fifo_parameters(queue: SqsQueue, messages: Sequence[requests.Message]) -> None:
+    """Raise ``SqsError`` if a message for a FIFO queue lacks an id. As in Amazon SQS, this fails a whole batch."""
+    for message in messages if queue.is_fifo else ():
+        if message.message_group_id is None:
+            raise missing_parameter("MessageGroupId")
+        if message.message_deduplication_id is None and not queue.metadata.content_deduplication:
+            raise SqsError(
+                "InvalidParameterValue",
+                "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly",
+            )
+
+
+def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoing:
+    """Validate a message and convert it to a record. Raises ``SqsError``."""
+    value, attributes, metadata = message.message_body.encode(), message.message_attributes, queue.metadata
+    if not value:
+        raise missing_parameter("MessageBody")
+    if (_size(message) if attributes else len(value)) > metadata.max_message_bytes:
+        reason = f"Message must be shorter than {metadata.max_message_bytes} bytes."
+        raise SqsError("InvalidParameterValue", f"One or more parameters are invalid. Reason: {reason}")
+    if has_invalid_characters(value):
+        raise SqsError("InvalidMessageContents", "The message body contains a control character or a Unicode noncharacter.")
+    outgoing = _Outgoing(value, {"MD5OfMessageBody": md5(value, usedforsecurity=False).hexdigest()})
+    headers = []
+    if attributes:
+        headers += attribute_headers(attributes)
+        outgoing.result["MD5OfMessageAttributes"] = attributes_md5(attributes)
+    if message.message_system_attributes:
+        headers.append(trace_header(message.message_system_attributes))
+        outgoing.result["MD5OfMessageSystemAttributes"] = attributes_md5(message.message_system_attributes)
+    if delay_s := metadata.delay_s if message.delay_seconds is None else _delay_s(queue, message.delay_seconds):
+        headers.append((DELIVER_AFTER_MS, b"%d" % (delay_s * 1000)))
+    if message.message_group_id is not None:
+        outgoing.key = _identifier("MessageGroupId", message.message_group_id)
+    given = message.message_deduplication_id
+    if queue.is_fifo:
+        deduplication_id = _identifier("MessageDeduplicationId", sha256(value).hexdigest() if given is None else given)
+        headers.append((DEDUPLICATION_ID, deduplication_id))
+        scope = outgoing.key if metadata.deduplication_scope == "messageGroup" else b""
+        outgoing.deduplication_key = _idempotency_key(scope, deduplication_id)
+    elif given is not None:
+        raise invalid_parameter("MessageDeduplicationId", given, _WRONG_QUEUE_TYPE)
+    if headers:
+        outgoing.headers = encode_headers(checked_headers(headers, call.context.config.topics.max_headers_per_record))
+    return outgoing
+
+
+def _delay_s(queue: SqsQueue, requested_s: int) -> int:
+    if not queue.is_fifo:
+        return requests.check_range("DelaySeconds", requested_s, 0, MAX_DELAY_S)
+    if requested_s:
+        raise invalid_parameter("DelaySeconds", requested_s, _WRONG_QUEUE_TYPE)
+    return queue.metadata.delay_s
+
+
+def _identifier(parameter: str, text: str) -> bytes:
+    if not _ID.fullmatch(text):
+        raise invalid_parameter(parameter, text, "It must have 1 to 128 alphanumeric or punctuation characters.")
+    return text.encode()
+
+
+def _idempotency_key(*parts: bytes) -> bytes:
+    """Combine ids into a key. They are hashed so that a group id, which can be erased, is not stored a second time."""
+    return b"sqs:" + blake2b(b" ".join(parts), digest_size=16).hexdigest().encode()
+
+
+# -- appending ----------------------------------------------------------------------------------------------------
+def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> Answer:
+    """Append the messages, and respond with ``result`` once they are committed."""
+    if queue.topic.schema is None:
+        return _append(call, queue, messages, result)
+
+    async def check_and_append() -> Response:
+        checked = None
+        while (schema := queue.topic.schema) not in (None, checked):
+            assert schema is not None
+            await call.context.schema_check.check_all(checked := schema, [message.value for message in messages])
+        require_ready(call.context)
+        return await response_of(_append(call, queue, messages, result))
+
+    return Work(check_and_append)
+
+
+def _append(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> Deferred:
+    broker, topic = call.context.broker, queue.topic
+    pending = _PendingSend(call, queue, result)
+    deadline_ns = broker.clock_ns() + call.context.config.http.default_produce_timeout_ms * 1_000_000
+    runs, waiters = [], []
+    for partition, idempotency_key, group in _grouped(call, queue, messages):
+        producer = _ANY_BODY + idempotency_key if idempotency_key else b""
+        if any(message.key or message.headers for message in group):
+            records = [Record(message.value, message.key, message.headers) for message in group]
+            run = encode_records(topic.topic_id, partition, records, producer=producer)
+        else:
+            run = encode_values(topic.topic_id, partition, [message.value for message in group], producer=producer)
+        runs.append((topic.partitions[partition].uid, run))
+        waiters.append(_RunWaiter(pending, partition, group, deadline_ns))
+    pending.remaining = len(runs)
+    broker.produce_batch(runs, waiters)
+    if producer:
+        broker.before_idempotent_write()
+    return pending
+
+
+def _grouped(call: Call, queue: SqsQueue, messages: list[_Outgoing]) -> list[tuple[int, bytes, list[_Outgoing]]]:
+    """Divide messages into runs, as (partition, idempotency key, messages).
+
+    A topic that SQS created is written only in partition 0, even if partitions were added, because deduplication is per
+    partition.
+    """
+    if queue.is_fifo:
+        return [(0, message.deduplication_key, [message]) for message in messages]
+    invocation = call.request.headers.get(b"amz-sdk-invocation-id")
+    key = _idempotency_key(invocation, call.body_hash, b"%d" % len(messages)) if invocation else b""
+    if created_by_sqs(queue.topic):
+        return [(0, key, messages)]
+    by_partition: dict[int, list[_Outgoing]] = {}
+    for message in messages:
+        by_partition.setdefault(choose_partition(call.context.broker, queue.topic, None, message.key, key), []).append(message)
+    return [(partition, key, group) for partition, group in by_partition.items()]
+
+
+class _PendingSend(Deferred):
+    """The response to a send, which waits for all of its runs."""
+
+    call: Call
+    queue: SqsQueue
+    result: object
+    remaining: int = 0
+
+    def run_appended(self, deadline_ns: int) -> None:
+        self.remaining -= 1
+        if self.remaining:
+            return
+        broker = self.call.context.broker
+        write_mode = self.queue.topic.write_mode or broker.config.cluster.write_mode
+        if write_mode == "sync-all" and broker.driver.consensus.everywhere_index < broker.applied_index:
+            broker.proposals.ack_all.add(broker.applied_index, deadline_ns, self._replicated)
+        else:
+            self._replicated(True)
+
+    def _replicated(self, everywhere: bool) -> None:
+        if everywhere:
+            self.resolve(response(self.result))
+        else:
+            self.failed(AyderError(ErrorCode.COMMIT_TIMEOUT, "the messages are committed, but not every node has confirmed them"))
+
+    def failed(self, error: AyderError) -> None:
+        if self.response is None:
+            self.resolve(error_response(error))
+
+
+class _RunWaiter(msgspec.Struct):
+    """Gives the messages of one run their ids. Implements ``AppendWaiter``."""
+
+    pending: _PendingSend
+    partition: int
+    messages: list[_Outgoing]
+    deadline_ns: int
+    done: bool = False
+    early: bool = False
+
+    def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        queue = self.pending.queue
+        id_format = message_id_format(self.pending.call.context, queue.topic)
+        for offset, message in enumerate(self.messages, base_offset):
+            message.result["MessageId"] = id_format % (self.partition, offset)
+            if queue.is_fifo:
+                message.result["SequenceNumber"] = f"{offset:020d}"
+        self.pending.run_appended(self.deadline_ns)
+
+    def written(self, base_offset: int, count: int, log_index: int) -> None:
+        """Never called, because a send is not acknowledged before it is committed (``early`` is false)."""
+
+    def failed(self, error: AyderError) -> None:
+        self.pending.failed(error)
