@@ -19,7 +19,7 @@ import msgspec
 import trio
 
 from ayder.http.auth import Principal
-from ayder.http.context import Context, require_ready
+from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import management, receipts, receiving, requests, sending
@@ -56,7 +56,9 @@ Operation = Callable[[Call, Any], Answer]
 
 async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call, body: object) -> Response:
     """Run a management operation once this node has confirmed that it still leads, so that it never sees stale queues."""
-    await call.context.broker.read_barrier()
+    if not reads_are_current(call.context):
+        require_ready(call.context)
+        await call.context.broker.read_barrier()
     result = operation(call, body)
     return response(await result if inspect.isawaitable(result) else result)
 

@@ -94,7 +94,8 @@ def render(error: AyderError) -> Response:
     headers = [(b"x-amzn-query-error", f"{sqs.query_code};{fault}".encode())]
     if "retry_after" in error.details:
         headers.append((b"retry-after", b"%d" % error.details["retry_after"]))
-    return response({"__type": f"com.amazonaws.sqs#{sqs.name}", "message": sqs.message}, sqs.status, tuple(headers))
+    body = {"__type": f"com.amazonaws.sqs#{sqs.name}", "message": sqs.message, "outcome": error.code.outcome.value}
+    return response(body, sqs.status, tuple(headers))
 
 
 def xml_error(error: SqsError) -> Response:
