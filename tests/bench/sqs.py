@@ -4,7 +4,7 @@ Both APIs send, receive and delete 100-byte messages in batches of ten, on 32 co
 the three phases is timed separately, and its requests are built and signed beforehand, so that the client's cost is small and
 equal. Prints the medians of the cycle rate and of the node's CPU time per message.
 
-SQS sends carry an invocation id, as those of the SDKs do, so they are deduplicated. Native sends have no idempotency key.
+Every send is deduplicated, as with the real clients: by its invocation id for SQS, and by an idempotency key for the native API.
 """
 
 from __future__ import annotations
@@ -43,7 +43,9 @@ class NativeApi:
         node.call("PUT", self._queue, b"{}")
 
     def send(self) -> bytes:
-        return encode(f"{self._topic}/produce-ndjson", AUTH, "\n".join([BODY] * BATCH).encode())
+        return encode(
+            f"{self._topic}/produce-ndjson", AUTH | {"Idempotency-Key": str(uuid.uuid4())}, "\n".join([BODY] * BATCH).encode()
+        )
 
     def receive(self) -> bytes:
         return encode(f"{self._queue}/receive?limit={BATCH}&lease_ms=600000", AUTH, b"")

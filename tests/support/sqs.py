@@ -1,4 +1,4 @@
-"""SQS clients for tests. Requests are signed by botocore, so the node's verification is checked against another implementation."""
+"""SQS clients for tests. Requests are signed by botocore, as an independent implementation."""
 
 from __future__ import annotations
 

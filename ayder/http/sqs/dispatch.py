@@ -20,6 +20,7 @@ import trio
 
 from ayder.http.auth import Principal
 from ayder.http.context import Context, reads_are_current, require_ready
+from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import management, receipts, receiving, requests, sending
@@ -106,7 +107,7 @@ def handle(context: Context, request: Request) -> Answer:
     """Handle an SQS request. The application calls this again for the same request after waiting for a leader."""
     target = request.headers.get(b"x-amz-target")
     if target is None:
-        return _not_json_protocol(request)
+        return _not_json_protocol(context, request)
     now_s, name = time.time(), target.decode("latin-1").removeprefix(_TARGET_PREFIX)
     principal, region, body_hash = verify(request, context.authenticator, now_s)
     if not request.principal.has_token:
@@ -159,10 +160,13 @@ def _decode(name: str, body_type: type, body: bytes) -> object:
         raise SqsError("SerializationException", f"The request body is not valid JSON: {error}.") from None
 
 
-def _not_json_protocol(request: Request) -> Response:
+def _not_json_protocol(context: Context, request: Request) -> Response:
     if b"Action=" in request.body or b"Action=" in request.query:
         message = "The XML (query) protocol is not supported. Upgrade the SDK to a release from 2024 or later, which uses JSON."
         return xml_error(SqsError("UnsupportedOperation", message))
-    raise AyderError(
-        ErrorCode.ROUTE_NOT_FOUND, "POST / serves only SQS requests, which have X-Amz-Target; GET /openapi.json lists all paths"
-    )
+    try:  # the caller is not an SQS client, so respond as for any unknown path
+        context.authenticator.identify(request.headers)
+    except AyderError as error:
+        return error_response(error)
+    message = "POST / serves only SQS requests, which have the header X-Amz-Target; GET /openapi.json lists all paths"
+    return error_response(AyderError(ErrorCode.ROUTE_NOT_FOUND, message))

@@ -9,7 +9,7 @@ from __future__ import annotations
 from html import escape
 from typing import Final
 
-from ayder.http.errors import STATUS, abbreviated, error_response
+from ayder.http.errors import STATUS, abbreviated
 from ayder.http.messages import Response
 from ayder.http.sqs.responses import request_id, response
 from ayder.model.errors import AyderError, ErrorCode
@@ -87,8 +87,6 @@ def _translated(error: AyderError) -> SqsError:
 
 def render(error: AyderError) -> Response:
     """Return the SQS response for any error."""
-    if error.code is ErrorCode.ROUTE_NOT_FOUND:  # the caller is not an SQS client
-        return error_response(error)
     sqs = _translated(error)
     fault = "Sender" if sqs.status < 500 else "Receiver"
     headers = [(b"x-amzn-query-error", f"{sqs.query_code};{fault}".encode())]

@@ -17,7 +17,7 @@ from ayder.http.sqs.requests import AttributeValue
 
 __all__ = [
     "DEDUPLICATION_ID", "TRACE_HEADER", "as_text", "attribute_bytes", "attribute_headers", "attributes_md5",
-    "has_invalid_characters", "selected_attributes", "trace_header",
+    "has_invalid_characters", "is_plain_text", "md5_hex", "selected_attributes", "trace_header",
 ]  # fmt: skip
 
 DEDUPLICATION_ID: Final = "sqs-deduplication-id"
@@ -30,16 +30,28 @@ _NAME_CHARACTERS: Final = re.compile(r"[A-Za-z0-9_.-]+")
 _RESERVED_NAME: Final = re.compile(r"^(aws\.|amazon\.|\.)|\.\.|\.$", re.IGNORECASE)
 _TYPE: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
-_CONTROL_CHARACTERS: Final = bytes(set(range(0x20)) - set(b"\t\n\r"))
+_MD5: Final = hashlib.md5(usedforsecurity=False)
+_REPLACE_CONTROLS: Final = bytes(byte if byte >= 0x20 or byte in b"\t\n\r" else 0x20 for byte in range(256))
 
 Attributes = Mapping[str, AttributeValue]
 
 
 def has_invalid_characters(text: bytes) -> bool:
     """Return whether valid UTF-8 has a character that SQS forbids: U+FFFE, U+FFFF, or a control other than tab, LF or CR."""
-    if len(text.translate(None, _CONTROL_CHARACTERS)) < len(text):
+    if text.translate(_REPLACE_CONTROLS) != text:  # several times faster than a regular expression
         return True
     return not text.isascii() and (b"\xef\xbf\xbe" in text or b"\xef\xbf\xbf" in text)
+
+
+def is_plain_text(data: bytes) -> bool:
+    """Return whether ``data`` is valid SQS text in ASCII. Unlike ``as_text``, this can check several joined values at once."""
+    return data.isascii() and not has_invalid_characters(data)
+
+
+def md5_hex(data: bytes) -> str:
+    md5 = _MD5.copy()  # faster than creating one
+    md5.update(data)
+    return md5.hexdigest()
 
 
 def as_text(data: bytes) -> str | None:
@@ -61,7 +73,7 @@ def attribute_bytes(attributes: Attributes) -> int:
 
 def attributes_md5(attributes: Attributes) -> str:
     """Return the checksum of message attributes, as the SDKs compute it."""
-    md5 = hashlib.md5(usedforsecurity=False)
+    md5 = _MD5.copy()
     for name in sorted(attributes):
         one = attributes[name]
         md5.update(_with_length(name.encode()) + _with_length(one.data_type.encode()))

@@ -8,15 +8,14 @@ from __future__ import annotations
 
 import base64
 import time
-from hashlib import md5
 from typing import Final
 
 import msgspec
 import trio
 
 from ayder.broker.queues import dead_letters
-from ayder.broker.queues.dead_letters import LeasedRecord
-from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch
+from ayder.broker.queues.dead_letters import LeasedRecord, leased_records
+from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch, has_headers
 from ayder.broker.record_reader import Slice
 from ayder.broker.state.queues import BY_PARTITION
 from ayder.http.errors import error_response
@@ -25,14 +24,21 @@ from ayder.http.middleware.revocation import until_revoked
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue, message_id_format
 from ayder.http.sqs.errors import SqsError
-from ayder.http.sqs.message_attributes import DEDUPLICATION_ID, TRACE_HEADER, as_text, attributes_md5, selected_attributes
+from ayder.http.sqs.message_attributes import (
+    DEDUPLICATION_ID,
+    TRACE_HEADER,
+    as_text,
+    attributes_md5,
+    is_plain_text,
+    md5_hex,
+    selected_attributes,
+)
 from ayder.http.sqs.queue_attributes import ATTRIBUTE_NAMES, MAX_VISIBILITY_S, MAX_WAIT_S, unknown_attribute
 from ayder.http.sqs.receipts import handle_prefix
 from ayder.http.sqs.responses import response
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import write_receipts
 from ayder.model.records import partition_of
-from ayder.model.runs import decode_headers
 from ayder.runtime import clocks
 
 __all__ = ["receive_message"]
@@ -141,29 +147,24 @@ class _Receive(msgspec.Struct):
     def _messages(self, leased: LeasedRange) -> list[_Message]:
         page, partition = leased.page, partition_of(leased.page.uid)
         id_format, prefix = message_id_format(self.call.context, self.queue.topic), handle_prefix(self.queue)
-        receipts = iter(write_receipts(partition, page.start_offset, page.count, leased.lease))
-        # Retention may have removed some of the records since they were leased, and their counts with them.
-        attempts = iter(leased.attempts if leased.attempts and len(leased.attempts) == page.count else [1] * page.count)
-        messages = []
-        for piece in page.slices:
-            run, first, last = piece.cached.run, piece.first, piece.last
-            columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), _times(piece), strict=True)
-            for offset, (value, key, headers, sent_ms) in enumerate(columns, piece.cached.base_offset + first):
-                text, attempt = as_text(value), next(attempts)
-                data = base64.b64encode(value) if text is None else value
-                message = _Message(
-                    id_format % (partition, offset),
-                    prefix + next(receipts).decode(),
-                    data.decode() if text is None else text,
-                    md5(data, usedforsecurity=False).hexdigest(),
-                )
-                if headers or self.system_names or text is None:
-                    record = LeasedRecord(partition, offset, leased.lease, key, value, tuple(decode_headers(headers)))
-                    self._add_attributes(message, record, attempt, sent_ms, is_base64=text is None)
-                messages.append(message)
+        values = [value for piece in page.slices for value in piece.cached.run.values(piece.first, piece.last)]
+        is_binary = [False] * len(values) if is_plain_text(b"".join(values)) else [as_text(value) is None for value in values]
+        if any(is_binary):
+            values = [base64.b64encode(value) if binary else value for value, binary in zip(values, is_binary, strict=True)]
+        receipts = write_receipts(partition, page.start_offset, page.count, leased.lease)
+        messages = [
+            _Message(id_format % (partition, offset), prefix + receipt.decode(), value.decode(), md5_hex(value))
+            for offset, receipt, value in zip(range(page.start_offset, page.next_offset), receipts, values, strict=True)
+        ]
+        if self.system_names or has_headers(page) or any(is_binary):
+            # Retention may have removed some of the records since they were leased, and their counts with them.
+            attempts = leased.attempts if leased.attempts and len(leased.attempts) == page.count else [1] * page.count
+            times = [sent_ms for piece in page.slices for sent_ms in _times(piece)]
+            for details in zip(messages, leased_records(page, leased.lease), attempts, times, is_binary, strict=True):
+                self._add_attributes(*details)
         return messages
 
-    def _add_attributes(self, message: _Message, record: LeasedRecord, attempt: int, sent_ms: int, *, is_base64: bool) -> None:
+    def _add_attributes(self, message: _Message, record: LeasedRecord, attempt: int, sent_ms: int, is_base64: bool) -> None:
         context, source = self.call.context, record.origin.get(dead_letters.TOPIC)
         if (origin := context.broker.state.catalogue.by_name.get(source or "")) is not None:  # a dead letter keeps its id
             position = record.number(dead_letters.PARTITION) % (1 << 12), record.number(dead_letters.OFFSET) % (1 << 48)

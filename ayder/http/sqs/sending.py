@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from hashlib import blake2b, md5, sha256
+from hashlib import blake2b, sha256
 from typing import Final
 
 import msgspec
@@ -29,6 +29,7 @@ from ayder.http.sqs.message_attributes import (
     attribute_headers,
     attributes_md5,
     has_invalid_characters,
+    md5_hex,
     trace_header,
 )
 from ayder.http.sqs.queue_attributes import MAX_DELAY_S
@@ -111,7 +112,7 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
         raise SqsError("InvalidParameterValue", f"One or more parameters are invalid. Reason: {reason}")
     if has_invalid_characters(value):
         raise SqsError("InvalidMessageContents", "The message body contains a control character or a Unicode noncharacter.")
-    outgoing = _Outgoing(value, {"MD5OfMessageBody": md5(value, usedforsecurity=False).hexdigest()})
+    outgoing = _Outgoing(value, {"MD5OfMessageBody": md5_hex(value)})
     headers = []
     if attributes:
         headers += attribute_headers(attributes)

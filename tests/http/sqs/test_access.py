@@ -98,6 +98,7 @@ async def test_other_requests_to_the_root_get_an_answer_that_their_sender_can_re
     assert old.status == 400 and b"<Code>AWS.SimpleQueueService.UnsupportedOperation</Code>" in old.body
     for method in ("POST", "GET"):
         assert (await sqs.client.call(method, "/", ok=404)).json()["error"] == "not_found"
+        await sqs.client.holding("").call(method, "/", ok=401)
 
 
 ANY = {"producer", "consumer", "admin"}

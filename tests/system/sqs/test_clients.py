@@ -1,15 +1,20 @@
 """Unmodified boto3, Celery and sqs-consumer against real nodes, including the examples in docs/guides/sqs.md."""
 
 import contextlib
+import http.client
 import json
 import re
 import shutil
+import signal
 import socket
 import subprocess
 import sys
+from functools import partial
 
+import attrs
 import pytest
 
+from tests.support.server import Server, by_serve
 from tests.support.soak import in_soak
 from tests.support.sqs import redrive_policy, signed_headers
 from tests.system.cluster.local import wait_for
@@ -73,20 +78,44 @@ def test_boto3(tmp_path, kind, capsys):
             sqs.get_queue_url(QueueName="q.fifo")
 
 
+def test_a_running_node_picks_up_a_new_key_and_a_new_secret(tmp_path):
+    config, secret = tmp_path / "ayder.toml", tmp_path / "secret"
+    config.write_text("")
+    launch = attrs.evolve(by_serve, environment=lambda *_: {"AYDER_CONFIG": str(config)})
+    with Server(tmp_path / "node", launch) as server:
+        server.start()
+
+        def accepts(value):
+            headers = signed_headers("ListQueues", b"{}", key=("app", value))
+            with contextlib.closing(http.client.HTTPConnection("127.0.0.1", server.port)) as connection:
+                connection.request("POST", "/", b"{}", headers)
+                return connection.getresponse().status == 200
+
+        for value in ("first", "second"):
+            assert not accepts(value)
+            secret.write_text(value)
+            if value == "first":
+                config.write_text(f'[[sqs.credentials]]\naccess_key_id = "app"\nsecret_file = "{secret}"\n')
+            server.signal(signal.SIGHUP)
+            eventually(partial(accepts, value), "the key was not reloaded")
+        assert not accepts("first") and "only after a restart" not in server.stderr
+
+
 @kinds("serve")
 def test_celery_acknowledges_late_retries_and_counts_down(tmp_path, kind):
     app = "tests.system.sqs.celery_app"
-    with deployed(tmp_path, kind) as deployment, deployment.client() as sqs:
-        with (
-            deployment.program("worker.log", sys.executable, "-m", "celery", "-A", app, "worker", "-c", "2", "-l", "info"),
-            deployment.program("producer.log", sys.executable, "-m", app, "features") as producer,
-        ):
-            assert producer.wait(WAIT_S) == 0
-            expected = {"attempt 0", "attempt 1", "on time", "held"}
-            eventually(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run")
-            eventually(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged")
-            (tmp_path / "release").touch()
-            eventually(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged")
+    with (
+        deployed(tmp_path, kind) as deployment,
+        deployment.client() as sqs,
+        deployment.program("worker.log", sys.executable, "-m", "celery", "-A", app, "worker", "-c", "2", "-l", "info"),
+        deployment.program("producer.log", sys.executable, "-m", app, "features") as producer,
+    ):
+        assert producer.wait(WAIT_S) == 0
+        expected = {"attempt 0", "attempt 1", "on time", "held"}
+        eventually(lambda: set(deployment.text("ran.log").splitlines()) == expected, "the tasks did not run")
+        eventually(lambda: counts(sqs, "celery") == (0, 1), "only the running task should be unacknowledged")
+        (tmp_path / "release").touch()
+        eventually(lambda: counts(sqs, "celery") == (0, 0), "the last task was not acknowledged")
 
 
 @pytest.mark.soak
