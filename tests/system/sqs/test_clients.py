@@ -174,6 +174,6 @@ def test_idle_pollers_do_not_hold_up_a_send_and_lease_nothing_after_hanging_up(t
             for poller in pollers:
                 with pytest.raises(BlockingIOError):
                     poller.recv(1, socket.MSG_DONTWAIT)
-        sqs.send_message(QueueUrl="idle", MessageBody="m", DelaySeconds=2)
+        sqs.send_message(QueueUrl="idle", MessageBody="m", DelaySeconds=1)  # the hang-ups need time to arrive
         (message,) = sqs.receive_message(QueueUrl="idle", WaitTimeSeconds=10, AttributeNames=["All"])["Messages"]
         assert message["Attributes"]["ApproximateReceiveCount"] == "1"
