@@ -26,6 +26,7 @@ from ayder.broker.idempotency import IdempotencyKeeper
 from ayder.broker.idle_groups import IdleGroups
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.queues.coordinator import QueueCoordinator
+from ayder.broker.queues.health import KINDS as QUEUE_PROBLEMS
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.settings import Config
@@ -43,6 +44,7 @@ from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.node.conversion import ClusterConversion
 from ayder.node.data_directory import DataDirectory, StartingPoint, open_data_directory, restore_state
 from ayder.node.directory_watch import watch_directory
+from ayder.node.machine import memory_limit
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
 from ayder.node.peer_releases import PeerReleases, versions_at_start
@@ -139,6 +141,8 @@ class Node:
     def supply_gauges(self) -> None:
         """Register the gauges that are read from the components at each scrape."""
         supply, broker = self.metrics.supply, self.broker
+        for kind in QUEUE_PROBLEMS:
+            supply(f"ayder_queues_{kind}", partial(self.queues.monitor.count, kind))
         supply("ayder_queue_bytes", lambda: broker.proposals.queued_bytes)
         supply("ayder_aof_pending_writes", lambda: broker.proposals.queued_blocks)
         supply("ayder_sealed_queue_depth", lambda: broker.proposals.queued_blocks)
@@ -326,7 +330,6 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
             clock_ms=clock.now_ms,
             new_epoch=partial(secrets.token_hex, 8),
         ),
-        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms),
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
         directory=directory,
@@ -335,7 +338,8 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         clocks=clocks,
         releases=releases,
         levels=levels,
-        idempotency=IdempotencyKeeper(broker, levels, kv, clock.now_ms),
+        idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
+        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit()),
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,
@@ -357,6 +361,8 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
+    node.warning_sources.append(node.streams.health.warnings)
+    node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
         node.archive, cleaner.archived_index = archive, archive.reach

@@ -18,9 +18,12 @@ PUBLISHED = {
     "restart": "restart",
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",
+    "webhooks": "webhooks",
     "client": "client",
     "fan_out": "fan_out --seconds 5",
     "streams": "streams --rounds 1",
+    "sql": "sql",
+    "whole_topic": "whole_topic",
     "start_up": "start_up",
 }
 DIAGNOSTIC = {
@@ -30,8 +33,10 @@ DIAGNOSTIC = {
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
     "history": "history",
+    "queue_scaling": "queue_scaling",
     "rocket": "rocket",
     "continuous": "continuous",
+    "continuous_state": "continuous_state",
     "stalls": "stalls",
     "holds": "holds",
 }

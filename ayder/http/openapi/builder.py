@@ -22,11 +22,14 @@ from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings
-from ayder.http.openapi.response_schemas import RESPONSES, Schema, header, integer, query, reference, text
+from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
+from ayder.http.openapi.json_schema import Schema, header, integer, query, reference, text
+from ayder.http.openapi.response_schemas import RESPONSES
+from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
-from ayder.streams.spec import JoinRequest, QueryRequest
+from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
 
 __all__ = ["OPERATIONS", "document"]
 
@@ -105,6 +108,7 @@ _READ_QUERY: Final = (
     query("consistency", text("", choices=("linearizable", "local"))),
     query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
     query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
+    KEY_FILTER,
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
 _READ: Final = OperationSpec(
@@ -148,6 +152,11 @@ _KV_PUT: Final = OperationSpec(
     parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
     errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
 )  # fmt: skip
+_HOOK: Final = OperationSpec(
+    reply="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
+    errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
+            _E.MEMORY_FULL),
+)  # fmt: skip
 _PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
 OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
@@ -168,6 +177,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
             query("format", text("csv: the body is a CSV file, and each row becomes a record")),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
+            query("key_field", text("JSON field or CSV column that holds each record's key")),
         ),
         errors=(*_PRODUCE_ERRORS, _E.INVALID_JSON),
     ),
@@ -176,6 +186,12 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
         reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+    ),
+    ("GET", "/broker/topics/{topic}/export"): OperationSpec(
+        other_replies=("application/x-ndjson",), parameters=EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
+    ),
+    ("GET", "/broker/topics/{topic}/value-type"): OperationSpec(
+        reply="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,
@@ -252,6 +268,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
             query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
             query("worker", text("Name of this worker, for queues that are ordered by partition")),
+            query("prefetch", text("1: deliver a record alone on its last attempt or after lease expiry", choices=("0", "1"))),
             query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
             query("encoding", text("b64: return values and keys in base64")),
         ),
@@ -260,11 +277,24 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
         reply="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
     ),
+    ("POST", "/broker/queue/{topic}/{group}/release"): OperationSpec(
+        reply="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
+    ),
     ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
         reply="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
     ),
     ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+    ),
+    ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
+        reply="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+    ),
+    ("GET", "/broker/queues"): OperationSpec(
+        reply="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
+        parameters=(
+            *_PAGING, query("topic", text("List only the queues of this topic")),
+            query("problems", integer("1: list only queues that are full, stuck or misconfigured")),
+        ),
     ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
         reply="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
@@ -272,11 +302,12 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         reply="Redriven", body=settings.RedriveBody, body_required=False,
-        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.STORAGE_DAMAGED),
+        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
     ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(
-        reply="QueryResult", body=QueryRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+        reply="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
+        parameters=(_CONSISTENCY, query("dry_run", text("1: only translate a one-line query into JSON", choices=("0", "1")))),
     ),
     ("POST", "/broker/join"): OperationSpec(
         reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
@@ -379,6 +410,9 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         reply="Transferred", body=cluster.TransferBody, body_required=False,
         errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
+    ("POST", "/hooks/{name}"): _HOOK,
+    ("POST", "/hooks/{name}/{secret}"): _HOOK,
+    ("GET", "/broker/webhooks"): OperationSpec(reply="Webhooks", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
     ("GET", "/openapi.json"): OperationSpec(other_replies=("application/json",)),
     ("GET", "/console"): OperationSpec(other_replies=("text/html",), not_modified=True),
     ("GET", "/console/{file}"): OperationSpec(
@@ -405,7 +439,7 @@ def document(routes: Iterable[Route]) -> Schema:
         "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
         "paths": paths,
         "components": {
-            "schemas": {**components, **RESPONSES},
+            "schemas": {**components, **RESPONSES, **WEBHOOK_RESPONSES},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

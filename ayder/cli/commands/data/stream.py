@@ -6,17 +6,19 @@ import argparse
 import os
 from typing import Any
 
+from ayder.cli.commands.data.query import translate
 from ayder.cli.exit_codes import DONE, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.parsing.join import ANY_TIME_MS, is_join, parse_join
-from ayder.cli.parsing.query import parse_query
 from ayder.cli.remote.listing import print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options
+from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 
 __all__ = ["ACTIONS"]
+
+_DROPPED = {"late": "late", "undecodable": "undecodable", "without_time": "without a time", "without_key": "without a key"}
 
 
 def _list(options: Options) -> int:
@@ -24,7 +26,9 @@ def _list(options: Options) -> int:
     if options.output == "json":
         print_json(found)
     elif options.long:
-        print_table(("STREAM", "STATE", "LAG"), [(one["stream"], one["state"], amount(one["lag"])) for one in found])
+        columns = 4 if any("problem" in one for one in found) else 3
+        rows = [(one["stream"], one["state"], amount(one["lag"]), one.get("problem", ""))[:columns] for one in found]
+        print_table(("STREAM", "STATE", "LAG", "PROBLEM")[:columns], rows)
     else:
         print("".join(f"{one['stream']}\n" for one in found), end="")
     return DONE
@@ -37,7 +41,8 @@ def _show(options: Options) -> int:
         return DONE
     because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
     print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
-    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {amount(response['late'])} late")
+    dropped = [f"{amount(response[name])} {text}" for name, text in _DROPPED.items() if response[name] or name == "late"]
+    print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
     return DONE
 
@@ -45,6 +50,8 @@ def _show(options: Options) -> int:
 def _put(options: Options) -> int:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
     report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
+    for warning in response.get("warnings", ()):
+        say(warning)
     return DONE
 
 
@@ -66,10 +73,7 @@ def _definition(options: Options) -> Any:
         if options.into or options.table:
             raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
-    try:
-        body, order, limit = parse_join(text) if is_join(text) else parse_query(text)
-    except ValueError as error:
-        raise UsageError(str(error)) from None
+    body, order, limit = translate(Node(options), text, options)
     if order or limit is not None:
         raise UsageError("a continuous query never ends, so it cannot use `order by` or `limit`")
     if is_join(text) and body["window"]["size_ms"] == ANY_TIME_MS:
@@ -91,7 +95,7 @@ def _control(verb: str, method: str, *names: str) -> Action:
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
-    parser.add_argument("-l", "--long", action="store_true", help="show a table with state and lag")
+    parser.add_argument("-l", "--long", action="store_true", help="show a table with state, lag and any problem")
 
 
 def _name(parser: argparse.ArgumentParser) -> None:

@@ -12,6 +12,7 @@ from __future__ import annotations
 import attrs
 import msgspec
 
+from ayder.broker.group_reader import TopicGroupReader, hides_records
 from ayder.broker.rocket import require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
@@ -20,7 +21,15 @@ from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.topics import TopicHub
 from ayder.http.handlers.consume.commit import require_topic_id
-from ayder.http.handlers.consume.partition import ReadOptions, long_poll, page_response, page_type, position_of, read_options
+from ayder.http.handlers.consume.partition import (
+    ReadOptions,
+    long_poll,
+    page_response,
+    page_type,
+    position_of,
+    read_options,
+    search_topic,
+)
 from ayder.http.handlers.consume.tail import tail_response
 from ayder.http.messages import JSON, Answer, Request, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
@@ -47,6 +56,7 @@ class _Reader:
     accept: bytes
     start: TopicPosition | None
     """The start position, or ``None`` if it must be resolved from the ``from`` parameter, which may need the disk."""
+    group: str = ""
 
 
 def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -77,7 +87,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
             start = None if options.start else _committed_position(context, topic, cursors, group)
         if group and context.config.topics.group_idle_ms:
             context.node.group_reads(group)
-        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start))
+        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group))
 
     return read() if options.local else linearizable(context, read)
 
@@ -97,12 +107,13 @@ def _respond(reader: _Reader) -> Response | Work:
     if start is not None and not options.local:
         _require_not_beyond_end(reader.cursors, start)
     if reader.accept and wants_stream(reader.accept):
+        options.require_no_key()
         if not context.broker.driver.ready:
             raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         return Work(lambda: _tail(reader))
-    if start is not None:
+    if start is not None and not options.key:
         page = _read_from(reader, start).from_memory(context.fetcher)
-        if page is not None and not (page.is_empty and options.wait_ms):
+        if page is not None and not (page.is_empty and options.wait_ms) and not hides_records(page.parts, reader.group):
             return _page(reader, page)
     return Work(lambda: _fetch(reader))
 
@@ -133,12 +144,15 @@ async def _start(reader: _Reader) -> TopicPosition:
 async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
+    if reader.options.key:
+        return await response_of(_page(reader, await search_topic(reader.context, partitions, start, reader.options)))
+    source = TopicGroupReader(fetcher, partitions, reader.group, start, reader.options.limit, reader.options.max_bytes)
     page = await long_poll(
         reader.context,
         reader.options.wait_ms,
         partitions[0],
-        lambda: _read_from(reader, start).fetch(fetcher),
-        lambda deadline: wait_for_records(fetcher, partitions, start, deadline),
+        source.read,
+        lambda deadline: wait_for_records(fetcher, partitions, source.position, deadline),
     )
     return await response_of(_page(reader, page))
 

@@ -13,14 +13,17 @@ from typing import cast
 import trio
 
 from ayder.broker.pending_block import AppendWaiter
+from ayder.broker.queues.delays import DELAY_PREFIX
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.formats.csv_numbers import DECIMALS, Decimals
 from ayder.formats.csv_rows import delimiter_of
+from ayder.formats.record_files import COMPRESSED_MAGIC
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_repeatable, with_defaults
-from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, parse_records, split_lines
+from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
+from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, keyed_records, parse_records, split_lines
 from ayder.http.handlers.produce.options import (
     CLOUDEVENTS_BATCH,
     ProduceHead,
@@ -34,7 +37,7 @@ from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatc
 from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
 from ayder.http.handlers.produce.submission import Submission, choose_partition, require_no_epoch
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
-from ayder.http.parsing.params import Query
+from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
@@ -44,8 +47,6 @@ from ayder.model.work_meter import WorkMeter
 __all__ = ["ROUTES"]
 
 _TYPED_RECORDS = b"application/vnd.ayder.records+ndjson"
-_COMPRESSED_MAGIC = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
-"""Magic numbers of gzip and zstd files. Without this check, such a body would be split at every byte that happens to be LF."""
 _LARGE_TYPED_BYTES = 256 << 10
 _LARGE_LINES_BYTES = 1 << 20
 """Body size above which lines are always parsed in a thread. Smaller bodies move to one only if they are slow to parse."""
@@ -81,7 +82,10 @@ def _submit_record(context: Context, request: Request, head: ProduceHead, topic:
         number = broker.choose_partition(topic, options.key)
     else:
         number = choose_partition(broker, topic, options.partition, options.key, head.idempotency_key)
-    write_ack = RecordAck.start(context, options.ack, topic.write_mode, number)
+    ack = options.ack
+    if head.headers and DELAY_PREFIX in head.headers:
+        ack = with_warning(ack, delay_warning(broker, topic, number, head.headers))
+    write_ack = RecordAck.start(context, ack, topic.write_mode, number)
     if head.idempotency_key:
         run = encode_one(topic.topic_id, number, value, options.key, head.headers, producer_section(head.idempotency_key, value))
         broker.produce_run(topic.partitions[number].uid, run, write_ack)
@@ -114,21 +118,26 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
     if content_type == CLOUDEVENTS_BATCH:
         content_type = b"application/json"
     topics = context.config.topics
-    if request.body.startswith(_COMPRESSED_MAGIC):
+    if request.body.startswith(COMPRESSED_MAGIC):
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
             "the body is a compressed file, not lines of text; decompress it, or send a gzip file with Content-Encoding: gzip",
             parameter="body",
         )
+    key_field = Query(request.query).text("key_field") if b"key_field=" in request.query else ""
     if b"format=" in request.query and (query := Query(request.query)).text("format").lower() == "csv":
         decimals = cast("Decimals | None", query.text("decimal", choices=DECIMALS) or None)
-        return Work(partial(_produce_csv, context, request, head, decimals))
+        return Work(partial(_produce_csv, context, request, head, decimals, key_field))
     if content_type != _TYPED_RECORDS:
         split = partial(split_lines, request.body, topics.max_batch_records, content_type)
+        if key_field:
+            return Work(partial(_produce_keyed, context, request, head, split, key_field))
         lines = parse_if_quick(split) if len(request.body) <= _LARGE_LINES_BYTES else None
         if lines is None:
             return Work(partial(_produce_many_lines, context, request, head, split))
         return _LinesSubmission(context, request, head, lines).respond(head.options.partition)
+    if key_field:
+        raise invalid("key_field", 'does not apply to typed records; set "key" in each line instead')
 
     def parse(meter: WorkMeter) -> list[TypedRecord]:
         return parse_records(
@@ -146,10 +155,14 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _produce_large(
-    context: Context, request: Request, head: ProduceHead, parse: Callable[[WorkMeter], list[TypedRecord]]
+    context: Context,
+    request: Request,
+    head: ProduceHead,
+    parse: Callable[[WorkMeter], list[TypedRecord]],
+    threads: trio.CapacityLimiter = Threads.PARSING,
 ) -> Response:
     """Produce a typed batch that is parsed and encoded in a thread."""
-    records = await parse_in_thread(parse, request.reservation)
+    records = await parse_in_thread(parse, request.reservation, threads)
     require_ready(context)
     submission = _TypedSubmission(context, request, head, records)
     topic = context.broker.state.catalogue.by_name.get(head.topic)
@@ -173,10 +186,30 @@ async def _produce_many_lines(
     return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
 
 
-async def _produce_csv(context: Context, request: Request, head: ProduceHead, decimals: Decimals | None) -> Response:
+async def _produce_keyed(
+    context: Context,
+    request: Request,
+    head: ProduceHead,
+    split: Callable[[WorkMeter], Lines],
+    key_field: str,
+    threads: trio.CapacityLimiter = Threads.PARSING,
+) -> Response:
+    """Produce a file's records with the keys in their field ``key_field``, which makes them a typed batch."""
+
+    def parse(meter: WorkMeter) -> list[TypedRecord]:
+        return keyed_records(split(meter), key_field, context.config.topics.max_key_bytes, meter)
+
+    return await _produce_large(context, request, head, parse, threads)
+
+
+async def _produce_csv(
+    context: Context, request: Request, head: ProduceHead, decimals: Decimals | None, key_field: str
+) -> Response:
     """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
     config = context.config
     convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    if key_field:
+        return await _produce_keyed(context, request, head, convert, key_field, Threads.CSV)
     return await _produce_many_lines(context, request, head, convert, Threads.CSV)
 
 
@@ -196,7 +229,8 @@ class _LinesSubmission(Submission):
             return store_lines(context, self._request, topic, head, lines)
         require_no_epoch(head)
         number = self.first_partition(topic)
-        write_ack = LinesAck.start(context, head.options.ack, topic.write_mode, number)
+        ack = with_warning(head.options.ack, delay_warning(context.broker, topic, number, head.headers))
+        write_ack = LinesAck.start(context, ack, topic.write_mode, number)
         producer = producer_section(head.idempotency_key, self._request.body)
         run = encode_lines(topic.topic_id, number, lines, head, producer)
         context.broker.produce_run(topic.partitions[number].uid, run, write_ack)
@@ -221,12 +255,13 @@ class _LinesSubmission(Submission):
 class _TypedSubmission(Submission):
     """Submits a batch of typed records, grouped by partition."""
 
-    __slots__ = ("_encoded", "_records")
+    __slots__ = ("_encoded", "_records", "_warning")
 
     def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
         super().__init__(context, request, head)
         self._records = with_defaults(context.config, head, records)
         self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
+        self._warning = ""
 
     def respond_typed(self) -> Answer:
         """Submit the batch and return its response. A missing topic is created if it would have every requested partition."""
@@ -248,6 +283,7 @@ class _TypedSubmission(Submission):
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
             self._encoded = topic, choices, runs
+            self._warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
         return self._encoded[2]
 
     def submit(self, topic: Topic) -> Deferred:
@@ -256,7 +292,7 @@ class _TypedSubmission(Submission):
             return store_records(context, self._request, topic, head, self._records)
         require_no_epoch(head)
         encoded = self.encode(topic, self.choices(topic))
-        write_ack = TypedBatchAck.start(context, head.options.ack, topic.write_mode, len(encoded))
+        write_ack = TypedBatchAck.start(context, with_warning(head.options.ack, self._warning), topic.write_mode, len(encoded))
         waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number) for number in encoded]
         runs = [(topic.partitions[number].uid, run) for number, run in encoded.items()]
         context.broker.produce_batch(runs, waiters, producer=producer_section(head.idempotency_key, self._request.body))
