@@ -20,6 +20,7 @@ from cattrs.errors import ClassValidationError, ForbiddenExtraKeysError
 from cattrs.gen import make_dict_structure_fn, override
 
 from ayder.config import legacy_environment
+from ayder.config.auth_settings import AccessKeyConfig
 from ayder.config.declaration import InvalidValue
 from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_hash
 from ayder.config.settings import (
@@ -88,7 +89,7 @@ class Sources:
 TYPES: dict[str, Any] = {}
 for _section in SECTIONS.values():
     attrs.resolve_types(_section)
-_ENTRIES: tuple[type[Any], ...] = (TokenConfig, MemberConfig, InboundHookConfig, OutboundHookConfig)
+_ENTRIES: tuple[type[Any], ...] = (TokenConfig, AccessKeyConfig, MemberConfig, InboundHookConfig, OutboundHookConfig)
 for _entry in _ENTRIES:
     attrs.resolve_types(_entry)
 TYPES.update((f"{section}.{attribute.name}", attribute.type) for section, attribute in settings())

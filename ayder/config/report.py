@@ -12,6 +12,7 @@ from typing import Any
 
 import attrs
 
+from ayder.config.auth_settings import AccessKeyConfig
 from ayder.config.misplaced_tokens import shown_name
 from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, settings
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
@@ -48,6 +49,8 @@ def _as_toml(value: Any) -> str:
         return json.dumps(value, ensure_ascii=not value.isprintable())
     if isinstance(value, tuple):
         return "[" + ", ".join(_as_toml(part) for part in value) + "]"
+    if isinstance(value, AccessKeyConfig):
+        return f"{{ access_key_id = {_as_toml(value.access_key_id)}, scopes = {_as_toml(value.scopes)} }}"
     if isinstance(value, TokenConfig):
         return f"{{ name = {_as_toml(value.name)}, scopes = {_as_toml(value.scopes)} }}"
     if isinstance(value, InboundHookConfig):
@@ -63,6 +66,7 @@ def settings_tables() -> str:
     """Return the reference tables in Markdown: one per section, and one for each kind of list entry."""
     parts = [_table(f"## `[{name}]`", section) for name, section in SECTIONS.items()]
     parts.append(_table("### One entry of `auth.tokens`", TokenConfig))
+    parts.append(_table("### One entry of `sqs.credentials`", AccessKeyConfig))
     parts.append(_table("### One entry of `cluster.nodes`", MemberConfig))
     parts.append(_table("### One entry of `webhooks.in`", InboundHookConfig))
     parts.append(_table("### One entry of `webhooks.out`", OutboundHookConfig))

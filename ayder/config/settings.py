@@ -14,7 +14,7 @@ from urllib.parse import urlsplit
 import attrs
 
 from ayder.config.archive_settings import ArchiveConfig
-from ayder.config.auth_settings import SCOPE, AuthConfig, TokenConfig
+from ayder.config.auth_settings import SCOPE, AuthConfig, SqsConfig, TokenConfig
 from ayder.config.declaration import (
     KIB,
     MIB,
@@ -416,6 +416,7 @@ class Config:
     kv: KvConfig = attrs.Factory(KvConfig)
     streams: StreamsConfig = attrs.Factory(StreamsConfig)
     auth: AuthConfig = attrs.Factory(AuthConfig)
+    sqs: SqsConfig = attrs.Factory(SqsConfig)
     archive: ArchiveConfig = attrs.Factory(ArchiveConfig)
     webhooks: WebhooksConfig = attrs.Factory(WebhooksConfig)
     logging: LoggingConfig = attrs.Factory(LoggingConfig)
@@ -468,6 +469,7 @@ SECTIONS: dict[str, type[Any]] = {
     "kv": KvConfig,
     "streams": StreamsConfig,
     "auth": AuthConfig,
+    "sqs": SqsConfig,
     "archive": ArchiveConfig,
     "webhooks": WebhooksConfig,
     "logging": LoggingConfig,

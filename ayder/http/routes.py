@@ -25,6 +25,7 @@ from ayder.http.handlers.streams import continuous, queries
 from ayder.http.messages import Answer, Request, Response
 from ayder.http.openapi.builder import document
 from ayder.http.router import Route
+from ayder.http.sqs import route as sqs
 
 __all__ = ["DOCUMENT_ROUTES", "formatted_document", "table"]
 
@@ -53,6 +54,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *queues.ROUTES,
         *queue_settings.ROUTES,
         *webhooks.ROUTES,
+        *sqs.ROUTES,
         *queries.ROUTES,
         *continuous.ROUTES,
         *kv.ROUTES,

@@ -27,6 +27,7 @@ from ayder.http.fan_out.limiter import StreamLimiter
 from ayder.http.fan_out.records import FanOut
 from ayder.http.frontends.pool import FrontendPool
 from ayder.http.middleware.rate_limits import RateLimiter
+from ayder.http.reload.access_keys import AccessKeys
 from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
 from ayder.http.reload.sighup import handle_sighup, has_terminal, sighup_receiver
 from ayder.http.reload.webhooks import WebhookSecrets
@@ -71,11 +72,13 @@ class ServedNode:
         node, config, broker = self._node, self._node.config, self._node.broker
         authenticator = Authenticator(config.auth, local_only=config.dev_is_local, origins=config.http.cors_origins)
         webhook_secrets = WebhookSecrets(config, self.webhooks)
+        access_keys = AccessKeys(config, authenticator)
         if config.started_with is not None:
             tokens = Tokens(config, config.started_with, authenticator)
-            tokens.listeners.append(webhook_secrets.configure)
+            tokens.listeners += [webhook_secrets.configure, access_keys.configure]
             self.reloader.add(tokens)
         self.reloader.add(webhook_secrets)
+        self.reloader.add(access_keys)
         table = routes.table(with_console=config.http.console)
         exposed = prefix_warnings(config.auth.skip_prefixes, table)
         for warning in exposed:

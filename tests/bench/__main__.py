@@ -19,6 +19,7 @@ PUBLISHED = {
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",
     "webhooks": "webhooks",
+    "sqs": "sqs",
     "client": "client",
     "fan_out": "fan_out --seconds 5",
     "streams": "streams --rounds 1",

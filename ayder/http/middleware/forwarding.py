@@ -364,6 +364,8 @@ def client_host(request: Request) -> bytes:
 
 def _waits(request: Request) -> bool:
     """Return whether a request is a long poll or an event stream."""
+    if request.route.route.long_poll and request.route.route.time_limit_ms:  # the wait is in the body
+        return True
     return b"wait_ms=" in request.query or (request.method == "GET" and wants_stream(request.header(b"accept") or b""))
 
 

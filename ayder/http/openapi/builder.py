@@ -160,6 +160,11 @@ _HOOK: Final = OperationSpec(
 _PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
 OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
+    ("POST", "/"): OperationSpec(
+        raw_bodies=("application/x-amz-json-1.0",), other_replies=("application/x-amz-json-1.0",),
+        errors=(*_WRITE_ERRORS, *_AUTH_ERRORS, _E.ROUTE_NOT_FOUND),
+        parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
+    ),
     ("POST", "/broker/topics/{topic}/produce"): OperationSpec(
         reply="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,
         parameters=(

@@ -23,6 +23,7 @@ from ayder.cli.registry import NODE_COMMANDS
 from ayder.config import launch, report
 from ayder.config.loading import DEV_TOKEN, ConfigError, token_hash
 from ayder.config.misplaced_tokens import HIDDEN
+from ayder.config.secret_keys import read_secret_keys
 from ayder.config.settings import Config
 from ayder.formats.printable import printable
 from ayder.runtime import platform, process, stdin_watch
@@ -234,6 +235,7 @@ def _check_config(options: argparse.Namespace) -> int:
         from ayder.http.webhooks.secret_files import read_hooks  # noqa: PLC0415  (slow, and only needed here)
 
         read_hooks(config.webhooks)
+    read_secret_keys(config.sqs)
     try:
         print("\n".join(report.effective_settings(config)), flush=True)
     except BrokenPipeError:  # `ayder check-config | head`
@@ -275,6 +277,7 @@ def _serve(options: argparse.Namespace) -> int:
     if options.stop_with_stdin:
         stdin_watch.stop_with_standard_input()
     config, generated = launch.with_token(_configured(options))
+    read_secret_keys(config.sqs)  # fail before the data directory is opened
     process.raise_limit()
     process.share_heaps()
     import trio  # noqa: PLC0415  (slow, and only needed here)
