@@ -1,0 +1,403 @@
+"""The OpenAPI details of each endpoint that its route does not provide: parameters, bodies, responses and errors."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import attrs
+
+from ayder.formats.csv_numbers import DECIMALS
+from ayder.http.handlers import erase, tickets, topics, transactions
+from ayder.http.handlers import schemas as registry
+from ayder.http.handlers.admin import cluster, membership, operations
+from ayder.http.handlers.consume import commit, groups
+from ayder.http.handlers.queues import routes as queues
+from ayder.http.handlers.queues import settings
+from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
+from ayder.http.openapi.json_schema import Schema, header, integer, query, text
+from ayder.model.errors import ErrorCode
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery
+from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
+
+__all__ = ["OPERATIONS", "OperationSpec"]
+
+_E = ErrorCode
+_WRITE_ERRORS: Final = (_E.NO_QUORUM, _E.STORAGE_FULL, _E.SHUTTING_DOWN, _E.COMMIT_TIMEOUT)
+_JSON_ERRORS: Final = (_E.INVALID_JSON, _E.MISSING_FIELDS)
+
+
+@attrs.frozen(kw_only=True)
+class OperationSpec:
+    """The OpenAPI details of one operation that its route does not provide."""
+
+    reply: str = ""
+    """The name of the response schema; empty if the response is not JSON."""
+    other_replies: tuple[str, ...] = ()
+    """Response content types other than JSON."""
+    body: object = None
+    """The type that decodes the request body, or a tuple of alternatives."""
+    raw_bodies: tuple[str, ...] = ()
+    """Content types of a body that is not decoded as JSON."""
+    body_required: bool = True
+    parameters: tuple[Schema, ...] = ()
+    errors: tuple[ErrorCode, ...] = ()
+    not_modified: bool = False
+    """Whether a request with ``If-None-Match`` can return 304."""
+
+
+_PRODUCE_QUERY: Final = (
+    query("partition", integer("Target partition. By default it is chosen by key, or round-robin without a key", minimum=0)),
+    query("idempotency_key", text("Retries with the same key and body are applied only once")),
+    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
+    query("ack", text("", choices=("leader", "majority", "all"))),
+    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    header("Idempotency-Key", text("Same as the `idempotency_key` query parameter")),
+)
+_TRACE: Final = (
+    header("traceparent", text("W3C trace context, stored as a record header. An invalid value is ignored")),
+    header("tracestate", text("W3C trace state, stored as a record header together with traceparent")),
+)
+_QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
+_RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
+_PRODUCE_ERRORS: Final = (
+    *_WRITE_ERRORS,
+    _E.TOPIC_NOT_FOUND,
+    _E.PARTITION_NOT_FOUND,
+    _E.IDEMPOTENCY_KEY_REUSED,
+    _E.EPOCH_CHANGED,
+    _E.MEMORY_FULL,
+    _E.NOT_SUPPORTED,
+    _E.SCHEMA_MISMATCH,
+    _E.SCHEMA_NOT_FOUND,
+    _E.PAYLOAD_TOO_LARGE,
+)
+_READ_QUERY: Final = (
+    query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
+    query("from", text("Start position: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")),
+    query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
+    query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
+    query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
+    query("encoding", text("b64: return values and keys in base64")),
+    query("consistency", text("", choices=("linearizable", "local"))),
+    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
+    KEY_FILTER,
+    header("Last-Event-ID", text("Event streams only: resume after this event")),
+)
+_READ: Final = OperationSpec(
+    reply="Page",
+    other_replies=("application/x-ndjson", "application/octet-stream", "text/event-stream"),
+    parameters=_READ_QUERY,
+    errors=(
+        _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.OFFSET_OUT_OF_RANGE, _E.OFFSET_BEYOND_END, _E.NO_QUORUM,
+        _E.STORAGE_DAMAGED, _E.EPOCH_CHANGED,
+    ),
+)  # fmt: skip
+_READ_TOPIC: Final = attrs.evolve(
+    _READ,
+    reply="TopicPage",
+    parameters=(
+        query("cursor", text("Resume after this cursor: the next_cursor of an earlier page, or an event id")),
+        query("group", text("Start after this group's committed offsets, unless cursor or from is given")),
+        *(each for each in _READ_QUERY if each["name"] != "offset"),
+    ),
+)
+_CONSISTENCY: Final = query("consistency", text("", choices=("linearizable", "local")))
+_QUERY_ERRORS: Final = (
+    *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_OUT_OF_RANGE, _E.NO_QUORUM, _E.STORAGE_DAMAGED,
+)  # fmt: skip
+_SCHEMA_READ_ERRORS: Final = (_E.SCHEMA_NOT_FOUND, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
+_SCHEMA: Final = OperationSpec(reply="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
+_KV_WRITE_QUERY: Final = (
+    query("cas", integer("Required current version of the key; 0 means that the key must not exist", minimum=0)),
+    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
+    query("ack", text("", choices=("leader", "majority", "all"))),
+    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+    header("If-Match", text("Same as `cas`, with the version in quotes")),
+    header("If-None-Match", text("`*` is the same as `cas=0`")),
+    query("idempotency_key", text("A retry with the same key is not applied again, and gets the original response")),
+    header("Idempotency-Key", text("Same as the `idempotency_key` query parameter")),
+)
+_KV_WRITE_ERRORS: Final = (*_WRITE_ERRORS, _E.CAS_MISMATCH, _E.IDEMPOTENCY_KEY_REUSED, _E.KEYS_DAMAGED, _E.KV_FULL)
+_KV_PUT: Final = OperationSpec(
+    reply="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
+    parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
+    errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
+)  # fmt: skip
+_HOOK: Final = OperationSpec(
+    reply="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
+    errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
+            _E.MEMORY_FULL),
+)  # fmt: skip
+_PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
+
+OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
+    ("POST", "/"): OperationSpec(
+        raw_bodies=("application/x-amz-json-1.0",), other_replies=("application/x-amz-json-1.0",),
+        errors=(*_WRITE_ERRORS, *_AUTH_ERRORS, _E.ROUTE_NOT_FOUND),
+        parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
+    ),
+    ("POST", "/broker/topics/{topic}/produce"): OperationSpec(
+        reply="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,
+        parameters=(
+            *_PRODUCE_QUERY, query("key", text("The record's key")),
+            query("deliver_after_ms", integer("Delay before queues deliver the record", minimum=0)),
+            query("deliver_at", text("Earliest time at which queues deliver the record, in RFC 3339 format")),
+            *_TRACE,
+        ),
+    ),
+    ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
+        reply="BatchReceipt",
+        # Client generators that do not know NDJSON need application/octet-stream, which is read in the same way.
+        raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
+        parameters=(
+            *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
+            query("format", text("csv: the body is a CSV file, and each row becomes a record")),
+            query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
+            query("key_field", text("JSON field or CSV column that holds each record's key")),
+        ),
+        errors=(*_PRODUCE_ERRORS, _E.INVALID_JSON),
+    ),
+    ("GET", "/broker/consume/{topic}/{group}/{partition}"): _READ,
+    ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
+    ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
+    ("POST", "/tickets"): OperationSpec(
+        reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+    ),
+    ("GET", "/broker/topics/{topic}/export"): OperationSpec(
+        other_replies=("application/x-ndjson",), parameters=EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
+    ),
+    ("GET", "/broker/topics/{topic}/value-type"): OperationSpec(
+        reply="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+    ),
+    ("POST", "/broker/topics"): OperationSpec(
+        reply="TopicCreated", body=topics.CreateTopicBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
+    ),
+    ("PUT", "/broker/topics/{topic}"): OperationSpec(
+        reply="TopicGrown", body=topics.ChangeTopicBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
+    ),
+    ("PUT", "/broker/topics/{topic}/schema"): OperationSpec(
+        reply="TopicSchemaSet", body=topics.TopicSchemaBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
+    ),
+    ("DELETE", "/broker/topics/{topic}/schema"): OperationSpec(
+        reply="TopicSchemaSet", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)
+    ),
+    ("GET", "/broker/topics"): OperationSpec(
+        reply="TopicList", parameters=(*_PAGING, query("sizes", text("1: include the size of each topic", choices=("0", "1")))),
+        errors=(_E.NO_QUORUM,),
+    ),
+    ("GET", "/broker/topics/{topic}"): OperationSpec(reply="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
+    ("DELETE", "/broker/topics/{topic}"): OperationSpec(reply="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
+    ("POST", "/broker/retention"): OperationSpec(
+        reply="RetentionSet", body=topics.RetentionBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
+    ),
+    ("POST", "/broker/delete-before"): OperationSpec(
+        reply="DeletedBefore", body=topics.DeleteBeforeBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
+    ),
+    ("POST", "/broker/erase"): OperationSpec(
+        reply="Erasure", body=erase.EraseBody,
+        parameters=(query("encoding", text("b64: the keys are base64-encoded", choices=("b64",))),),
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
+    ),
+    ("GET", "/broker/erase/{id}"): OperationSpec(reply="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
+    ("POST", "/broker/groups/{group}/reset"): OperationSpec(
+        reply="GroupReset", body=groups.ResetBody,
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
+    ),
+    ("DELETE", "/broker/groups/{group}"): OperationSpec(reply="GroupDeleted", errors=_WRITE_ERRORS),
+    ("POST", "/broker/commit"): OperationSpec(
+        reply="Committed", body=commit.CommitBody | list[commit.CommitBody],
+        errors=(
+            *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
+            _E.QUEUE_BUSY,
+        ),
+    ),
+    ("POST", "/broker/transaction"): OperationSpec(
+        reply="Transacted", body=transactions.TransactionBody,
+        parameters=(
+            query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
+            query("ack", text("", choices=("leader", "majority", "all"))),
+            query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
+            query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+            header("Idempotency-Key", text("Same as the `idempotency_key` field")),
+        ),
+        errors=(
+            *_WRITE_ERRORS, *_JSON_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,
+            _E.IDEMPOTENCY_KEY_REUSED, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH, _E.SCHEMA_NOT_FOUND, _E.KEYS_DAMAGED, _E.KV_FULL,
+            _E.GROUP_NOT_FOUND, _E.QUEUE_BUSY, _E.LEASE_LOST,
+        ),
+    ),
+    ("GET", "/broker/groups"): OperationSpec(
+        reply="GroupList", parameters=(*_PAGING, query("topic", text("List only groups with commits in this topic"))),
+        errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
+    ),
+    ("GET", "/broker/groups/{group}"): OperationSpec(reply="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
+    ("POST", "/broker/queue/{topic}/{group}/receive"): OperationSpec(
+        reply="Received", body=queues.ReceiveBody, body_required=False,
+        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
+        parameters=(
+            query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
+            query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
+            query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
+            query("worker", text("Name of this worker, for queues that are ordered by partition")),
+            query("prefetch", text("1: deliver a record alone on its last attempt or after lease expiry", choices=("0", "1"))),
+            query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
+            query("encoding", text("b64: return values and keys in base64")),
+        ),
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(reply="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
+        reply="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/release"): OperationSpec(
+        reply="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
+        reply="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
+    ),
+    ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
+        reply="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+    ),
+    ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
+        reply="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+    ),
+    ("GET", "/broker/queues"): OperationSpec(
+        reply="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
+        parameters=(
+            *_PAGING, query("topic", text("List only the queues of this topic")),
+            query("problems", integer("1: list only queues that are full, stuck or misconfigured")),
+        ),
+    ),
+    ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
+        reply="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
+        parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)),),
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
+        reply="Redriven", body=settings.RedriveBody, body_required=False,
+        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
+    ("POST", "/broker/query"): OperationSpec(
+        reply="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
+        parameters=(_CONSISTENCY, query("dry_run", text("1: only translate a one-line query into JSON", choices=("0", "1")))),
+    ),
+    ("POST", "/broker/join"): OperationSpec(
+        reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+    ),
+    ("PUT", "/streams/{name}"): OperationSpec(
+        reply="StreamPut", body=(StreamQuery, StreamJoin),
+        parameters=(query("dry_run", text("1: preview the output without changing anything", choices=("0", "1"))),),
+        errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
+    ),
+    ("GET", "/streams"): OperationSpec(reply="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
+    ("GET", "/streams/{name}"): OperationSpec(
+        reply="Stream", parameters=(_CONSISTENCY,), errors=(_E.STREAM_NOT_FOUND, _E.NO_QUORUM)
+    ),
+    ("POST", "/streams/{name}/pause"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("POST", "/streams/{name}/resume"): OperationSpec(
+        reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND),
+        parameters=(query("skip_lost", text("1: skip unread records that retention has deleted", choices=("0", "1"))),),
+    ),
+    ("DELETE", "/streams/{name}"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("PUT", "/kv/{ns}/{key*}"): _KV_PUT,
+    ("POST", "/kv/{ns}/{key*}"): _KV_PUT,
+    ("GET", "/kv/{ns}/{key*}"): OperationSpec(
+        reply="KeyValue", other_replies=("application/octet-stream", "text/event-stream"),
+        parameters=(
+            query("raw_key", text("1: treat a trailing /meta as part of the key", choices=("0", "1"))), _CONSISTENCY,
+            query("watch", text("1: watch this key for changes, as `GET /kv/{ns}` does for a prefix", choices=("0", "1"))),
+            query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
+            query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)),
+            header("If-None-Match", text("A version in quotes. The response is 304 if the key still has this version")),
+        ),
+        errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
+    ),
+    ("DELETE", "/kv/{ns}/{key*}"): OperationSpec(reply="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
+    ("GET", "/kv"): OperationSpec(reply="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
+    ("GET", "/kv/{ns}"): OperationSpec(
+        reply="KeyList", other_replies=("text/event-stream",),
+        parameters=(
+            query("prefix", text("List only keys with this prefix")), query("after", text("List keys after this one")),
+            query("after_b64", text("Same as `after`, base64-encoded")), query("limit", integer("", minimum=1, maximum=1000)),
+            query("values", text("1: include values", choices=("0", "1"))), _CONSISTENCY,
+            query("watch", text("1: watch for changes instead of listing keys", choices=("0", "1"))),
+            query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
+            query("wait_ms", integer("Maximum time to wait for the first change", minimum=0)),
+            header("Last-Event-ID", text("Event streams only: resume after this revision")),
+        ),
+        errors=(_E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED),
+    ),
+    ("PUT", "/schemas/{name}"): OperationSpec(
+        reply="SchemaRegistered", body=registry.SchemaBody,
+        errors=(
+            *_WRITE_ERRORS, *_JSON_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE,
+            _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED,
+        ),
+    ),
+    ("GET", "/schemas"): OperationSpec(reply="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
+    ("GET", "/schemas/{name}"): _SCHEMA,
+    ("GET", "/schemas/{name}/versions"): OperationSpec(
+        reply="SchemaVersions", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS
+    ),
+    ("GET", "/schemas/{name}/versions/{version}"): _SCHEMA,
+    ("GET", "/schemas/ids/{id}"): _SCHEMA,
+    ("POST", "/schemas/{name}/check"): OperationSpec(
+        reply="SchemaChecked", body=registry.SchemaBody,
+        errors=(*_JSON_ERRORS, _E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
+    ),
+    ("DELETE", "/schemas/{name}"): OperationSpec(
+        reply="SchemaDeleted", errors=(*_WRITE_ERRORS, _E.SCHEMA_NOT_FOUND, _E.SCHEMA_IN_USE, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
+    ),
+    ("GET", "/health"): OperationSpec(reply="Health"),
+    ("GET", "/ready"): OperationSpec(reply="Readiness"),
+    ("GET", "/metrics"): OperationSpec(other_replies=("text/plain",)),
+    ("GET", "/metrics_ha"): OperationSpec(other_replies=("text/plain",)),
+    ("GET", "/metrics/history"): OperationSpec(reply="TrafficHistory"),
+    ("GET", "/admin/sealed/status"): OperationSpec(reply="SealedStatus"),
+    ("GET", "/admin/checkup"): OperationSpec(reply="Checkup"),
+    ("POST", "/admin/sealed/gc"): OperationSpec(
+        reply="Collected", body=operations.CollectBody, body_required=False, errors=_JSON_ERRORS
+    ),
+    ("POST", "/admin/sealed/release"): OperationSpec(reply="Released"),
+    ("POST", "/admin/compact"): OperationSpec(reply="Compacted"),
+    ("POST", "/admin/clock/confirm"): OperationSpec(
+        reply="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
+    ),
+    ("POST", "/admin/snapshot"): OperationSpec(
+        reply="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
+    ),
+    ("GET", "/admin/backup"): OperationSpec(
+        other_replies=("application/x-tar",), errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
+    ),
+    ("GET", "/ha/membership"): OperationSpec(reply="Membership"),
+    ("GET", "/ha/nodes"): OperationSpec(reply="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
+    ("POST", "/ha/membership/{change}"): OperationSpec(
+        reply="MembershipChanged", body=membership.MemberBody,
+        errors=(
+            *_JSON_ERRORS, _E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NOT_LEADER,
+            _E.NO_QUORUM, _E.COMMIT_TIMEOUT,
+        ),
+    ),
+    ("POST", "/ha/transfer"): OperationSpec(
+        reply="Transferred", body=cluster.TransferBody, body_required=False,
+        errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
+    ),
+    ("POST", "/hooks/{name}"): _HOOK,
+    ("POST", "/hooks/{name}/{secret}"): _HOOK,
+    ("GET", "/broker/webhooks"): OperationSpec(reply="Webhooks", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
+    ("GET", "/openapi.json"): OperationSpec(other_replies=("application/json",)),
+    ("GET", "/console"): OperationSpec(other_replies=("text/html",), not_modified=True),
+    ("GET", "/console/{file}"): OperationSpec(
+        other_replies=("text/javascript", "text/css", "text/html", "image/svg+xml"), errors=(_E.ROUTE_NOT_FOUND,),
+        not_modified=True,
+    ),
+}  # fmt: skip
+"""Operation details by method and path template. A test compares them with the route table."""
