@@ -137,7 +137,7 @@ _PAGING: Final = (query("after", text("List names after this one")), query("limi
 OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/"): OperationSpec(
         raw_bodies=("application/x-amz-json-1.0",), other_replies=("application/x-amz-json-1.0",),
-        errors=(*_WRITE_ERRORS, *_AUTH_ERRORS, _E.ROUTE_NOT_FOUND),
+        errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.FORBIDDEN, _E.RATE_LIMITED, _E.ROUTE_NOT_FOUND),
         parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
     ),
     ("POST", "/broker/topics/{topic}/produce"): OperationSpec(

@@ -29,7 +29,8 @@ def test_all_invalid_credentials_get_the_same_error(header: bytes | None) -> Non
     with pytest.raises(AyderError) as caught:
         authenticator("one", "two").authenticate(header)
     assert (caught.value.code, caught.value.message, caught.value.details) == (
-        ErrorCode.UNAUTHORIZED, "a valid token is required in the header 'Authorization: Bearer TOKEN', or as the Basic password", {},
+        ErrorCode.UNAUTHORIZED,
+        "a valid token is required in the header 'Authorization: Bearer TOKEN', or as the Basic password", {},
     )  # fmt: skip
 
 
