@@ -59,6 +59,17 @@ def test_a_queue_created_without_settings_keeps_the_original_defaults() -> None:
     assert state.queues.by_name[1, "g"].settings == QueueSettings("none", 0, "", ())
 
 
+def test_the_state_hash_of_queue_operations_is_that_of_release_0_2() -> None:
+    """Operators compare the hashes of members during and after a rolling upgrade."""
+    state = StateMachine(Sink())
+    commands = (RaiseLevel(1), CreateTopic("t", 1, "sealed", Retention(), None, 3, 50), PutQueue(1, "g", None))
+    ops = encode_op(QueueOp(QueueOpKind.LEASE, 0, 0, 1, 0, 5)) + encode_op(QueueOp(QueueOpKind.ACK, 0, 0, 2, 1, 0))
+    slots = [*map(encode_command, commands), (RUN, encode_values(1, 0, [b"a", b"b"]))]
+    slots += [(QUEUE_OPS, QUEUE_HEAD.pack(queue_id) + ops) for queue_id in (1, 99)]
+    state.apply(LogEntry(1, 1, EntryKind.BLOCK, 0, encode_block(slots)), Placement(1, 0))
+    assert state.state_hash.hex() == "f2772dfd979699c4"
+
+
 class Machine(RuleBasedStateMachine):
     """One queue on partition 0 of a topic. Each command gets its own log entry."""
 
