@@ -25,6 +25,11 @@ class FeatureLevels:
     def __init__(self, broker: Broker, member_levels: Callable[[], Mapping[NodeId, int | None]]) -> None:
         self._broker = broker
         self._member_levels = member_levels
+        self.markers: dict[int, Command] = {}
+        """By feature level, a command that older releases do not know, which is written whenever that level is raised.
+
+        They accept any ``RaiseLevel``, and would then misread later commands after a downgrade instead of refusing the log.
+        """
 
     def members_below(self, level: int) -> list[NodeId]:
         """Return the members that prevent feature level ``level``, because their release is older or unknown."""
@@ -32,7 +37,7 @@ class FeatureLevels:
             return []
         return [name for name, known in self._member_levels().items() if known is None or known < level]
 
-    def require(self, level: int) -> tuple[RaiseLevel, ...]:
+    def require(self, level: int) -> tuple[Command, ...]:
         """Return the commands that must precede a command that needs feature level ``level``.
 
         Raises ``AyderError``: not_supported if a member runs an older release, or no_quorum, which clients retry, if the only
@@ -50,11 +55,12 @@ class FeatureLevels:
                 nodes=list(blocking),
             )
         self._broker.level_listener(level)  # refuse older nodes before the first new command is sent
-        return (RaiseLevel(level),)
+        return (RaiseLevel(level), self.markers[level]) if level in self.markers else (RaiseLevel(level),)
 
     def put_first(self, level: int, command: Command) -> None:
         """Insert a command that needs feature level ``level`` ahead of all unproposed commands, discarding its result.
 
         Raises the same errors as ``require``.
         """
-        self._broker.proposals.put_first((*self.require(level), command))
+        required = self.require(level)
+        self._broker.proposals.put_first(required if command in required else (*required, command))

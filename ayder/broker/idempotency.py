@@ -85,6 +85,7 @@ class IdempotencyKeeper:
         self._watched: set[bytes] = set()
         """KV namespaces that may hold more idempotency keys than their fixed-size window allows."""
         self._scanned_term = 0
+        levels.markers[IDEMPOTENCY_LEVEL] = policy
         broker.before_idempotent_write = self.propose_policy
         kv.idempotency_window = self.kv_window
 

@@ -74,6 +74,15 @@ def test_the_level_is_raised_before_the_first_command_and_older_nodes_are_then_r
     assert broker.first[2:] == [COMMAND]
 
 
+def test_a_level_is_raised_together_with_its_marker() -> None:
+    broker, marker = Broker(), CorrectClock(2, None, 0)
+    levels = levels_of(broker, None)
+    levels.markers[2] = marker
+    levels.put_first(2, COMMAND)
+    levels.put_first(2, marker)
+    assert broker.first == [RaiseLevel(2), marker, COMMAND, RaiseLevel(2), marker]
+
+
 def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:
     connections = network(b=2)
     PeerReleases(cast(Any, Broker(level=1)), connections)

@@ -1,0 +1,31 @@
+"""The encoding of queue operations is stored in logs, and must never change."""
+
+from array import array
+
+import pytest
+
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops, encode_op
+
+PLACE = "0200 03000000 2900000000000000 0000000000010000"
+"""Partition 2, three records from offset 41, and lease 2**40."""
+KINDS = {"LEASE": 1, "PARK": 2, "SKIP": 3, "ACK": 4, "NACK": 5, "EXTEND": 6, "DEAD_LETTER": 7, "RELEASE": 8}
+GOLDEN = {
+    **{name: ({"kind": QueueOpKind[name], "ms": 0}, f"{kind:02x} 00 {PLACE} 0000000000000000") for name, kind in KINDS.items()},
+    "backoff": ({"kind": QueueOpKind.NACK, "ms": -1}, f"05 00 {PLACE} ffffffffffffffff"),
+    "single leases": ({"kind": QueueOpKind.LEASE, "ms": 256, "is_each": True}, f"01 02 {PLACE} 0001000000000000"),
+    "keys": (
+        {"kind": QueueOpKind.PARK, "ms": 1, "keys": array("Q", [7, 0, 9])},
+        f"02 01 {PLACE} 0100000000000000 0700000000000000 0000000000000000 0900000000000000",
+    ),
+}
+
+
+@pytest.mark.parametrize(("fields", "golden"), GOLDEN.values(), ids=GOLDEN)
+def test_an_operation_matches_its_golden_bytes(fields, golden):
+    op, body = QueueOp(partition=2, first=41, count=3, lease=1 << 40, **fields), QUEUE_HEAD.pack(1) + bytes.fromhex(golden)
+    assert encode_op(op) == bytes.fromhex(golden)
+    assert list(decode_ops(body, 0, len(body))) == [op]
+
+
+def test_every_kind_has_golden_bytes():
+    assert {kind.name for kind in QueueOpKind} == set(KINDS)
