@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+import logging
 import ssl
+import sys
 from collections import deque
 from collections.abc import Callable
 from contextlib import nullcontext, suppress
-from typing import Generic, TypeVar, assert_never
+from typing import Any, Generic, TypeVar, assert_never
 
 import anyio
 import anyio.lowlevel
@@ -22,6 +25,9 @@ T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S = 2.0
 """Maximum time, in seconds, that a cancelled ``async with`` block spends releasing its lock or lease."""
+
+_cleanup_tasks: set[asyncio.Task[None]] = set()
+"""Strong references to running tasks, which asyncio does not keep."""
 
 
 class AsyncBackend:
@@ -66,6 +72,31 @@ class AsyncBackend:
         """Return ``False``, because a task cannot outlive the ``async with`` block that started it."""
         plan.close()
         return False
+
+    def run_soon(self, make_plan: Callable[[], Plan[None]], limit_s: float) -> None:
+        """Run a plan in a task of this thread's event loop, if there is one, as the loops finalize async generators."""
+
+        async def run() -> None:
+            try:
+                with anyio.move_on_after(limit_s):
+                    await self.run(make_plan())
+            except Exception:  # Trio would end the program
+                logging.getLogger("ayder.client").exception("cleanup failed")
+
+        def start_in_asyncio() -> None:
+            _cleanup_tasks.add(task := asyncio.create_task(run()))
+            task.add_done_callback(_cleanup_tasks.discard)
+
+        def start_in_trio() -> None:
+            with suppress(RuntimeError):  # the loop is shutting down
+                sys.modules["trio"].lowlevel.spawn_system_task(run)
+
+        with suppress(RuntimeError):  # there is no event loop, or it has finished
+            loop: Any = anyio.lowlevel.current_token().native_token
+            if isinstance(loop, asyncio.AbstractEventLoop):
+                loop.call_soon_threadsafe(start_in_asyncio)
+            else:
+                loop.run_sync_soon(start_in_trio)
 
     def is_exiting(self) -> bool:
         """Return ``False``. Only threads from ``spawn`` need to know."""

@@ -5,13 +5,13 @@ from __future__ import annotations
 import logging
 import math
 import os
-from collections.abc import Mapping
-from typing import Any
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol, cast
 
-from ayder.client.acks import Messages
+from ayder.client.acks import AckBuffer, Messages
 from ayder.client.background import CLEANUP_TIMEOUT_S
 from ayder.client.errors import AyderError, NotFound
-from ayder.client.plans import Plan
+from ayder.client.plans import Pause, Plan
 from ayder.client.records import as_bytes
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
@@ -20,8 +20,13 @@ __all__ = ["JobBatch", "close_abandoned"]
 
 logger = logging.getLogger("ayder.client")
 
+_CLOSING_POLL_S = 0.005
 _abandoned: dict[JobBatch, float] = {}
 """The batches of async iterators that were dropped before their end, each with the time when its leases expire anyway."""
+
+
+class _AsyncBackend(Protocol):
+    def run_soon(self, make_plan: Callable[[], Plan[None]], limit_s: float) -> None: ...
 
 
 class JobBatch:
@@ -30,17 +35,20 @@ class JobBatch:
     The thread that renews a running job's lease shares this object with the iterator, so each change is one dict operation.
     """
 
-    def __init__(self, session: Session, path: str, worker: str, lease: float) -> None:
+    def __init__(self, session: Session, path: str, worker: str, lease: float, acks: AckBuffer | None = None) -> None:
         self.session = session
         self.owns_partitions = False
         """Whether the node may have assigned partitions to the worker."""
         self._path = path
         self._worker = worker
         self._lease = lease
+        self._acks = acks
         self._pid = os.getpid()
         self._waiting: dict[str, Mapping[str, Any]] = {}
         """The records by receipt, last to be handed out first."""
         self._renew_at = 0.0
+        self._closing_until = -math.inf
+        """While another task or thread is closing the batch, the time when it gives up."""
         session.buffers[id(self)] = self  # so that closing the client closes this batch
 
     def __bool__(self) -> bool:
@@ -105,19 +113,28 @@ class JobBatch:
 
     def close(self) -> Plan[None]:
         """Return the records and partitions, because the iteration has ended."""
-        _abandoned.pop(self, None)
-        return self.release(CLEANUP_TIMEOUT_S, leave=True)
+        while self.session.policy.now() < self._closing_until:  # or the next receive request might not find the records
+            yield Pause(_CLOSING_POLL_S)
+        self._closing_until = self.session.policy.now() + CLEANUP_TIMEOUT_S
+        try:
+            if self.owns_partitions and self._acks is not None and self._pid == os.getpid():
+                yield from self._acks.flush()  # a worker keeps a partition as long as it holds a lease on it
+            yield from self.release(CLEANUP_TIMEOUT_S, leave=True)
+            _abandoned.pop(self, None)
+        finally:
+            self._closing_until = -math.inf
 
     def abandon(self) -> None:
         """Close the batch, or arrange for that, because its iterator has been garbage-collected or the process is exiting."""
         if not (self or self.owns_partitions):
             return
         backend, now = self.session.backend, self.session.policy.now()
-        if backend.is_async:
+        if backend.is_async:  # if the event loop ends first, the client's next receive request or ``close`` does it
             for batch, expires_at in list(_abandoned.items()):
                 if expires_at < now:
                     _abandoned.pop(batch, None)
             _abandoned[self] = now + self._lease
+            cast("_AsyncBackend", backend).run_soon(self.close, CLEANUP_TIMEOUT_S)
             return
         try:  # in another thread, because a garbage collection can interrupt code that holds the client's locks
             backend.start(self._close_in_background()).join(2 * CLEANUP_TIMEOUT_S)

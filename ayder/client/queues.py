@@ -48,7 +48,7 @@ class Queue(Resource[W]):
         """Iterate over jobs. Process each in a ``with job:`` block, which acknowledges it durably on exit.
 
         When the loop ends, the records that it has not reached are returned without using an attempt, and the worker gives up
-        its partitions. After a ``break`` in async code, that happens when the client next receives jobs or is closed.
+        its partitions. After a ``break`` in async code, that happens in the background.
 
         Args:
             lease: The lease duration (visibility timeout) in seconds. If this worker dies, the record is
@@ -371,7 +371,7 @@ class _Jobs(Generic[W]):
     ) -> None:
         lease = _checked_arguments(lease, batch, worker)
         worker = worker or session.new_key()
-        self.batch = JobBatch(session, queue.path, worker, lease)
+        self.batch = JobBatch(session, queue.path, worker, lease, acks)
         self._acks = acks
         self._session = session
         self._queue: Queue[W] = queue

@@ -187,6 +187,30 @@ def test_leaving_an_async_loop_returns_the_other_jobs_and_the_partitions(ayder_n
     anyio.run(main)
 
 
+def test_a_worker_that_breaks_with_a_buffered_acknowledgement_gives_up_its_partitions(queue: Queue) -> None:
+    with queue.worker() as worker:
+        for job in worker.jobs(batch=9):
+            with job:
+                break
+    assert_released(queue)
+
+
+@pytest.mark.parametrize("backend", ["asyncio", "trio"])
+def test_an_async_break_returns_the_other_jobs_without_another_call(ayder_node: Node, queue: Queue, backend: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(ayder_node.url) as client:
+            own = client.queue(queue.topic, queue.group)
+            async for job in own.jobs(batch=9, lease=600):
+                async with job:
+                    break
+            with anyio.fail_after(30):
+                while (info := await own.info())["in_flight"] or any(info.get("workers", ())):
+                    await anyio.sleep(0.01)
+            assert_released(queue)
+
+    anyio.run(main, backend=backend)
+
+
 @pytest.mark.parametrize("queue", ["partition"], indirect=True)
 @pytest.mark.parametrize("has_release", [True, False])
 def test_a_batch_keeps_partition_order_after_a_failure(queue: Queue, has_release: bool, monkeypatch: pytest.MonkeyPatch) -> None:
