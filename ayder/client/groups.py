@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 
 from ayder.client.errors import Invalid
-from ayder.client.plans import Backend, Pages, Plan, ResourceBase, W, call, pages
+from ayder.client.plans import Backend, Pages, Plan, Reply, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
 from ayder.client.records import Record, as_bytes
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
@@ -59,10 +59,10 @@ class Group(Resource[W]):
 
         Raises ``NotFound`` if the topic was deleted or recreated after the group read the records.
         """
-        return self.commit_plan(records)
+        yield from self.commit_plan(records)
 
-    def commit_plan(self, records: Iterable[Record]) -> Plan[None]:
-        """Return the operation that commits offsets, for ``Group.commit`` and a record's ``commit``. For internal use."""
+    def commit_plan(self, records: Iterable[Record]) -> Plan[Reply]:
+        """Return the operation that commits offsets, and whose result is the node's response. For internal use."""
         newest: dict[tuple[object, ...], dict[str, Any]] = {}
         for record in records:
             fields = commit_fields(self.name, record)
@@ -71,7 +71,7 @@ class Group(Resource[W]):
                 newest[where] = fields
         commits = list(newest.values())
         return execute_commits(
-            self._session.policy, lambda: Call("POST", "/broker/commit", lambda _reply: None, body=as_bytes(commits)), commits
+            self._session.policy, lambda: Call("POST", "/broker/commit", lambda reply: reply, body=as_bytes(commits)), commits
         )
 
     @call
@@ -125,7 +125,7 @@ class GroupRecord(Record, ResourceBase[W], Generic[W]):
     @call
     def commit(self) -> Plan[None]:
         """Mark this record, and all earlier ones in its partition, as processed. The group resumes after it."""
-        return self.group.commit_plan([self])
+        yield from self.group.commit_plan([self])
 
 
 def commit_fields(group: str, record: Record) -> dict[str, object]:

@@ -100,6 +100,19 @@ def test_records_that_cannot_be_written_are_not_committed(cli: Cli, monkeypatch:
     assert cli("consume", "unwritten", "-g", "g").lines == ["a"]
 
 
+def test_offsets_are_not_committed_in_a_recreated_topic(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    def recreate(data: bytes) -> None:
+        cli("api", "DELETE", "/broker/topics/recreated")
+        cli("produce", "recreated", "-p", "0", "new")
+
+    cli("produce", "recreated", "-p", "0", "old")
+    with monkeypatch.context() as patched:
+        patched.setattr(consume, "write_bytes", recreate)
+        said = cli("consume", "recreated", "-g", "g", "-n", "1")
+    assert said.code == 1 and "recreated" in said.err
+    assert cli("consume", "recreated", "-g", "g").lines == ["new"]
+
+
 def test_following_commits_before_it_waits(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
     pages, left = consume._pages, []
 

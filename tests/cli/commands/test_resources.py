@@ -157,6 +157,13 @@ def test_continuous_queries(cli: Cli) -> None:
     assert (cli("stream", "rm", "st").code, cli("stream", "rm", "st").code) == (0, 1)
 
 
+def test_the_reason_of_a_failed_query_is_escaped(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    counts = dict.fromkeys(("lag", "records_in", "rows_out", "late", "undecodable", "without_time", "without_key"), 0)
+    status = {"state": "failed", "reason": "field \x1b[2J", "inputs": [], **counts}
+    monkeypatch.setattr("ayder.cli.remote.session.Node.json", lambda *_: status)
+    assert cli("stream", "show", "st").lines[0].startswith(r"st: failed (field \x1b[2J)")
+
+
 def test_a_one_line_continuous_query(cli: Cli) -> None:
     cli("produce", "sales", "-p", "0", '{"land":"no","n":1}', '{"land":"no","n":2}', '{"land":"it","n":4}')
     by_land = "sales window hour group by land select sum(n) as total"

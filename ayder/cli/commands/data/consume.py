@@ -25,7 +25,7 @@ from ayder.cli.output.standard_streams import write_bytes
 from ayder.cli.parsing.values import Position, position
 from ayder.cli.remote.offsets import Offsets, offsets_at
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import handle_signals
 from ayder.client import OutcomeUnknown, Record, Unavailable
@@ -145,10 +145,9 @@ class _Commits:
 
     def __init__(self, node: Node, options: Options) -> None:
         self._node = node
-        self._topic = options.topic
         self._group = options.group
         self._follows = options.follow
-        self._next: Offsets = {}
+        self._last: dict[int, Record] = {}
         self._warn_if_shared = options.start is None
         """Whether to warn that another consumer shares the group when the node ignores a commit.
 
@@ -158,7 +157,7 @@ class _Commits:
 
     def printed(self, records: Sequence[Record]) -> None:
         if self._group:
-            self._next |= {record.partition: record.offset + 1 for record in records}
+            self._last |= {record.partition: record for record in records}
             if self._follows:  # The next page may be a long time coming.
                 with suppress(Unavailable, OutcomeUnknown):  # Outlast an outage; the next call tries again.
                     self.now()
@@ -167,11 +166,10 @@ class _Commits:
 
     def now(self) -> None:
         self._due = time.monotonic() + _COMMIT_S
-        if self._next:
-            about = {"topic": self._topic, "group": self._group}
-            entries = [{**about, "partition": at, "next_offset": offset} for at, offset in self._next.items()]
-            response = self._node.json(json_call("POST", path_of("broker", "commit"), entries))
-            self._next = {}
+        if self._last:
+            group = self._node.client.group(self._group)
+            response = group.backend.run(group.commit_plan(self._last.values())).json()
+            self._last = {}
             if self._warn_if_shared and any(one["ignored"] for one in response["results"]):
                 self._warn_if_shared = False
                 say(

@@ -14,6 +14,7 @@ from ayder.cli.remote.listing import print_json, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options
+from ayder.formats.printable import printable
 from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 
 __all__ = ["ACTIONS"]
@@ -40,7 +41,7 @@ def _show(options: Options) -> int:
         print_json([response])
         return DONE
     because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
-    print(f"{options.name}: {response['state']}{because}, {records_text(response['lag'])} to process")
+    print(f"{options.name}: {response['state']}{printable(because)}, {records_text(response['lag'])} to process")
     dropped = [f"{amount(response[name])} {text}" for name, text in _DROPPED.items() if response[name] or name == "late"]
     print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
