@@ -48,18 +48,19 @@ class _Segment:
     blocks: int = 0
     sealed: bool = False
     compacted: bool = False
+    bounds: tuple[LogIndex, LogIndex, int, int] | None = None
+    """The lowest and highest index and log time in ``placed``. One value, because the writer thread replaces it."""
 
     def info(self) -> SegmentInfo:
-        placed = list(self.placed.values())  # copy in one step, because the writer thread may add an entry
-        times = [entry.log_time_ms for entry, _ in placed] or [0]
-        first = min(self.placed, default=self.next_index)
-        return SegmentInfo(
-            self.segment_id, first, max(self.placed, default=0), len(self.data), self.sealed, min(times), max(times)
-        )
+        first, last, oldest_ms, newest_ms = self.bounds or (self.next_index, 0, 0, 0)
+        return SegmentInfo(self.segment_id, first, last, len(self.data), self.sealed, oldest_ms, newest_ms)
 
     def cut(self, index: LogIndex) -> None:
-        for void in [i for i in self.placed if i >= index]:
-            del self.placed[void]
+        if self.bounds and self.bounds[1] >= index:
+            for void in [i for i in self.placed if i >= index]:
+                del self.placed[void]
+            times = [entry.log_time_ms for entry, _ in self.placed.values()]
+            self.bounds = (min(self.placed), max(self.placed), min(times), max(times)) if times else None
         if not self.placed:
             self.next_index = min(self.next_index, index)
 
@@ -67,6 +68,9 @@ class _Segment:
         position = len(self.data) + _FRAME_OVERHEAD
         self.data += bytes(_FRAME_OVERHEAD) + entry.payload
         self.placed[entry.index] = (entry, position)
+        index, time_ms = entry.index, entry.log_time_ms
+        first, last, oldest_ms, newest_ms = self.bounds or (index, index, time_ms, time_ms)
+        self.bounds = min(first, index), max(last, index), min(oldest_ms, time_ms), max(newest_ms, time_ms)
         self.blocks += 1
         return position
 
@@ -161,6 +165,7 @@ class MemoryLogStore:
         """Rebuild a segment's entry index from its frames. Record runs are indexed later, through ``note_run``."""
         segment.data = bytearray(_FIRST_POSITION)
         segment.placed.clear()
+        segment.bounds = None
         segment.runs.clear()
         segment.blocks = 0
         for frame in segment.frames:
@@ -183,15 +188,15 @@ class MemoryLogStore:
         for segment in reversed(self._disk.segments):
             if segment.compacted or segment.segment_id != expected:
                 break
-            first = min(segment.placed, default=first)
+            first = bounds[0] if (bounds := segment.bounds) else first
             expected -= 1
         return first
 
     @property
     def unsealed_first_index(self) -> LogIndex:
         """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
-        unsealed = (segment for segment in self._disk.segments if not segment.sealed)
-        return min((index for segment in unsealed for index in segment.placed), default=self.last_index + 1)
+        unsealed = (segment.bounds for segment in self._disk.segments if not segment.sealed)
+        return min((bounds[0] for bounds in unsealed if bounds), default=self.last_index + 1)
 
     def _find(self, index: LogIndex) -> tuple[_Segment, LogEntry, int]:
         for segment in reversed(self._disk.segments):

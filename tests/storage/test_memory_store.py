@@ -5,22 +5,13 @@ from types import SimpleNamespace
 from ayder.storage.memory import MemoryDisk, MemoryLogStore, MemoryOptions
 
 
-class ReadWhileWriting:
-    """An entry that simulates the writer thread adding the next entry while it is being read."""
-
-    def __init__(self, placed: dict[int, object]) -> None:
-        self._placed = placed
-
-    @property
-    def log_time_ms(self) -> int:
-        self._placed[len(self._placed) + 1] = (SimpleNamespace(log_time_ms=9), 0)
-        return 7
-
-
-def test_segments_can_be_listed_while_the_writer_appends() -> None:
+def test_segments_are_listed_without_reading_their_entries() -> None:
+    """That would take time for each entry, and the writer thread may add one meanwhile."""
     disk = MemoryDisk()
-    store = MemoryLogStore(disk, MemoryOptions())
-    placed = disk.segments[-1].placed
-    placed[1] = (ReadWhileWriting(placed), 0)
-    placed[2] = (SimpleNamespace(log_time_ms=8), 0)
-    assert store.segments()[-1].first_time_ms == 7
+    store, segment = MemoryLogStore(disk, MemoryOptions()), disk.segments[-1]
+    for index, time_ms in ((1, 7), (2, 8), (3, 9)):
+        segment.place(SimpleNamespace(index=index, log_time_ms=time_ms, payload=b""))
+    segment.cut(3)
+    segment.placed = None
+    (info,) = store.segments()
+    assert (info.first_index, info.last_index, info.first_time_ms, info.last_time_ms) == (1, 2, 7, 8)
