@@ -13,7 +13,7 @@ import trio
 from ayder.broker.record_filter import FilteredPage
 from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.state.partition import Partition
-from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
+from ayder.broker.topic_reader import Skipped, TopicPage, TopicRead, end_of
 from ayder.model.records import TopicPosition
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
@@ -102,12 +102,14 @@ class TopicGroupReader:
 
     async def read(self) -> TopicPage:
         """Raises like ``Fetcher.fetch``."""
+        skipped: list[Skipped] = []
         while True:
             request = TopicRead(self.partitions, self.position, end_of(self.partitions), self.limit, self.max_bytes)
             page = await request.fetch(self.fetcher)
             self.position = page.reached
             page.parts = [visible for part in page.parts if (visible := _visible(part, self.group)).slices]
-            if not page.is_empty or not page.truncated:
+            page.skipped = skipped = skipped + page.skipped
+            if page.parts or not page.truncated:
                 return page
             places = zip(self.partitions, self.position.within(len(self.partitions)), strict=False)
             offsets = [await _first_visible(self.fetcher, partition, offset, self.group) for partition, offset in list(places)]

@@ -211,7 +211,8 @@ class CommitAll:
         committed = view.state.groups.get(command.group, uid)
         start = 0 if partition is None else partition.log_start_offset
         current = max(start, 0 if committed is None else committed + 1)
-        if current != max(start, expected):
+        # Retention may move the position, but must not hide that another consumer has committed since.
+        if current != max(start, expected) or (committed is not None and committed >= expected):
             text = f"the group's next offset in partition {command.partition} is {current}"
             raise _failed(text, partition=command.partition, expected=expected, current=current)
 
@@ -231,11 +232,13 @@ class Settle:
     """Record ranges that are nacked on their last attempt. The transaction appends a dead letter for each record."""
     into: tuple[int, ...] = ()
     """Uids of the dead-letter partitions, which must still exist."""
+    erased: tuple[tuple[int, int, int, int], ...] = ()
+    """Ranges of erased records that are nacked on their last attempt. They are acknowledged, and get no dead letters."""
 
     @property
     def held(self) -> tuple[tuple[int, int, int, int], ...]:
         """All ranges whose leases must still be held."""
-        return self.ranges + self.buried
+        return self.ranges + self.buried + self.erased
 
     @property
     def _places(self) -> set[Hashable]:
@@ -278,9 +281,8 @@ class Settle:
     @property
     def command(self) -> tuple[int, bytes]:
         """The encoded command."""
-        steps = [
-            QueueOp(QueueOpKind.DEAD_LETTER, partition, first, count, lease, 0) for partition, first, count, lease in self.buried
-        ]
+        ending = [(one, QueueOpKind.DEAD_LETTER) for one in self.buried] + [(one, QueueOpKind.ACK) for one in self.erased]
+        steps = [QueueOp(kind, *one, 0) for one, kind in sorted(ending)]  # partition ordering finishes records in order
         steps += [
             QueueOp(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges
         ]

@@ -56,6 +56,19 @@ def test_a_reader_notices_a_recreated_topic_that_is_already_longer(ayder, topic,
         next(records)
 
 
+def test_expected_cursor_detects_another_commit_after_retention_has_deleted_the_page(ayder, topic):
+    topic.create(1)
+    topic.send("first")
+    before = cursor(ayder, topic)
+    ayder.api("POST", "/broker/commit", {"topic": topic.name, "group": "g", "cursor": before})
+    topic.send("second")
+    commit = {"topic": topic.name, "group": "g", "cursor": cursor(ayder, topic), "expected_cursor": before}
+    ayder.api("POST", "/broker/delete-before", {"topic": topic.name, "partition": 0, "before_offset": 2})
+    ayder.api("POST", "/broker/transaction", {"operations": [{"commit": commit}]})
+    with pytest.raises(Conflict):
+        ayder.api("POST", "/broker/transaction", {"operations": [{"commit": commit}]})
+
+
 def test_a_record_of_a_deleted_topic_cannot_be_committed_in_its_successor(ayder, topic):
     topic.send("old", partition=0)
     (record,) = ayder.group("g").read(topic.name)

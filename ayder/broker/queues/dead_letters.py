@@ -46,7 +46,11 @@ OFFSET: Final = "ayder-dead-offset"
 GROUP: Final = "ayder-dead-group"
 ATTEMPTS: Final = "ayder-dead-attempts"
 REASON: Final = "ayder-dead-reason"
-_ORIGIN: Final = frozenset((TOPIC, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
+TOPIC_CREATED: Final = "ayder-dead-topic-created"
+"""The log index that created the original topic. Needed only if the dead-letter topic is older, and so may have dead letters
+of a deleted topic with the same name.
+"""
+_ORIGIN: Final = frozenset((TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
 _NOT_COPIED: Final = _DELIVERY | _ORIGIN
 _MAX_DIGITS: Final = 18
@@ -146,6 +150,8 @@ async def build_dead_letters(
             TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
             REASON: reason or _EXPIRED_REASON,
         }  # fmt: skip
+        if target.created_index < origin.created_index:
+            origin_headers[TOPIC_CREATED] = origin.created_index
         headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
         headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
         number = (
@@ -165,10 +171,16 @@ async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRe
     records, time_slice = [], TimeSlice()
     receiver = broker.state.queues.by_name.get((target.topic_id, group))
     by_key = receiver is not None and receiver.settings.order == BY_KEY
+    dead = broker.state.catalogue.by_id.get(queue.topic_id)
+    may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
     for letter in chosen:
         own = tuple((name, value) for name, value in letter.headers if name not in _ORIGIN)
         record = Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())), letter.timestamp_ms)
-        records.append((_redrive_partition(letter, target, by_key=by_key), record))
+        if may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
+            number = partition_for_key(letter.key, len(target.partitions))  # its partition was one of the deleted topic
+        else:
+            number = _redrive_partition(letter, target, by_key=by_key)
+        records.append((number, record))
         if time_slice.is_over:
             await time_slice.next()
     return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)

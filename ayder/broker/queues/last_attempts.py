@@ -21,14 +21,14 @@ from ayder.broker.queues.dead_letters import (
     move_to_dead_letter,
 )
 from ayder.broker.queues.dispatcher import Dispatcher
-from ayder.broker.queues.leased_batch import erased_prefix, page_bytes, slice_page
+from ayder.broker.queues.leased_batch import erased_flags, erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.in_flight import Refused
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 from ayder.model.records import Record, partition_uid
 
 __all__ = [
@@ -183,6 +183,8 @@ class NackPlan:
 
     redeliver: tuple[Range, ...] = ()
     exhausted: tuple[Range, ...] = ()
+    erased: tuple[Range, ...] = ()
+    """Records on their last attempt that have been erased. They are acknowledged instead."""
     records: list[tuple[int, Record]] = attrs.field(factory=list)
     """The dead letter for each record in ``exhausted``, with the uid of its target partition."""
 
@@ -201,20 +203,24 @@ async def plan_nack(
         return NackPlan(tuple(ranges))
     found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
     target = await dead_letter_topic(broker, queue.settings.dead_letter, topic) if found.exhausted else topic
-    header_bytes = 0
+    header_bytes, intact, erased = 0, list[Range](), list[Range]()
     for partition, first, count, lease in found.exhausted:
         at = first
         while at < first + count:
             page = await fetcher.fetch(topic.partitions[partition], at, min(_BATCH_RECORDS, first + count - at), _BATCH_BYTES)
+            attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
+            if page.start_offset != at or len(attempts) != page.count:
+                return found  # the lease was lost, so the transaction will be rejected
             max_bytes -= page_bytes(page)
             if max_bytes < 0:
                 raise AyderError(
                     ErrorCode.PAYLOAD_TOO_LARGE, "the dead letters are too large for one transaction: nack fewer records"
                 )
-            attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
-            if page.start_offset != at or len(attempts) != page.count:
-                return found  # the lease was lost, so the transaction will be rejected
-            held = list(zip(leased_records(page, lease), attempts, strict=True))
+            held = []
+            for letter, tried, is_erased in zip(leased_records(page, lease), attempts, erased_flags(page), strict=True):
+                (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
+                if not is_erased:
+                    held.append((letter, tried))
             for number, record in await build_dead_letters(queue, topic, target, held, reason):
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)
@@ -222,6 +228,7 @@ async def plan_nack(
                 raise EntryTooLarge(header_bytes, broker.proposals.max_entry_bytes)
             await trio.lowlevel.checkpoint()
             at += page.count
+    found.exhausted, found.erased = tuple(coalesced(intact)), tuple(coalesced(erased))
     return found
 
 

@@ -26,6 +26,7 @@ __all__ = [
     "Settlement",
     "deliveries",
     "empty_batch",
+    "erased_flags",
     "erased_prefix",
     "has_headers",
     "page_bytes",
@@ -220,14 +221,16 @@ def deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
 
 def erased_prefix(page: Page) -> tuple[int, bool]:
     """Return how many leading records of ``page`` are all erased or all intact, and whether they are erased."""
-    if not has_headers(page):
-        return page.count, False
-    erased = [
+    return uniform_prefix(erased_flags(page)) if has_headers(page) else (page.count, False)
+
+
+def erased_flags(page: Page) -> list[bool]:
+    """Return whether each record of ``page`` is erased."""
+    return [
         _is_erased(piece, at, headers)
         for piece in page.slices
         for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first)
     ]
-    return uniform_prefix(erased)
 
 
 def uniform_prefix(flags: list[bool]) -> tuple[int, bool]:

@@ -327,7 +327,9 @@ class Plan:
                 continue  # the operation will be rejected when the transaction is evaluated
             found = await context.queues.plan_nack(nack.queue, topic, nack.ranges, reason, remaining_bytes)
             into = tuple({uid: None for uid, _ in found.records})
-            self.operations[number] = attrs.evolve(nack, ranges=found.redeliver, buried=found.exhausted, into=into)
+            self.operations[number] = attrs.evolve(
+                nack, ranges=found.redeliver, buried=found.exhausted, into=into, erased=found.erased
+            )
             for uid, record in found.records:
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)

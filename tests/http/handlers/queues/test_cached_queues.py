@@ -10,6 +10,7 @@ from ayder.http.connection.listener import HttpServer
 from ayder.http.handlers.queues.single_records import receive_one
 from tests.http.handlers.produce.test_cached_produce import AUTH, Act, converse, delete_topic
 from tests.http.template_helpers import EagerTemplates, NoTemplates
+from tests.support.clocks import Clocks
 from tests.support.in_process import Client
 
 Steps = list[tuple[bytes, int] | Act]
@@ -57,6 +58,13 @@ async def refuse_writes(client: Client, _server: HttpServer) -> None:
     client.node.broker.driver.refuse_until_ns = 1 << 62
 
 
+CLOCKS = Clocks()
+
+
+async def pass_time(_client: Client, _server: HttpServer) -> None:
+    CLOCKS.pass_ms(2)
+
+
 RECEIVE, LOOK = call("/receive?limit=1"), call("", method="GET")
 TURNS: Steps = [step for n in range(4) for step in (RECEIVE, ack((n, n + 1)))]
 TOGETHER: Steps = [RECEIVE, *(both(1, (n, n + 1)) for n in range(4))]
@@ -74,7 +82,7 @@ CONVERSATIONS: dict[str, Steps] = {
     "other JSON": [*TURNS, call("/ack", '{"receipts":"' + 33 * "x" + '" }'), call("/ack", "{" * 49)],
     "a record that went back": [*TURNS, RECEIVE, call("/nack", receipts("receipts", (4, 5))), RECEIVE, RECEIVE, ack((4, 6))],
     "a record that waits, and one that is no text": [*TURNS, produce_with_header, *(RECEIVE for _ in range(11))],
-    "a lease that ends at once": [call("/receive?limit=1&lease_ms=1") for _ in range(4)],
+    "a lease that ends at once": [call("/receive?limit=1&lease_ms=1"), call("/receive?limit=1&lease_ms=1"), pass_time] * 3,
     "a group that is reset": [*TURNS, RECEIVE, reset, ack((4, 5)), RECEIVE, both(1, (0, 6)), both(1, (1, 7))],
     "a topic that goes": [*TURNS, delete_topic, RECEIVE, ack((0, 1))],
     "a topic made anew": [*TURNS, delete_topic, begin, RECEIVE, RECEIVE, ack((0, 5)), RECEIVE],
@@ -86,6 +94,7 @@ CONVERSATIONS: dict[str, Steps] = {
 
 @pytest.mark.parametrize("steps", CONVERSATIONS.values(), ids=CONVERSATIONS)
 async def test_templates_and_shared_leases_make_no_difference(steps: Steps, monkeypatch: pytest.MonkeyPatch) -> None:
+    CLOCKS.use(monkeypatch)
     cached = await converse([begin, *steps, LOOK], EagerTemplates())
     monkeypatch.setattr("ayder.http.handlers.queues.routes.receive_one", lambda *_, **__: None)
     assert cached == await converse([begin, *steps, LOOK], NoTemplates())

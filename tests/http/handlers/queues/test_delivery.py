@@ -16,6 +16,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from tests.http.handlers.queues.test_queues import QUEUE, keyed, put, receipts, receive, values
 from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running
+from tests.support.lives import living
 
 ORDERS = pytest.mark.parametrize("order", ["none", "key", "partition"])
 
@@ -231,6 +232,20 @@ async def test_a_dead_letter_in_a_transaction_ends_the_later_leases() -> None:
         assert attempts(await receive(client, "worker=a")) == [("1", 1), ("2", 1)]
 
 
+@pytest.mark.parametrize("order", ["none", "partition"])
+async def test_an_erased_record_gets_no_dead_letter_from_a_transaction(order: str, tmp_path: Path) -> None:
+    async with living(tmp_path) as client:
+        for key in ("ann", "bob", "cy"):
+            await client.post(f"/broker/topics/t/produce?partition=0&key={key}", key.encode())
+        await put(client, order=order, max_attempts=1, dead_letter="t.dead")
+        held = await receive(client, "worker=a")
+        await client.post("/broker/erase", {"keys": ["bob"], "topics": ["t"]})
+        await client.post("/broker/transaction", {"operations": [{"nack": receipts(held, topic="t", group="g")}]})
+        assert sorted(values((await client.get("/broker/topics/t.dead/records"))["messages"])) == ["ann", "cy"]
+        info = await client.get(QUEUE)
+        assert (info["dead"], info["in_flight"], info["delayed"]) == (2, 0, 0)
+
+
 async def test_a_checkpoint_remembers_added_partitions_until_the_earlier_records_are_finished() -> None:
     def restored() -> list[list[int]]:
         image = msgspec.msgpack.decode(b"".join(client.node.broker.state.queues.share().pieces()), type=QueuesImage)
@@ -242,5 +257,6 @@ async def test_a_checkpoint_remembers_added_partitions_until_the_earlier_records
         await put(client, order="key")
         await client.call("PUT", "/broker/topics/t", {"partitions": 2}, ok=200)
         assert restored() == [[1]]
+        assert b"".join(client.node.broker.state.queues.share().pieces()).endswith(bytes.fromhex("91 91 01"))
         await client.post(f"{QUEUE}/ack", receipts(await receive(client)))
         assert restored() == []

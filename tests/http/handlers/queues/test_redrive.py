@@ -138,6 +138,33 @@ async def test_records_return_in_order_to_the_partition_that_their_producer_chos
         assert [(one["partition"], one["value"]) for one in await finish_all(client, "ack")] == [(0, key) for key in "abcdefgh"]
 
 
+async def test_dead_letters_of_a_deleted_topic_follow_their_keys_in_its_successor():
+    async with running() as client:
+        await create(client, 2, order="key")
+        await send(client, *[{"key": key, "value": key} for key in "abcdefgh"])
+        await finish_all(client, "nack")
+        await client.call("DELETE", "/broker/topics/t", ok=200)
+        await create(client, 3, order="key")
+        await send(client, *[{"key": key, "value": key, "partition": 0} for key in "stuvwxyz"])
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        expected = {key: partition_for_key(key.encode(), 3) for key in "abcdefgh"} | dict.fromkeys("stuvwxyz", 0)
+        assert {one["key"]: one["partition"] for one in await finish_all(client, "ack")} == expected
+
+
+async def test_a_group_gets_no_empty_page_when_it_skips_both_deleted_and_redriven_records():
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b"0", b"1")
+        cursor = (await client.get("/broker/topics/t/records?limit=1"))["next_cursor"]
+        await finish_all(client, "nack")
+        await redrive_all(client)
+        await client.produce("t", b"last")
+        await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 2})
+        page = await client.get(f"/broker/topics/t/records?group=other&limit=1&cursor={cursor}")
+        assert values(page["messages"]) == ["last"] and page["skipped"] == [{"partition": 0, "from": 1, "log_start_offset": 2}]
+
+
 async def test_a_cursor_of_another_topic_is_rejected():
     async with running() as client:
         await create(client)
