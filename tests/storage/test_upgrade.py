@@ -37,7 +37,16 @@ from ayder.storage.segments import footer, frame, segment
 from ayder.storage.snapshots import backup_tar, checkpoints, install, snapshot_set
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
-from tests.storage.write_fixture import FIXTURES, VOTERS, contents, feature_contents, idempotent_writes
+from tests.storage.write_fixture import (
+    FIXTURES,
+    VISITORS,
+    VOTERS,
+    contents,
+    feature_contents,
+    idempotent_writes,
+    receive_and_release,
+    visit,
+)
 from tests.support.backups import download
 from tests.support.in_process import Client
 from tests.support.lives import keys_of, living, put
@@ -95,6 +104,12 @@ async def go_on(client: Client, expected: Any) -> None:
     before = keys_of(client).store.revision
     await put(client, b"later", b"release")
     assert keys_of(client).get("ns", b"later").version == before + 1
+    if "visitors" in expected:  # from feature level 2 on
+        assert await receive_and_release(client) == [("first", 1)], "the key's later record waits in another partition"
+        row, stored = await visit(client, range(VISITORS + 1)), expected["visitors"]
+        assert (row["count"], row["distinct"]) == (stored["count"] + VISITORS + 1, VISITORS + 1)
+        row = await visit(client, range(1))
+        assert row["approx_distinct"] == pytest.approx(VISITORS, rel=0.05) and row["p50"] == pytest.approx(VISITORS / 2, abs=2)
     await client.post("/admin/snapshot")
 
 

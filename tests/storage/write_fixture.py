@@ -94,6 +94,43 @@ async def use_features(client: Client) -> list[Any]:
     return responses
 
 
+VISITORS = 400
+"""Enough distinct values for a group to be stored in chunks."""
+
+
+async def visit(client: Client, users: range) -> Any:
+    """Produce one record per user, and return the row of the continuous query once it has processed them."""
+    await client.produce("visits", *(b'{"user":"u%d","at":%d}' % (user, user) for user in users))
+    with trio.fail_after(60):
+        while (await client.get("/streams/visitors"))["lag"]:
+            await trio.sleep(0.05)
+    (row,) = keys_of(client).list("visitors", limit=10, max_bytes=1 << 20).entries
+    return msgspec.json.decode(row.value)
+
+
+async def use_level_2(client: Client) -> None:
+    """Use what release 0.2.0 lacks: a queue that remembers added partitions, and a query with chunks and sketches."""
+    await client.post("/broker/topics", {"name": "keyed", "partitions": 1})
+    await client.call("PUT", "/broker/queue/keyed/workers", {"order": "key"}, ok=200)
+    await client.post("/broker/topics/keyed/produce?key=ann", b"first")
+    await client.call("PUT", "/broker/topics/keyed", {"partitions": 2}, ok=200)
+    await client.post("/broker/topics/keyed/produce?key=ann&partition=1", b"second")
+    await client.post("/broker/topics", {"name": "visits", "partitions": 1})
+    measures = [{"op": op, "field": "user", "as": op} for op in ("distinct", "approx_distinct")]
+    measures += [{"op": op, "field": "at", "as": op} for op in ("p50", "approx_p50")]
+    window = {"type": "tumbling", "size_ms": 10**9, "time_field": "at"}
+    query = {"source": {"topic": "visits"}, "window": window, "aggregate": {"measures": measures}, "into": {"kv": "visitors"}}
+    await client.call("PUT", "/streams/visitors", query | {"idle_ms": 0}, ok=200)
+    await visit(client, range(VISITORS))
+
+
+async def receive_and_release(client: Client) -> list[Any]:
+    """Return the value and attempt of each available record of ``use_level_2``, and release the records."""
+    messages = (await client.post("/broker/queue/keyed/workers/receive"))["messages"]
+    await client.post("/broker/queue/keyed/workers/release", {"receipts": [one["receipt"] for one in messages]})
+    return [(one["value"], one["attempt"]) for one in messages]
+
+
 async def feature_contents(client: Client) -> Any:
     """What ``use_features`` left behind, as a client reads it."""
     pages = [await client.get(f"/broker/topics/jobs/{partition}/records?offset=-1") for partition in range(5)]
@@ -128,6 +165,7 @@ async def write(target: Path) -> None:
         async with living(data, topics__default_partitions=1) as client:
             await fill(client)
             responses = await use_features(client)
+            await use_level_2(client)
             await client.post("/admin/snapshot")
             await client.produce("orders", b"between two snapshots", partition=1)
             await client.post("/admin/snapshot")
@@ -142,12 +180,14 @@ async def write(target: Path) -> None:
             state = StateMachine(client.node.broker)
             state.membership, state.membership_index = Membership(voters=VOTERS).encode(), 1
             (target / "checkpoint-with-members.ckp").write_bytes(write_checkpoint(0, state.snapshot().encode()))
-            expected = await contents(client)
+            visitors = await visit(client, range(1))
+            expected = await contents(client) | {"visitors": visitors}
             expected["features"], expected["responses"] = await feature_contents(client), responses
             await download(client, target / "backup.tar")
             await put(client, b"after the backup", b"x")
             expected["after the backup"] = "x"
             await idempotent_writes(client)  # retries after the last checkpoint: a replay must recognise them too
+            await receive_and_release(client)
             live = client.node.broker.state
             expected["state"] = [live.level, live.applied_index, live.state_hash.hex(), live.kv.state_hash.hex()]
             (target / "expected.json").write_bytes(msgspec.json.format(msgspec.json.encode(expected)) + b"\n")
