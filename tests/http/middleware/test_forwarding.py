@@ -357,3 +357,9 @@ async def test_a_redirect_does_not_make_clients_wait() -> None:
     async with three_nodes() as cluster:
         answer = await cluster.followers[0].call("POST", PRODUCE, b"x")
         assert answer.status == 307 and b"retry-after" not in answer.headers and b"location" in answer.headers
+
+
+async def test_the_headers_that_a_follower_adds_do_not_count_against_the_limit() -> None:
+    async with three_nodes(cluster__forward=True) as cluster:
+        headers = {b"x-%d" % number: b"1" for number in range(62)}  # 64 with Host and Authorization
+        await cluster.followers[0].call("POST", PRODUCE, b"x", headers=headers, ok=200)
