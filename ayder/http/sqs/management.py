@@ -132,7 +132,7 @@ def _initial_settings(call: Call, body: requests.CreateQueue, topic: Topic | Non
         defaults.retention_s = (context.broker.state.catalogue.effective_retention(topic, 0).ttl_ms or 0) // 1000
         if topic.storage == ROCKET or name.endswith(".fifo"):
             reason = "keeps its records only in memory" if topic.storage == ROCKET else "lacks the deduplication window of SQS"
-            raise SqsError("QueueNameExists", f"A topic named {name} already exists, and it {reason}.")
+            raise SqsError("QueueNameExists", f"A topic named {name} already exists, and it {reason}. {_remove_hint(name)}")
     if not call.principal.allows("admin"):
         call.principal.require(action, name)
     settings = updated(call, name, defaults, body.attributes)
@@ -140,12 +140,16 @@ def _initial_settings(call: Call, body: requests.CreateQueue, topic: Topic | Non
     return settings
 
 
+def _remove_hint(name: str) -> str:
+    return f"If a native write or a dead letter created it and you do not need its records, run `ayder topic rm {name}`."
+
+
 def _check_change(call: Call, name: str, topic: Topic | None, old: Settings, new: Settings) -> None:
     if new.retention_s != old.retention_s and topic is not None and not created_by_sqs(topic):
         raise SqsError(
             "UnsupportedOperation",
             f"MessageRetentionPeriod cannot be set, because the topic {name} was not created through SQS. Change the topic's "
-            "retention with the native API.",
+            f"retention with the native API. {_remove_hint(name)}",
         )
     if new.dead_letter and new.dead_letter != old.dead_letter:  # the policy moves messages from one topic to another
         call.principal.require("consume", name)

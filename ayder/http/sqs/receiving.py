@@ -17,7 +17,7 @@ from ayder.broker.queues import dead_letters
 from ayder.broker.queues.dead_letters import LeasedRecord, leased_records
 from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch, has_headers
 from ayder.broker.record_reader import Slice
-from ayder.broker.state.queues import BY_PARTITION
+from ayder.broker.state.queues import BY_KEY, BY_PARTITION
 from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Deferred, Response, Work
 from ayder.http.middleware.revocation import until_revoked
@@ -81,6 +81,9 @@ def receive_message(call: Call, body: requests.ReceiveMessage) -> Answer:
         raise SqsError("InvalidParameterValue", f"MessageAttributeNames can have at most {_MAX_NAMES} elements.")
     if queue.queue.settings.order == BY_PARTITION:
         raise SqsError("UnsupportedOperation", "The queue's order was set to 'partition', which SQS clients cannot use.")
+    if queue.is_fifo and queue.queue.settings.order != BY_KEY:
+        fix = f"ayder queue update {queue.topic.name} sqs --order key"
+        raise SqsError("UnsupportedOperation", f"The order of this FIFO queue was turned off. Restore it with `{fix}`.")
     receive = _Receive(call, queue, system_names, body.message_attribute_names)
     batch = receive.lease_nowait(options)
     if batch is None:

@@ -153,3 +153,11 @@ async def test_attributes_tags_and_deduplication_survive_a_restart(tmp_path):
         sqs = Sqs(client)
         assert (await sqs.send("q.fifo", "m", **ids), await sqs.attributes("q.fifo")) == (message_id, attributes)
         assert await sqs.ok("ListQueueTags", "q.fifo") == {"Tags": {"a": "b"}}
+
+
+async def test_a_fifo_queue_whose_order_was_turned_off_refuses_receives(sqs):
+    await sqs.create("q.fifo")
+    await sqs.client.call("PUT", "/broker/queue/q.fifo/sqs", {"backoff_ms": [1000]}, ok=200)
+    assert await sqs.error("ReceiveMessage", "q.fifo") == "UnsupportedOperation"
+    await sqs.client.call("PATCH", "/broker/queue/q.fifo/sqs", {"order": "key"}, ok=200)
+    assert await sqs.bodies("q.fifo") == []
