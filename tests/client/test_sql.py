@@ -224,3 +224,20 @@ sys.exit(main(["sql", "select 1"]))
     done = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
     assert done.returncode == 1
     assert done.stderr.startswith("ayder: SQL needs the `sql` extra: pip install 'ayder[sql]'")
+
+
+@pytest.mark.parametrize("value", ['{"n":10}', "text"])
+def test_redriven_copies_are_omitted(ayder, value):
+    name = f"sql_redriven{len(value)}"
+    ayder.topic(name).send('{"n":1}', partition=0, headers={"note": "\x0eayder-only-for"})
+    ayder.topic(name).send(value, partition=0, headers={"source": "web"})
+    queue = ayder.queue(name, "g")
+    queue.configure(max_attempts=1, dead_letter=f"{name}.dead")
+    for job in queue.jobs(follow=False):
+        with job:
+            job.retry()
+    assert queue.redrive() == 2
+    assert rows(ayder, f"select count(_value), max(_offset) from {name}") == [(2, 1)]
+    if value != "text":
+        assert rows(ayder, f"select sum(n) from {name}") == [(11,)]
+        assert ayder.arrow(name).read_all().num_rows == 2

@@ -15,10 +15,24 @@ __all__ = ["PageColumns"]
 _FRAME: Final = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
 _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
+_ONLY_FOR: Final = b"\x0eayder-only-for"
+"""The encoded name of the header that marks a redriven copy."""
 
 
 def _integers(values: list[int]) -> pa.Array:
     return pa.array(values, pa.int64())
+
+
+def _is_redriven(headers: bytes) -> bool:
+    """Each header is encoded as ``u8 length | name | u16 length | value``."""
+    at = 0 if _ONLY_FOR in headers else len(headers)
+    while at < len(headers):
+        value_at = at + 1 + headers[at] + 2
+        size = int.from_bytes(headers[value_at - 2 : value_at], "little")
+        if size and headers.startswith(_ONLY_FOR, at):
+            return True
+        at = value_at + size
+    return False
 
 
 class _Blobs:
@@ -120,9 +134,12 @@ class PageColumns:
         own = pa.Array.from_buffers(pa.int64(), self.count, [None, pa.py_buffer(b"".join(self._times))])
         return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame[2] for frame in self._frames]), own)
 
-    def erased(self) -> set[int]:
-        """Return the indexes of the erased records."""
-        if not any(_ERASED_HEADERS in headers for headers in self._headers.data):
+    def hidden(self) -> set[int]:
+        """Return the indexes of the records that queries skip: erased records and redriven copies."""
+        if not any(_ERASED_HEADERS in headers or _ONLY_FOR in headers for headers in self._headers.data):
             return set()
-        pairs = zip(self._binary(self._headers).to_pylist(), self.values, strict=True)
-        return {index for index, pair in enumerate(pairs) if pair == (_ERASED_HEADERS, b"")}
+        return {
+            index
+            for index, (headers, value) in enumerate(zip(self._binary(self._headers).to_pylist(), self.values, strict=True))
+            if (headers == _ERASED_HEADERS and not value) or _is_redriven(headers)
+        }

@@ -194,14 +194,15 @@ class TopicCopy:
         columns = PageColumns(page.body)
         if not (columns.is_ascii or _is_text(pa.array(columns.values, pa.binary()))):
             return False
-        if columns.lines is not None and columns.count == page.records and self._is_parsing():
+        hidden = columns.hidden()
+        if not hidden and columns.lines is not None and columns.count == page.records and self._is_parsing():
             decoded = self.inference.decode_lines(columns.lines, page.records)
             if decoded is not None:
                 self._write_parsed(decoded, self._metadata(columns, page, None))
                 return True
         values, rows = columns.values[: page.records], None
-        if erased := columns.erased():
-            rows = [index for index in range(page.records) if index not in erased]
+        if hidden:
+            rows = [index for index in range(page.records) if index not in hidden]
             values = [values[index] for index in rows]
         decoded = self.inference.decode(values) if self._is_parsing() else None
         if decoded is None:
@@ -232,7 +233,7 @@ class TopicCopy:
         self._write("parsed", columns | metadata)
 
     def _copy_decoded(self, page: _Page, export: bytes) -> None:
-        """Copy a page from its export, which has a line for each record that is not erased."""
+        """Copy a page from its export, which has a line for each record that is neither erased nor redriven."""
         columns, lines = PageColumns(page.body), _decode_export(export)
         values = [bytes(line.value) for line in lines]
         rejected = set(self._add_types(values))
