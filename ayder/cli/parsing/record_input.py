@@ -1,7 +1,7 @@
 """Splits the input of ``ayder produce`` into batches and encodes them.
 
 Without a linger time, lines are split only by count and size, so the same input always gives the same batches. ``--once``
-depends on this if it cannot use the KV store.
+depends on this if any run cannot use the KV store.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from ayder.formats.csv_numbers import Decimals
 
 __all__ = [
+    "CONSUMED",
     "Batch",
     "InvalidCsv",
     "MissingKey",
@@ -43,8 +44,9 @@ _READ_BYTES: Final = 1 << 18
 _LINES: Final = "application/x-ndjson"
 _NOT_VERBATIM: Final = re.compile(rb"(?:\A|\n)(?:[\"\s\[]|\xef\xbb\xbf|\xff\xfe|\xfe\xff|\{)|\n\Z")
 """Matches input that the API would not store verbatim: JSON strings, leading whitespace, BOMs, multi-line JSON."""
-_CONSUMED: Final = re.compile(rb'\A\{"offset":[0-9]{1,20},"partition":([0-9]{1,10}),')
+CONSUMED: Final = re.compile(rb'\A\{"offset":[0-9]{1,20},"partition":([0-9]{1,10}),')
 """Matches the beginning of a line that ``ayder consume -o json`` printed."""
+_HAS_KEY: Final = re.compile(rb'"key(?:_b64)?":"[^"]')
 
 
 class MissingKey(ValueError):
@@ -73,6 +75,8 @@ class RecordForm(NamedTuple):
     """The partition for all records. It overrides the partition that a consumed record came from."""
     partition_count: int | None = None
     """The topic's partition count, if it has turned out to be too low for the partitions that consumed records came from."""
+    repartition: bool = False
+    """Whether a consumed record with a key goes to its key's partition instead of the one that it came from."""
 
 
 class Batch(NamedTuple):
@@ -222,9 +226,11 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 def _copied(line: bytes, form: RecordForm) -> bytes:
     """Drop the offset of a consumed record, which nodes before 0.3.0 reject, and choose its partition in the new topic."""
-    found = _CONSUMED.match(line)
+    found = CONSUMED.match(line)
     if found is None:
         return line
+    if form.repartition and _HAS_KEY.match(line, found.end()):
+        return b"{" + line[found.end() :]
     partition = int(found[1]) if form.partition is None else form.partition
     if form.partition is None and form.partition_count:
         partition %= form.partition_count
@@ -233,7 +239,7 @@ def _copied(line: bytes, form: RecordForm) -> bytes:
 
 def has_consumed_records(batch: Batch) -> bool:
     """Return whether some lines are the output of ``ayder consume -o json``."""
-    return any(map(_CONSUMED.match, batch.lines))
+    return any(map(CONSUMED.match, batch.lines))
 
 
 def _is_plain(body: bytes, count: int) -> bool:

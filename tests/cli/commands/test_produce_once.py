@@ -113,3 +113,15 @@ def test_without_the_kv_scope_idempotency_keys_still_protect_a_rerun(cli, monkey
         assert load(cli, "once.scope", b"".join(LINES[:21]), "-K", ":").code == 0
     assert load(cli, "once.scope", b"".join(LINES), "-K", ":").code == 0
     assert stored(cli, "once.scope") == sorted(LINES)
+
+
+def test_a_csv_row_that_changes_a_column_type_is_explained(cli):
+    assert load(cli, "once.types", b"id,n\n1,1\n", "--csv").code == 0
+    said = load(cli, "once.types", b"id,n\n1,1\nA12,2\n", "--csv")
+    assert said.code == 1 and "inferred type" in said.err
+    assert cli("consume", "once.types").lines == ['{"id":1,"n":1}']
+
+
+def test_an_ignored_linger_is_reported(cli):
+    assert "--linger is ignored" in load(cli, "once.linger", b"a\n", "--linger", "1s").err
+    assert "--linger" not in load(cli, "once.linger", b"a\n").err

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
 
+from ayder.cli.commands.data.produce_copy import KeyCheck, without_redriven
 from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
 from ayder.cli.exit_codes import DONE, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, amount, records_text, say
@@ -45,6 +46,7 @@ __all__ = ["add_arguments", "run"]
 
 _MAX_BODY_BYTES: Final = 8 << 20
 """The default of ``http.max_produce_body_bytes``."""
+_LINGER_MS: Final = 5
 _SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
 
 
@@ -76,6 +78,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--json", action="store_true", help='each line is an object: {"value":…,"key":…,"headers":…,"partition":…}'
     )
+    parser.add_argument(
+        "--repartition", action="store_true", help="with --json, place consumed records by key instead of keeping their partition"
+    )
     parser.add_argument("--lines", action="store_true", help="send each line byte for byte, without detecting JSON or encodings")
     parser.add_argument("--csv", action="store_true", help="read CSV and send each row as a JSON object")
     parser.add_argument(
@@ -89,8 +94,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--linger",
         metavar="TIME",
         type=value_of(duration_ms),
-        default=5,
-        help="how long to wait for more input before sending a partial batch (default: 5ms)",
+        help="how long to wait for more input before sending a partial batch (default: 5ms); ignored with --once",
     )
     parser.add_argument(
         "--ack",
@@ -146,6 +150,7 @@ class _Sender:
         self._form = form
         self._progress = Progress("records", quiet=options.quiet)
         self._journal: Journal | None = None
+        self._key_check = KeyCheck(self._node, options.topic)
         self._calls = 0
         self._duplicates = 0
         self._last: dict[str, Any] = {}
@@ -160,6 +165,8 @@ class _Sender:
 
     def send_batches(self, batches: Iterator[Batch]) -> None:
         """Send batches of records. With ``--once``, resume after those that earlier runs stored."""
+        if self._form.is_typed:
+            batches = without_redriven(batches)
         if self._options.once and not self._options.curl:
             batches = batches if self._options.lines else complete_records(batches)
             self._journal = self._open_journal()
@@ -231,6 +238,8 @@ class _Sender:
             raise
         if self._journal is not None:
             self._journal.stored(part)
+        if not self._options.curl:
+            self._key_check.check(part, self._form)
 
     def _fit_partitions(self, batch: Batch) -> bool:
         """Wrap around the partitions of records copied from a topic with more of them. Return whether to send them again."""
@@ -249,7 +258,7 @@ class _Sender:
     def _explained(self, refused: Refused, request: RequestId) -> Exception:
         if refused.code != "idempotency_key_reused" or not self._options.once:
             return refused
-        return changed_input(f"in request {request.batch}")
+        return changed_input(f"in request {request.batch}", is_csv=self._options.csv)
 
     def _send(self, call: Call, count: int, request: RequestId) -> None:
         """Send a request with ``count`` records."""
@@ -294,6 +303,8 @@ class _Sender:
 def _form(options: Options) -> RecordForm:
     if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
         raise UsageError("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
+    if options.repartition and (not options.json or options.partition is not None):
+        raise UsageError("--repartition requires --json and cannot be combined with --partition")
     if options.decimal and not options.csv:
         raise UsageError("--decimal requires --csv")
     headers = dict[str, str]()
@@ -313,7 +324,9 @@ def _form(options: Options) -> RecordForm:
         raise UsageError("--lines cannot be combined with --csv")
     if options.file and (options.values or separator or options.json):
         raise UsageError("--file cannot be combined with values, --key-separator or --json")
-    return RecordForm(options.key, separator, headers, options.json, options.key_field, options.partition)
+    return RecordForm(
+        options.key, separator, headers, options.json, options.key_field, options.partition, None, options.repartition
+    )
 
 
 def _parameters(options: Options) -> dict[str, Any]:
@@ -347,7 +360,9 @@ def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
     if sys.stdin.isatty() and not options.quiet:
         say("type one record per line, then press Ctrl-D")
-    linger_s = None if options.once else options.linger / 1000
+    if options.once and options.linger is not None and not options.quiet:
+        say("--linger is ignored with --once, because a rerun must form the same batches; lower --batch to send records sooner")
+    linger_s = None if options.once else (_LINGER_MS if options.linger is None else options.linger) / 1000
     if options.lines:
         return batches(sys.stdin.fileno(), options.batch, linger_s)
     return input_batches(sys.stdin.fileno(), options.batch, linger_s, reads_json=not form.separator)

@@ -118,7 +118,7 @@ class Journal:
         """Return these records as an earlier run sent them: unchanged, or with the last one cut off."""
         sent = [*tail[:-1], tail[-1][: self._state.fragment or None] + self._state.ending.encode()]
         if self._digest_with(sent) != self._state.digest:
-            raise changed_input(f"in the first {records_text(self._state.records)} or in the options")
+            raise changed_input(f"in the first {records_text(self._state.records)} or in the options", is_csv=self._is_csv)
         return sent
 
     def begin(self, part: Batch, request: RequestId) -> None:
@@ -163,8 +163,16 @@ def _joined(lines: list[bytes]) -> bytes:
     return b"\n".join([*lines, b""])
 
 
-def changed_input(where: str) -> CommandExit:
+def changed_input(where: str, *, is_csv: bool = False) -> CommandExit:
     """Return the error for a rerun whose input differs from what is already stored."""
+    if is_csv:
+        return CommandExit(
+            REFUSED,
+            f"the CSV file converts to different records than in the first run with this --once name, {where}. If you only "
+            "added rows, they changed a column's inferred type or number format (A12 turns a column of integers into text). "
+            "Send the header and the rows that are missing from the topic under another name, or import the whole file into a "
+            "new topic to get one type per column",
+        )
     return CommandExit(
         REFUSED,
         f"the input differs from the first run with this --once name, {where}. Restore the input, or send only the records "

@@ -1,0 +1,88 @@
+"""Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic."""
+
+from __future__ import annotations
+
+import json
+import re
+from base64 import b64decode
+from collections.abc import Iterator
+from typing import Any, Final
+
+from ayder.cli.output.progress import records_text, say
+from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, path_of
+from ayder.client import AyderError
+from ayder.model.redriven import ONLY_FOR
+
+__all__ = ["KeyCheck", "without_redriven"]
+
+_ONLY_FOR: Final = ONLY_FOR.encode()
+_KEY: Final = re.compile(rb'"key":("(?:[^"\\]|\\.)+")|"key_b64":"([^"]+)"')
+_MAX_KEYS: Final = 1000
+"""Number of different keys after which the check stops. A change of the partition count moves about half of them or more."""
+
+
+def without_redriven(batches: Iterator[Batch]) -> Iterator[Batch]:
+    """Leave out redriven copies, which the node would store as ordinary records, and report their number at the end."""
+    omitted = 0
+    for batch in batches:
+        kept = [line for line in batch.lines if _ONLY_FOR not in line or not _is_redriven(line)]
+        omitted += len(batch.lines) - len(kept)
+        if kept:
+            yield batch._replace(lines=kept, is_unterminated=batch.is_unterminated and kept[-1] is batch.lines[-1])
+    if omitted:
+        say(f"left out {records_text(omitted)} that a redrive had added to the source topic as copies of earlier records")
+
+
+def _is_redriven(line: bytes) -> bool:
+    try:
+        headers: Any = json.loads(line).get("headers") if CONSUMED.match(line) else None
+    except (ValueError, RecursionError):  # the node reports invalid lines
+        return False
+    return isinstance(headers, dict) and ONLY_FOR in headers
+
+
+class KeyCheck:
+    """Warns once if a copied record is not in the partition that the topic chooses for its key."""
+
+    def __init__(self, node: Node, topic: str) -> None:
+        self._node = node
+        self._topic = topic
+        self._partition_count = 0
+        self._checked: set[tuple[bytes, bytes]] = set()
+        self._is_done = False
+
+    def check(self, batch: Batch, form: RecordForm) -> None:
+        """Examine a batch that has been stored, so that the topic exists and the keys are valid."""
+        if self._is_done or not form.is_typed or form.repartition or form.partition is not None:
+            return
+        for line in batch.lines:
+            consumed = CONSUMED.match(line)
+            found = consumed and _KEY.match(line, consumed.end())
+            if not consumed or not found or (consumed[1], found[0]) in self._checked:
+                continue
+            self._checked.add((consumed[1], found[0]))
+            key = json.loads(found[1]).encode() if found[1] else b64decode(found[2])
+            if self._warn_if_misplaced(key, int(consumed[1])) or len(self._checked) >= _MAX_KEYS:
+                self._is_done = True
+                return
+
+    def _warn_if_misplaced(self, key: bytes, partition: int) -> bool:
+        from ayder.broker.state.topics import partition_for_key  # noqa: PLC0415  (slow to import, and only copies need it)
+
+        if not self._partition_count:
+            try:
+                self._partition_count = self._node.json(Call("GET", path_of("broker", "topics", self._topic)))["partition_count"]
+            except AyderError as error:
+                say(f"warning: cannot check that the copied keys are in the right partitions of {self._topic}: {error}")
+                return True
+        count = self._partition_count
+        if partition_for_key(key, count) == partition % count:
+            return False
+        say(
+            f"warning: {self._topic} has {count} partitions and maps some copied keys to other partitions than they came from, "
+            "so later records with these keys will not be ordered after the copies. To avoid that, copy into a new topic with "
+            "--repartition"
+        )
+        return True

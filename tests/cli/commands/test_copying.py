@@ -1,0 +1,36 @@
+"""Copying a topic with ``ayder consume -o json | ayder produce --json``."""
+
+import pytest
+
+pytestmark = pytest.mark.usefixtures("node")
+KEYED = b"".join(b"%c:1\n" % key for key in b'abcdef"\xff')
+
+
+def places(cli, topic):
+    return set(cli("consume", topic, "--format", r"%k %p\n").out.splitlines())
+
+
+@pytest.mark.parametrize("flags", [(), ("--once", "copy")])
+def test_redriven_copies_are_left_out(cli, flags):
+    source, copy = f"copy.source{len(flags)}", f"copy.target{len(flags)}"
+    cli("produce", source, "-p", "0", "-H", "note=ayder-only-for", "a", "b")
+    cli("queue", "set", source, "g", "--attempts", "1", "--dead-letter", f"{source}.dead")
+    cli("work", source, "g", "--drain", "--", "false")
+    cli("queue", "redrive", source, "g")
+    said = cli("produce", copy, "--json", "--batch", "3", *flags, stdin=cli("consume", source, "-o", "json").out)
+    assert said.code == 0 and "left out 2 records" in said.err
+    assert cli("consume", copy).lines == ["a", "b"]
+
+
+@pytest.mark.parametrize(
+    ("count", "flags", "is_split"), [(3, (), False), (8, (), True), (2, (), True), (8, ("--repartition",), False)]
+)
+def test_a_copy_that_splits_keys_warns(cli, count, flags, is_split):
+    source, copy = f"keys.source{count}{len(flags)}", f"keys.target{count}{len(flags)}"
+    cli("topic", "new", source, "-p", "3")
+    cli("topic", "new", copy, "-p", str(count))
+    cli("produce", source, "-K", ":", stdin=KEYED)
+    said = cli("produce", copy, "--json", *flags, stdin=cli("consume", source, "-o", "json").out)
+    assert said.code == 0 and said.err.count("--repartition") == is_split
+    cli("produce", copy, "-K", ":", stdin=KEYED)
+    assert (len(places(cli, copy)) > 8) == is_split
