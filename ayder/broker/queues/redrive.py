@@ -84,7 +84,9 @@ async def redrive(
 
     Raises ``AyderError``. Records that were moved before the error stay moved.
     """
-    dead = broker.topic(queue.settings.dead_letter)
+    dead = broker.state.catalogue.by_name.get(queue.settings.dead_letter)
+    if dead is None:  # deleting the topic discarded its dead letters
+        return RedriveResult()
     ends = [partition.next_offset for partition in dead.partitions]
     if cursor is None:
         cursor = RedriveCursor(dead.topic_id, [(0, end) for end in ends])

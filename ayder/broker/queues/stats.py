@@ -4,18 +4,19 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import islice, repeat
 
 import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.state.queues import Queue
+from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
 from ayder.storage.interface import RunEntry
 
-__all__ = ["InFlightRecord", "QueueStats", "queue_stats", "records_in_flight", "sample"]
+__all__ = ["InFlightRecord", "QueueStats", "due_records", "queue_stats", "records_in_flight", "sample"]
 
 
 @attrs.frozen(slots=True)
@@ -27,7 +28,7 @@ class QueueStats:
     in_flight: int
     """Records that are leased to a worker."""
     delayed: int
-    """Records that were read but are not leased: they wait for a delay, a backoff or an earlier record with the same key."""
+    """Records that were read but are not leased: they wait for a delay, a backoff, an earlier record or a worker."""
     dead: int
     removed: int
     oldest_ms: int | None
@@ -65,6 +66,37 @@ async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
 def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
     found = (find(uid, offset) for uid, offset in places)
     return min((entry.log_time_ms for entry in found if entry is not None), default=None)
+
+
+async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[tuple[int, int]]]:
+    """Count the ``delayed`` records that only wait for a worker, and return the first ``limit`` as (partition, offset).
+
+    This visits every unfinished record, so metrics and lists omit it. Other tasks run meanwhile, so it is approximate.
+    """
+    count, first, time_slice = 0, set[tuple[int, int]](), TimeSlice()
+    for uid, records in list(queue.in_flight.items()):
+        for due in _due_offsets(list(records.chunks), now_ms, in_order=queue.settings.order == BY_PARTITION):
+            count += len(due)
+            first.update((partition_of(uid), offset) for offset in due[: limit - len(first)])
+            if time_slice.is_over:
+                await time_slice.next()
+    return count, first
+
+
+def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
+    """Yield, for each chunk, the records that have no lease, no running delay and no earlier record that blocks them."""
+    keys = set[int]()
+    for chunk in chunks:
+        due = list[int]()
+        for offset, until_ms, lease, key in zip(chunk.offsets, chunk.until, chunk.leases, chunk.keys or repeat(0), strict=False):
+            if not lease and until_ms <= now_ms and key not in keys:
+                due.append(offset)
+            elif in_order and not lease:
+                yield due
+                return
+            if key:
+                keys.add(key)
+        yield due
 
 
 def records_in_flight(queue: Queue, limit: int) -> list[InFlightRecord]:

@@ -48,3 +48,14 @@ def test_one_setting_is_updated_and_problems_are_listed(cli: Cli) -> None:
         assert any("1 work queue is misconfigured" in line for line in cli("doctor").lines)
     finally:
         cli("queue", "purge", "queue3", "g")
+
+
+def test_due_records_are_shown_and_a_deleted_dead_letter_topic_is_empty(cli: Cli) -> None:
+    cli("produce", "queue9", "-p", "0", "a")
+    cli("queue", "set", "queue9", "g", "--dead-letter", "queue9.dead")
+    cli("work", "queue9", "g", "-n", "1", "--delay", "0s", "--", "false")
+    lines = cli("queue", "show", "queue9", "g").lines
+    assert "delayed 1 (1 now due)" in lines[0] and lines[3].split()[3] == "due"
+    assert cli("api", "DELETE", "/broker/topics/queue9.dead").code == 0
+    said = cli("queue", "redrive", "queue9", "g")
+    assert (said.code, said.err) == (0, "ayder: 0 records returned to the queue\n")

@@ -52,9 +52,10 @@ def _show(options: Options) -> int:
     if options.output == "json":
         print_json([response])
         return DONE
+    due = f" ({amount(response['due'])} now due)" if response.get("due") else ""
     print(
         f"{options.topic}, {options.group}: ready {amount(response['ready'])}, in flight {amount(response['in_flight'])},"
-        f" delayed {amount(response['delayed'])}, dead-lettered {amount(response['dead'])}"
+        f" delayed {amount(response['delayed'])}{due}, dead-lettered {amount(response['dead'])}"
     )
     print(_settings(response))
     if hook := response.get("webhook"):
@@ -63,9 +64,12 @@ def _show(options: Options) -> int:
         print(f"{problem['kind']}: {problem['message']}")
     if response["records"]:
         rows = [
-            (one["partition"], one["offset"], one["attempt"], one["state"], f"{math.ceil(one['ends_in_ms'] / 1000)}s")
+            (
+                one["partition"], one["offset"], one["attempt"], "due" if one.get("due") else one["state"],
+                f"{math.ceil(one['ends_in_ms'] / 1000)}s",
+            )
             for one in response["records"]
-        ]
+        ]  # fmt: skip
         print_table(("PARTITION", "OFFSET", "ATTEMPT", "STATE", "FOR"), rows)
     return DONE
 

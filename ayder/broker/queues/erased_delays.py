@@ -1,0 +1,103 @@
+"""End the delays of erased records in an ordered queue.
+
+The dispatcher removes an erased record when it is due. Until then, the record would block the later records of its key or
+partition. Erasures stay in the replicated state, so a new leader repeats the search.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Awaitable, Callable, Mapping
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues.leased_batch import erased_offsets
+from ayder.broker.queues.shared_partition import SharedPartition
+from ayder.broker.record_reader import Fetcher
+from ayder.broker.state.queues import Queue
+from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.model.records import partition_of
+
+__all__ = ["ErasedDelays"]
+
+_PAGE_RECORDS: Final = 500
+_PAGE_BYTES: Final = 1 << 20
+
+
+class ErasedDelays:
+    """Searches the records that a queue had read before an erasure, one page at a time."""
+
+    def __init__(self, broker: Broker, fetcher: Fetcher, queue: Queue, shared: Mapping[int, SharedPartition]) -> None:
+        self._broker = broker
+        self._fetcher = fetcher
+        self._queue = queue
+        self._shared = shared
+        self._lock = trio.Lock()
+        self._erasure_index = 0
+        """The log index of the newest erasure that ``_unsearched`` accounts for."""
+        self._unsearched: dict[int, range] = {}
+        """The offsets that remain to be searched, by partition uid."""
+        self._leased: set[tuple[int, int]] = set()
+        """Erased records that a worker holds and may still nack with a delay, as (partition uid, offset)."""
+
+    def is_pending(self) -> bool:
+        """Return whether ``search_page`` has work to do."""
+        if self._queue.settings.order == "none":
+            return False
+        known, in_flight = self._broker.state.erasures.known, self._queue.in_flight
+        if known and known[-1].index > self._erasure_index:
+            erasures = [one for one in known if one.index > self._erasure_index]
+            self._erasure_index = known[-1].index
+            for uid, records in in_flight.items():
+                shared = self._shared.get(partition_of(uid))  # it may have read records whose operations are not applied yet
+                read_to = max(records.frontier, 0 if shared is None else shared.next_unread)
+                if records.floor < read_to:
+                    self._add(uid, records.floor, min(read_to, max(one.ends.get(uid, 0) for one in erasures)))
+        for uid, offset in [(uid, offset) for uid, offset in self._leased if not in_flight[uid].lease_of(offset)]:
+            self._leased.remove((uid, offset))
+            self._add(uid, offset, offset + 1)
+        return self._next_uid() is not None
+
+    def _next_uid(self) -> int | None:
+        """Return a partition to search. It must wait until the operations on the records that were read have been applied."""
+        in_flight = self._queue.in_flight
+        return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)
+
+    def _add(self, uid: int, start: int, stop: int) -> None:
+        if start < stop:
+            earlier = self._unsearched.get(uid, range(start, stop))
+            self._unsearched[uid] = range(min(start, earlier.start), max(stop, earlier.stop))
+
+    async def search_page(self, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> None:
+        """Continue the search, and ``submit`` the operations that make the records it finds due. Raises ``AyderError``."""
+        async with self._lock:
+            if (uid := self._next_uid()) is None:
+                return
+            offsets = self._unsearched[uid]
+            searched_to = await self._search(uid, offsets, submit)
+            if self._unsearched[uid] is offsets:  # otherwise offsets were added meanwhile
+                del self._unsearched[uid]
+                self._add(uid, searched_to, offsets.stop)
+
+    async def _search(self, uid: int, offsets: range, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> int:
+        """Search the beginning of ``offsets``, and return the offset at which to continue."""
+        partition, now_ms = self._broker.state.catalogue.partition(uid), self._broker.driver.clock_ms()
+        chunk = self._queue.in_flight[uid].chunk_from(offsets.start)
+        if partition is None or chunk is None:
+            return offsets.stop
+        rest = range(bisect_left(chunk.offsets, offsets.start), len(chunk.offsets))
+        first = next((chunk.offsets[at] for at in rest if chunk.until[at] > now_ms), None)
+        if first is None or first >= offsets.stop:
+            return chunk.offsets[-1] + 1
+        page = await self._fetcher.fetch(partition, first, min(_PAGE_RECORDS, offsets.stop - first), _PAGE_BYTES)
+        records, ops = self._queue.in_flight[uid], []
+        for offset in erased_offsets(page):
+            if records.lease_of(offset):
+                self._leased.add((uid, offset))
+            elif records.attempts_of(offset, 1) and not records.is_free(offset, now_ms):
+                ops.append(QueueOp(QueueOpKind.END_DELAY, partition_of(uid), offset, 1, 0, 0))
+        if ops:
+            await submit(ops)
+        return max(page.next_offset, first + 1)
