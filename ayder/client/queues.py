@@ -14,7 +14,7 @@ from typing import Any, Generic
 
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
 from ayder.client.background import BackgroundContext
-from ayder.client.errors import AyderError
+from ayder.client.errors import AyderError, NotFound
 from ayder.client.job_batch import JobBatch, close_abandoned
 from ayder.client.plans import Pages, Pause, Plan, Reply, W, Wait, call, pages
 from ayder.client.queue_admin import redrive, settings_call
@@ -30,6 +30,8 @@ INCOMPLETE_PAUSE_S = 0.05
 """Pause, in seconds, before a receive request is repeated because the node could not tell yet whether records are due."""
 MAX_REASON_LENGTH = 1000
 MAX_RETRY_DELAY = timedelta(days=366)
+_SHUTDOWN_STATUSES = (None, 0, 129, 130, 143)
+"""Success, and the conventional exit statuses after SIGHUP, SIGINT and SIGTERM."""
 
 logger = logging.getLogger("ayder.client")
 
@@ -122,7 +124,10 @@ class Queue(Resource[W]):
 
 
 class Job(BackgroundContext[W]):
-    """A leased record. Leaving its ``with`` block acknowledges it; an exception releases it for redelivery and propagates.
+    """A leased record. Leaving its ``with`` block acknowledges it; an exception fails the attempt and propagates.
+
+    Ctrl-C and an orderly ``SystemExit`` release the record without using the attempt. Cancellation does use it, because it may
+    be a timeout that the record causes every time.
 
     The lease is renewed while the block runs. If it is lost, the record may be delivered to another worker. An async block is
     then cancelled, and blocking code can check ``lost``.
@@ -154,6 +159,7 @@ class Job(BackgroundContext[W]):
         """Whether a transaction has acknowledged the job."""
         self._lease = lease
         self._retry: dict[str, object] | None = None
+        self._is_released = False
         self._renew_at = 0.0
         self._acks = acks
         """The buffered acknowledgements of the ``Worker`` that received this job, if any."""
@@ -204,7 +210,11 @@ class Job(BackgroundContext[W]):
         seconds = None if after is None else max(0.0, seconds_of("after", after))
         if seconds is not None and seconds > MAX_RETRY_DELAY.total_seconds():
             raise ValueError(f"after must be at most {MAX_RETRY_DELAY.days} days")
-        self._retry = _nack_fields(seconds, reason)
+        self._retry, self._is_released = _nack_fields(seconds, reason), False
+
+    def release(self) -> None:
+        """Return the record without using the attempt at the end of the block, even if an exception leaves the block."""
+        self._retry, self._is_released = _nack_fields(0, ""), True
 
     # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
@@ -253,7 +263,9 @@ class Job(BackgroundContext[W]):
 
     def _report(self, error: BaseException | None) -> Plan[None]:
         verb, fields = "ack", dict[str, object]()
-        if error is not None:
+        if self._is_released or _is_shutdown(error):
+            verb = "release"
+        elif error is not None:
             verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, _describe(error))
         elif self._retry is not None:
             verb, fields = "nack", self._retry
@@ -262,7 +274,12 @@ class Job(BackgroundContext[W]):
         if self._acks is not None:
             yield from self._acks.flush(self.at_most(self._lease))  # partition ordering accepts receipts only in order
         try:
-            yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
+            try:
+                yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
+            except NotFound:
+                if verb != "release":
+                    raise
+                yield from self._settle("nack", {"delay_ms": 0}, timeout=self.at_most(self._lease))  # a node of release 0.2.0
         except AyderError as problem:  # the record is redelivered when its lease expires
             self._warn("acknowledge or release", problem)
             self.lost = True
@@ -443,6 +460,11 @@ def _received(reply: Reply) -> tuple[Messages, bool, bool]:
 def _reason(error: AyderError) -> str:
     """Return why a node rejected a receipt, or an empty string for any other error."""
     return next((str(one["reason"]) for one in error.details.get("refused", ())), "")
+
+
+def _is_shutdown(error: BaseException | None) -> bool:
+    """Return whether the process was asked to stop. Any other exit status may be a failure that the record caused."""
+    return isinstance(error, KeyboardInterrupt) or (isinstance(error, SystemExit) and error.code in _SHUTDOWN_STATUSES)
 
 
 def _describe(error: BaseException) -> str:

@@ -54,7 +54,7 @@ _LEASE_MASK: Final = (1 << LEASE_BITS) - 1
 BACKOFF_MS: Final = -1
 """Special nack delay that selects the queue's configured backoff for the current attempt."""
 RELEASE_LEVEL: Final = 2
-"""Feature level required for ``QueueOpKind.RELEASE``."""
+"""Feature level required for ``QueueOpKind.RELEASE`` and ``QueueOpKind.END_DELAY``."""
 
 
 class QueueOpKind(enum.IntEnum):
@@ -75,6 +75,8 @@ class QueueOpKind(enum.IntEnum):
     """Remove records after their last attempt. Their dead letters are appended in the same log entry."""
     RELEASE = 8
     """Make the records available at once, without counting the attempt. With partition ordering, all later records too."""
+    END_DELAY = 9
+    """Make the records that are not leased due at once. Used for erased records, so that they can be removed."""
 
 
 class QueueOp(NamedTuple):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 import trio
@@ -153,6 +154,8 @@ class QueueCoordinator:
         dispatcher = self.dispatcher(queue, topic)
         if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
             return None
+        if dispatcher.erased_delays.is_pending():
+            return None
         batch = dispatcher.acquire(options, self._broker.driver.clock_ms(), settlement)
         return batch if batch.count else None
 
@@ -177,6 +180,8 @@ class QueueCoordinator:
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
                     await self._load_page(dispatcher)
+            if dispatcher.erased_delays.is_pending():
+                await dispatcher.erased_delays.search_page(partial(self._end_delays, dispatcher))
             if dispatcher.exhausted:
                 with trio.CancelScope(shield=True):  # or the records would stay leased to no worker; each write has a timeout
                     await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
@@ -191,6 +196,12 @@ class QueueCoordinator:
                 raise self._broker.not_ready()
             if topic.topic_id not in self._broker.state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
+
+    async def _end_delays(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> None:
+        if not self._levels.members_below(RELEASE_LEVEL):  # with an older member, the records are removed when they are due
+            if raise_level := self._levels.require(RELEASE_LEVEL):
+                self._broker.proposals.put_first(raise_level)
+            await submit_and_wait(dispatcher, ops)
 
     async def _poll_in_turn(
         self, dispatcher: Dispatcher, options: ReceiveOptions, deadline: float, scan_until: float
@@ -216,6 +227,9 @@ class QueueCoordinator:
         while True:
             batch = await self._select(dispatcher, options)
             if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
+                return batch
+            if dispatcher.erased_delays.is_pending():
+                batch.stopped_early(Incomplete.SCAN)
                 return batch
             until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline
             if trio.current_time() >= until:

@@ -12,6 +12,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues.dead_letters import can_dead_letter
+from ayder.broker.queues.erased_delays import ErasedDelays
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
 from ayder.broker.queues.growth import KeysAcrossGrowth
 from ayder.broker.queues.leased_batch import (
@@ -70,6 +71,7 @@ class Dispatcher:
         self._broker = broker
         self._shared: dict[int, SharedPartition] = {}
         self._exclusive: dict[int, ExclusivePartition] = {}
+        self.erased_delays = ErasedDelays(broker, fetcher, queue, self._shared)
         self._growth = KeysAcrossGrowth(queue, self._shared)
         self._capacity = Capacity(queue, broker.config.topics.max_in_flight)
         self._ownership: Ownership | None = None

@@ -26,6 +26,7 @@ __all__ = [
     "Settlement",
     "deliveries",
     "empty_batch",
+    "erased_offsets",
     "erased_prefix",
     "has_headers",
     "page_bytes",
@@ -228,6 +229,14 @@ def erased_prefix(page: Page) -> tuple[int, bool]:
         for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first)
     ]
     return uniform_prefix(erased)
+
+
+def erased_offsets(page: Page) -> Iterator[int]:
+    """Yield the offsets of the erased records in ``page``."""
+    for piece in page.slices if has_headers(page) else ():
+        for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first):
+            if _is_erased(piece, at, headers):
+                yield piece.cached.base_offset + at
 
 
 def uniform_prefix(flags: list[bool]) -> tuple[int, bool]:

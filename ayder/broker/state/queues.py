@@ -381,6 +381,11 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
     in_order = queue.settings.order == BY_PARTITION
     if op.kind == _ACK and not in_order and records.finish_all(op.first, array("Q", (op.lease,)) * op.count):
         return ()
+    if op.kind == QueueOpKind.END_DELAY:
+        for offset in range(op.first, op.first + op.count):
+            if not records.lease_of(offset):
+                records.release(offset, 0)
+        return ()
     ends = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
     if records.held(op.first, op.count, op.lease) and not (ends and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)

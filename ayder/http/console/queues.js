@@ -120,8 +120,8 @@ async function queueView({ page, path: [topic, group], signal }) {
 }
 
 /** Create a record's state badge. A record whose lease has expired is redelivered to the next worker that asks. */
-function stateOf({ state, ends_in_ms: left }) {
-  if (state !== "in_flight") return h("span.badge", {}, state);
+function stateOf({ state, due, ends_in_ms: left }) {
+  if (state !== "in_flight") return h("span.badge", {}, due ? "due" : state);
   return left ? h("span.badge.good", {}, "in flight") : h("span.badge.warn", {}, "lease expired");
 }
 
@@ -134,6 +134,7 @@ const queueStats = (info) =>
     ["Ready", count(info.ready)],
     ["In flight", count(info.in_flight)],
     ["Delayed", count(info.delayed)],
+    info.due > 0 && ["Delayed, now due", count(info.due)],
     ["Total dead letters", info.dead ? h("span.badge.bad", {}, count(info.dead)) : "0"],
     info.removed > 0 && ["Removed by retention", count(info.removed)],
     ["Oldest record", info.oldest_ms === null ? "–" : duration(info.oldest_ms)],

@@ -89,7 +89,7 @@ _GROUP_PARTITION: Final = {
 _RECORDS_LEFT: Final = {
     "ready": integer("Records not yet delivered to any worker", minimum=0),
     "in_flight": integer("Records currently leased to workers", minimum=0),
-    "delayed": integer("Records waiting for their delivery time, or for earlier records with the same key", minimum=0),
+    "delayed": integer("Records that were read but are not leased, such as those waiting for their delivery time", minimum=0),
     "dead": integer("Total number of records dead-lettered", minimum=0),
     "removed": integer("Total number of unacknowledged records that retention removed", minimum=0),
     "oldest_ms": nullable(integer("Age of the oldest unacknowledged record; null if there is none", minimum=0)),
@@ -283,7 +283,8 @@ RESPONSES: Final[dict[str, Schema]] = {
         {**OK, **_QUEUE_SETTINGS, **_RECORDS_LEFT, "records": array(fields({
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
-        }))},
+        }, {"due": boolean("Present if a delayed record can be delivered now")})),
+         "due": integer("Delayed records that can be delivered now, such as released ones", minimum=0)},
         {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_ISSUES,
          "webhook": reference("WebhookDelivery")},
     ),

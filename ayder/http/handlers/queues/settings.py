@@ -16,7 +16,7 @@ from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic, is
 from ayder.broker.queues.health import problems_of
 from ayder.broker.queues.redrive import RedriveCursor
 from ayder.broker.queues.redrive import redrive as redrive_letters
-from ayder.broker.queues.stats import queue_stats, records_in_flight
+from ayder.broker.queues.stats import due_records, queue_stats, records_in_flight
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
@@ -229,6 +229,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
     summary = await _summary(context, topic, queue)
     now_ms = context.broker.driver.clock_ms()
+    summary["due"], due = await due_records(queue, now_ms, limit)
     records = [
         {
             "partition": one.partition,
@@ -236,6 +237,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
             "attempt": one.attempt,
             "state": "in_flight" if one.leased else "delayed",
             "ends_in_ms": max(0, one.until_ms - now_ms),
+            **({"due": True} if not one.leased and (one.partition, one.offset) in due else {}),
         }
         for one in records_in_flight(queue, limit)
     ]
