@@ -27,6 +27,7 @@ __all__ = [
     "deliveries",
     "empty_batch",
     "erased_flags",
+    "erased_offsets",
     "erased_prefix",
     "has_headers",
     "page_bytes",
@@ -231,6 +232,14 @@ def erased_flags(page: Page) -> list[bool]:
         for piece in page.slices
         for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first)
     ]
+
+
+def erased_offsets(page: Page) -> Iterator[int]:
+    """Yield the offsets of the erased records in ``page``."""
+    for piece in page.slices if has_headers(page) else ():
+        for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first):
+            if _is_erased(piece, at, headers):
+                yield piece.cached.base_offset + at
 
 
 def uniform_prefix(flags: list[bool]) -> tuple[int, bool]:
