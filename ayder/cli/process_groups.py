@@ -9,6 +9,8 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, Self
 
+from ayder.runtime.zombies import has_only_zombies
+
 __all__ = ["Watchdog", "foreground_group", "has_members", "set_foreground_group", "signal_group"]
 
 _WATCHDOG: Final = (
@@ -30,16 +32,7 @@ def has_members(group: int) -> bool:
 
     Zombies do not count, because the first process of a container often does not reap them.
     """
-    if not signal_group(group, 0):
-        return False
-    if not os.path.exists("/proc/self/stat"):
-        return True
-    for pid in filter(str.isdecimal, os.listdir("/proc")):
-        with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
-            state, _, member_of = file.read().rpartition(b")")[2].split()[:3]
-            if int(member_of) == group and state != b"Z":
-                return True
-    return False
+    return signal_group(group, 0) and not has_only_zombies(group)
 
 
 def foreground_group() -> int | None:

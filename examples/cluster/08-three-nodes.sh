@@ -84,10 +84,10 @@ first=$(leader 1)
 follower=$((first % 3 + 1))
 echo "   node-$first leads"
 
-echo "2. create a topic through a follower, which redirects to the leader"
-answer=$(call --fail-with-body -d "{\"name\":\"$topic\",\"partitions\":1}" -w ' redirects=%{num_redirects}' "$(url $follower)/broker/topics") ||
+echo "2. create a topic through a follower, which forwards the request to the leader"
+answer=$(call --fail-with-body -d "{\"name\":\"$topic\",\"partitions\":1}" "$(url $follower)/broker/topics") ||
     fail "no topic: $answer"
-case $answer in *'"created":true'*'redirects=1') echo "   $answer" ;; *) fail "expected a created topic and one redirect: $answer" ;; esac
+case $answer in *'"created":true'*) echo "   $answer" ;; *) fail "expected a created topic: $answer" ;; esac
 
 echo "3. send twenty orders, rotating over the nodes"
 write_all 1 20

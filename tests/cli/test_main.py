@@ -199,7 +199,8 @@ def modules_of_python() -> set[str]:
 def test_a_client_command_imports_no_server_code(words: list[str]) -> None:
     found = modules_of(*words, *([] if words[0] == "__complete" else ["-s", "127.0.0.1:1", "--timeout", "0"]))
     packages = {name.split(".")[1] for name in found if name.startswith("ayder.")}
-    assert packages - {"client", "formats", "model"} == {"__main__", "cli", "deprecated_imports"}
-    assert {name for name in found if name.startswith("ayder.model.")} <= {"ayder.model.work_meter"}
+    assert packages - {"client", "formats", "model", "runtime"} == {"__main__", "cli", "deprecated_imports"}
+    shared = {name for name in found if name.startswith(("ayder.model.", "ayder.runtime."))}
+    assert shared <= {"ayder.model.work_meter", "ayder.runtime.zombies"}
     assert found & {"trio", "anyio", "asyncio", "h2", "attr", "cattrs", "lmdb", "hypercorn", "google.protobuf"} == set()
-    assert len(found) < 245
+    assert len(found) < 255

@@ -35,6 +35,7 @@ async def test_versions_are_numbered_per_subject_and_ids_globally() -> None:
         assert await put(client, "order", V1) == again, "the identical schema has the version it has"
         first = {"name": "order", "version": 1, "id": 1, "type": "avro", "schema": V1, "message": None}
         rule = {"compatibility": "backward"}
+        first["schemaType"] = "AVRO"
         assert await client.get("/schemas/order/versions/1") == {"ok": True, **first, **rule}
         assert await client.get("/schemas/ids/1") == {"ok": True, **first, **rule}
         assert (await client.get("/schemas/order"))["version"] == 2

@@ -85,7 +85,7 @@ def test_programs_run(program: Path) -> None:
 
 def test_the_readme_lists_every_example() -> None:
     text = (EXAMPLES / "README.md").read_text()
-    assert len(SCRIPTS) == 20 and len(PROGRAMS) == 1
+    assert len(SCRIPTS) == 21 and len(PROGRAMS) == 1
     for example in (*SCRIPTS, *PROGRAMS):
         assert f"]({example.name})" in text
         assert os.access(example, os.X_OK)

@@ -49,7 +49,7 @@ BODIES = {
 }
 UNNAMED = {
     "GET /broker/topics", "GET /broker/groups", "GET /broker/groups/{group}", "DELETE /broker/groups/{group}", "GET /kv",
-    "POST /tickets",
+    "POST /tickets", "GET /broker/queues",
     "GET /streams", "GET /streams/{name}", "POST /streams/{name}/pause", "POST /streams/{name}/resume", "DELETE /streams/{name}",
 }  # fmt: skip
 """Requests that name no topic or namespace, so that a token without any scope for them is told the bare action."""
@@ -138,6 +138,7 @@ async def test_anonymous_scopes_open_one_topic_and_nothing_else() -> None:
         assert [one["group"] for one in (await nobody.get("/broker/groups"))["groups"]] == ["mine"]
         assert (await nobody.get("/streams"))["streams"] == []
         filtered = {"GET /broker/topics": 200, "GET /broker/groups": 200, "GET /streams": 200, "GET /broker/groups/{group}": 404}
+        filtered["GET /broker/queues"] = 200
         for route in PROTECTED:
             reply = await nobody.call(route.method, path_of(route, topic="gh-private"), BODIES.get(name_of(route), b""))
             assert reply.status == filtered.get(name_of(route), 401), name_of(route)

@@ -52,8 +52,6 @@ class StartingNode(SimNode):
     def _lost_by(self, other: SimNode, life: int) -> None:
         if other.core is not None and other.life == life:
             self.world.act(other, other.core.peer_reset, self.name)
-            if other.core is not None:
-                self.world.act(other, other.core.peer_gone, self.name)
 
     def step(self, message: Message) -> None:
         """Handle a message after the sender's current report. Drop reports from processes that have ended."""

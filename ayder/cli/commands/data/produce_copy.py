@@ -13,11 +13,11 @@ from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.client import AyderError
-from ayder.model.redriven import ONLY_FOR
 
 __all__ = ["KeyCheck", "without_redriven"]
 
-_ONLY_FOR: Final = ONLY_FOR.encode()
+_ONLY_FOR: Final = b"ayder-only-for"
+"""The header that marks a redriven copy. It is not imported, because the server's modules are slow to load."""
 _KEY: Final = re.compile(rb'"key":("(?:[^"\\]|\\.)+")|"key_b64":"([^"]+)"')
 _MAX_KEYS: Final = 1000
 """Number of different keys after which the check stops. A change of the partition count moves about half of them or more."""
@@ -40,7 +40,7 @@ def _is_redriven(line: bytes) -> bool:
         headers: Any = json.loads(line).get("headers") if CONSUMED.match(line) else None
     except (ValueError, RecursionError):  # the node reports invalid lines
         return False
-    return isinstance(headers, dict) and ONLY_FOR in headers
+    return isinstance(headers, dict) and _ONLY_FOR.decode() in headers
 
 
 class KeyCheck:

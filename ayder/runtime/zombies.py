@@ -1,0 +1,20 @@
+"""Tells processes that are running from those that have exited but were not reaped."""
+
+from __future__ import annotations
+
+import os
+from contextlib import suppress
+
+__all__ = ["has_only_zombies"]
+
+
+def has_only_zombies(group: int) -> bool:
+    """Return whether no process of a process group is still running. Without ``/proc``, return ``False``."""
+    if not os.path.exists("/proc/self/stat"):
+        return False
+    for pid in filter(str.isdecimal, os.listdir("/proc")):
+        with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
+            state, _, member_of = file.read().rpartition(b")")[2].split()[:3]
+            if int(member_of) == group and state != b"Z":
+                return False
+    return True
