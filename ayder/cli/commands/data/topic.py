@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import argparse
 import time
+from contextlib import suppress
 from typing import Any
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import bytes_text, records_text, say
 from ayder.cli.parsing.values import age_ms, duration_text, position, size_bytes
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
@@ -14,6 +15,7 @@ from ayder.cli.remote.offsets import offsets_at
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
+from ayder.client import Forbidden
 
 __all__ = ["ACTIONS"]
 
@@ -98,6 +100,9 @@ def _set(options: Options) -> int:
     retention, node = _retention(options), Node(options)
     if not retention and not options.schema and not options.no_schema and options.partitions is None:
         raise UsageError("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
+    changes_schema = bool(options.schema or options.no_schema)
+    if bool(retention) + changes_schema + (options.partitions is not None) > 1 and not options.curl:
+        _check_changes(node, options)
     if options.partitions is not None:
         response = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
         if response["changed"] and not options.quiet:
@@ -113,6 +118,18 @@ def _set(options: Options) -> int:
     if not options.quiet:
         say(f"{options.topic}: {', '.join(_changes(options))}")
     return DONE
+
+
+def _check_changes(node: Node, options: Options) -> None:
+    """Fail now if a later request would be rejected, because each kind of setting is changed by a request of its own."""
+    if options.topic == "*":
+        raise CommandExit(REFUSED, "only --keep and --max-size can be set for '*', so nothing was changed")
+    count = options.partitions or node.json(Call("GET", path_of("broker", "topics", options.topic)))["partition_count"]
+    if options.partition is not None and not 0 <= options.partition < count:
+        raise CommandExit(REFUSED, f"{options.topic} has no partition {options.partition}, so nothing was changed")
+    if options.schema:
+        with suppress(Forbidden):  # a token may set a topic's schema without being allowed to read it
+            node.json(Call("GET", path_of("schemas", options.schema)))
 
 
 def _changes(options: Options) -> list[str]:
@@ -139,15 +156,35 @@ def _trim(options: Options) -> int:
             )
         )
     only = None if options.partition is None else [options.partition]
+    offsets = offsets_at(node, options.topic, only, options.before)
+    if options.before.kind == "offset" and len(offsets) > 1:
+        _require_offset_in_all_partitions(node, options.topic, int(options.before.value))
     count = size = 0
-    for partition, offset in offsets_at(node, options.topic, only, options.before).items():
-        response = node.json(json_call("POST", path, {"topic": options.topic, "partition": partition, "before_offset": offset}))
+    for partition, offset in offsets.items():
+        body = {"topic": options.topic, "partition": partition, "before_offset": offset}
+        try:
+            response = node.json(json_call("POST", path, body))
+        except BaseException:
+            if count:
+                say(f"{records_text(count)} had been deleted from {options.topic} when the trim stopped at partition {partition}")
+            raise
         count, size = count + response["deleted_count"], size + response["freed_bytes"]
         if options.output == "json":
             print_json([{"partition": partition, **response}])
     if not options.quiet:
         say(f"{records_text(count)} deleted from {options.topic}, {bytes_text(size)}")
     return DONE
+
+
+def _require_offset_in_all_partitions(node: Node, topic: str, offset: int) -> None:
+    """Check every partition before any is trimmed, because each is trimmed by a request of its own."""
+    for one in node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]:
+        if offset > one["high_watermark"]:
+            raise CommandExit(
+                REFUSED,
+                f"offset {offset} is beyond the end of partition {one['partition']}, which is {one['high_watermark']}, so "
+                "nothing was deleted; choose a partition with -p, or use a position such as latest or @2h",
+            )
 
 
 def _remove(options: Options) -> int:
