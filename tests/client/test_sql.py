@@ -47,8 +47,9 @@ def test_types_widen_without_changing_a_value(ayder):
     columns = {
         "int": ([1, None, 2**63 - 1], "BIGINT"),
         "huge": ([1, -1, 2**64], "HUGEINT"),
-        "mixed": ([1, 2, "x"], "JSON"),
-        "flag": ([True, False, 1], "JSON"),
+        "mixed": ([1, 2, "x"], "VARCHAR"),
+        "nested": ([1, "x", {}], "JSON"),
+        "flag": ([True, False, 1], "VARCHAR"),
         "day": (["2026-01-01", None, "2024-02-29"], "DATE"),
         "no_day": (["2026-01-01", None, "2026-02-29"], "VARCHAR"),
         "at": (["2026-01-01T00:00:00Z", None, "2026-01-01T02:00:00.5+02:00"], "TIMESTAMP WITH TIME ZONE"),
@@ -71,7 +72,7 @@ def test_types_widen_without_changing_a_value(ayder):
 def test_results_match_duckdb_on_a_file(ayder, tmp_path):
     """Named fields are converted while their types stay the same, and by DuckDB from then on."""
     values = [{"s": "Aé"[n % 2], "n": n, "x": n, "m": n, "o": {"a": n}, "B": n > 2} for n in range(5)]
-    values += [{"s": None, "n": 5, "x": 0.5, "m": "five", "late": 1}, {"n": 6}]
+    values += [{"s": None, "n": 5, "x": 0.5, "m": ["five"], "late": 1}, {"n": 6}]
     ayder.topic("sql_same").send_batch(values, partition=0)
     (tmp_path / "rows.json").write_text("\n".join(map(json.dumps, values)))
     queries = [
@@ -104,6 +105,32 @@ def test_metadata_columns_exist_when_named(ayder):
     assert found[0][0] is None
     topic.send({"_key": "field"}, key=b"\xff", partition=0)
     assert rows(ayder, "select _key, __key from sql_meta where n is null") == [("field", b"\xff")]
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_a_mixture_of_scalars_is_text(ayder):
+    ayder.topic("sql_zip").send_batch([{"zip": value} for value in (10115, 1.5, "10115", "N/A", True)], partition=0)
+    for query in ("select zip from sql_zip", "from sql_zip"):
+        assert rows(ayder, query) == [("10115",), ("1.5",), ("10115",), ("N/A",), ("true",)]
+    assert rows(ayder, "select count(*) from sql_zip where zip in ('10115', 'N/A')") == [(3,)]
+
+
+def test_a_natural_join_never_compares_metadata(ayder):
+    ayder.topic("sql_a").send_batch([{"id": 1}, {"id": 2}], partition=0)
+    ayder.topic("sql_b").send_batch([{"id": 2}, {"id": 1}], partition=0)
+    assert rows(ayder, "select count(*), max(sql_a._offset) from sql_a natural join sql_b") == [(2, 1)]
+    assert rows(ayder, 'select count(*), max("b"."_offset") from sql_a natural join sql_b b') == [(2, 1)]
+    assert rows(ayder, "with c as (from sql_a) select max(c._offset), max(s._key) from c, (from sql_b) s") == [(1, None)]
+    with pytest.raises(Invalid, match="would also compare _offset"):
+        ayder.sql("select a._offset, b._offset from sql_a a natural join sql_b b")
+
+
+def test_topics_are_listed_and_can_be_shadowed(ayder):
+    ayder.topic("sql_cte").send_batch([{"n": 1}, {"n": 2}])
+    assert ("sql_cte",) in rows(ayder, "SHOW TABLES;")
+    assert rows(ayder, "with sql_cte as (from sql_cte where n > 1) from sql_cte") == [(2,)]
+    with pytest.raises(Invalid, match="Circular reference"):
+        ayder.sql("with absent as (from absent) from absent")
 
 
 def test_join_of_json_avro_and_protobuf(ayder):

@@ -17,7 +17,7 @@ from ayder.client.errors import Forbidden, Invalid, NotFound, Refused
 from ayder.client.plans import Plan
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
-from ayder.client.sql.query_names import field_names, metadata_names
+from ayder.client.sql.query_names import field_names, metadata_names, natural_joins
 from ayder.client.sql.topic_copy import Progress, TopicCopy
 from ayder.client.sql.topic_view import literal, select_from
 from ayder.client.sql.value_types import quoted
@@ -29,8 +29,11 @@ T = TypeVar("T")
 Relation = duckdb.DuckDBPyRelation
 
 _METADATA: Final = ("_key", "_partition", "_offset", "_timestamp")
-_MISSING_TABLE: Final = re.compile(r'Table with name (\S+) does not exist!|No files found that match the pattern "([\w.:-]+)"')
-"""DuckDB names the table that it lacks. It takes a name such as ``events.json`` for a file."""
+_MISSING_TABLE: Final = re.compile(
+    r'Table with name (\S+) does not exist!|(?:No files found that match the pattern|Circular reference to CTE) "([\w.:-]+)"'
+)
+"""DuckDB names the table that it lacks. It takes ``events.json`` for a file, and a name that a CTE shadows for that CTE."""
+_SHOW_TABLES: Final = re.compile(r"\s*show\s+(all\s+)?tables[\s;]*", re.IGNORECASE)
 _CONFIG: Final = {"autoinstall_known_extensions": False, "python_enable_replacements": False}
 _COPY_FORMATS: Final = {"json": "FORMAT json", "csv": "FORMAT csv, HEADER", "parquet": "FORMAT parquet"}
 
@@ -44,7 +47,8 @@ class Database:
         self._policy = policy
         self._worker = worker
         self._progress = progress
-        self._topics: list[str] = []
+        self._topics: dict[str, set[str]] = {}
+        """The metadata columns of each loaded topic, by its name in lower case."""
         self._is_streaming = False
         self._directory = tempfile.TemporaryDirectory(prefix="ayder-sql-")
         self._connection = duckdb.connect(config={**_CONFIG, "temp_directory": f"{self._directory.name}/spill"})
@@ -75,6 +79,10 @@ class Database:
             raise Invalid("the query is empty", code="invalid_sql")
         for statement in statements[:-1]:
             yield from self._with_topics(query, partial(self._connection.execute, statement))
+        if _SHOW_TABLES.fullmatch(statements[-1].query):
+            names = yield from self._topic_names()
+            listing = "FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"
+            return (yield from self._run(partial(self._connection.sql, listing, params=[names])))
         return (yield from self._with_topics(query, partial(self._connection.sql, statements[-1], params=parameters)))
 
     def _with_topics(self, query: str, work: Callable[[], T]) -> Plan[T]:
@@ -85,15 +93,17 @@ class Database:
             except Invalid as error:
                 missing = _MISSING_TABLE.search(error.message)
                 name = missing and (missing[1] or missing[2])
-                if not name or name.lower() in map(str.lower, self._topics):
+                if not name or name.lower() in self._topics:
                     raise
                 sql_error = error
             try:
                 name = yield from self._topic_called(name, query)
-                tree = yield from self._run(
+                ((tree,),) = yield from self._run(
                     lambda: self._connection.execute(f"SELECT json_serialize_sql({literal(query)})").fetchall()
                 )
-                yield from self._load(name, metadata_names(query), field_names(tree[0][0]))
+                metadata = metadata_names(query, tree, name)
+                _check_natural_joins(tree, self._topics | {name.lower(): metadata})
+                yield from self._load(name, metadata, field_names(tree))
             except NotFound as error:
                 raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
 
@@ -107,18 +117,18 @@ class Database:
                 found.append(spelling)
         if not found:
             with suppress(Forbidden):
-                found = yield from self._topics_ignoring_case(name)
+                found = [one for one in (yield from self._topic_names()) if one.lower() == name.lower()]
         if len(found) > 1:
             raise Invalid(f"SQL cannot tell the topics {' and '.join(found)} apart: it ignores case", code="invalid_sql")
         return found[0] if found else name
 
-    def _topics_ignoring_case(self, name: str) -> Plan[list[str]]:
+    def _topic_names(self) -> Plan[list[str]]:
         found: list[str] = []
         after = None
         while True:
             listing = Call("GET", "/broker/topics", json_of, {"limit": 1000, "after": after}, changes=False)
             page = yield from self._policy.execute(listing)
-            found += [one["topic"] for one in page["topics"] if one["topic"].lower() == name.lower()]
+            found += [one["topic"] for one in page["topics"]]
             if (after := page["next_after"]) is None:
                 return found
 
@@ -134,7 +144,7 @@ class Database:
             yield from self._run(partial(self._connection.register, source, records))
             selects.append(select_from(copy, source, is_parsed=part == "parsed"))
         yield from self._run(partial(self._connection.execute, f"CREATE VIEW {quoted(name)} AS {' UNION ALL '.join(selects)}"))
-        self._topics.append(name)
+        self._topics[name.lower()] = set(metadata)
         if copy.omission is not None:
             self.omissions.append(copy.omission)
 
@@ -175,6 +185,14 @@ class Database:
 
         self._is_streaming = True
         return pa.RecordBatchReader.from_batches(reader.schema, batches())
+
+
+def _check_natural_joins(syntax_tree: str, metadata: dict[str, set[str]]) -> None:
+    """Raise ``Invalid`` if a natural join would compare metadata columns. DuckDB cannot hide a column from such a join."""
+    for sides in natural_joins(syntax_tree):
+        left, right = ({column for table in side for column in metadata.get(table, ())} for side in sides)
+        if shared := ", ".join(sorted(left & right)):
+            raise Invalid(f"a natural join would also compare {shared}; use JOIN ... USING (columns)", code="invalid_sql")
 
 
 def _with_plain_integers(relation: Relation, use: Callable[[Relation], T]) -> T:

@@ -7,16 +7,39 @@ import re
 from collections.abc import Iterator
 from typing import Any, Final
 
-__all__ = ["field_names", "metadata_names"]
+__all__ = ["field_names", "metadata_names", "natural_joins"]
 
-_METADATA: Final = re.compile(r"(?<!\w)_*(_(?:key|partition|offset|timestamp|value))\b")
+_METADATA: Final = re.compile(r'(?:(?:(?<!\w)(\w+)|"([^"]+)")\."?)?(?<!\w)_*(_(?:key|partition|offset|timestamp|value))\b')
+"""The name of a metadata column, with the table that qualifies it, if any."""
 _UNNAMED_COLUMNS: Final = ("STAR", "POSITIONAL_REFERENCE", "TABLE_FUNCTION", "PIVOT", "SHOW_REF")
 """The nodes of DuckDB's syntax tree that can read a column without naming it."""
 
 
-def metadata_names(query: str) -> set[str]:
-    """Return the metadata columns that a query mentions."""
-    return set(_METADATA.findall(query.lower()))
+def metadata_names(query: str, syntax_tree: str, topic: str) -> set[str]:
+    """Return the metadata columns that a query mentions, except as columns of other tables, such as ``other._offset``."""
+    nodes = list(_nodes(json.loads(syntax_tree)))
+    may_be_topic = {topic.lower(), *(cte["key"].lower() for node in nodes for cte in node.get("cte_map", {}).get("map", ()))}
+    others = set()
+    for node in nodes:
+        if node.get("type") == "BASE_TABLE" and node["table_name"].lower() not in may_be_topic:
+            others.add((node["alias"] or node["table_name"]).lower())
+    for node in nodes:  # an alias can mean different things in different subqueries
+        if node.get("type") != "BASE_TABLE" or node["table_name"].lower() in may_be_topic:
+            others.discard(str(node.get("alias") or node.get("table_name")).lower())
+    return {name for bare, quoted, name in _METADATA.findall(query.lower()) if (bare or quoted) not in others}
+
+
+def natural_joins(syntax_tree: str) -> Iterator[tuple[set[str], set[str]]]:
+    """Yield the lower-case names of the tables on the two sides of each natural join, apart from those in subqueries."""
+    for node in _nodes(json.loads(syntax_tree)):
+        if node.get("ref_type") == "NATURAL":
+            yield _joined_tables(node["left"]), _joined_tables(node["right"])
+
+
+def _joined_tables(node: dict[str, Any]) -> set[str]:
+    if node["type"] == "JOIN":
+        return _joined_tables(node["left"]) | _joined_tables(node["right"])
+    return {node["table_name"].lower()} if node["type"] == "BASE_TABLE" else set()
 
 
 def field_names(syntax_tree: str) -> set[str] | None:

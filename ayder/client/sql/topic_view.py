@@ -31,7 +31,9 @@ def select_from(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
         if copy.fields is not None and name.lower() not in copy.fields:
             value = _NOT_COPIED.format(column_type)
         elif is_parsed:
-            column = copy.parsed_fields[name][0] if name in copy.parsed_fields else "NULL"
+            column, parsed_as = copy.parsed_fields.get(name, ("NULL", "null"))
+            if parsed_as == "double" and column_type == "VARCHAR":  # the column also holds the field's integers
+                column = f"regexp_replace({column}::VARCHAR, '[.]0$', '')"
             value = f"to_json({column})" if column_type == "JSON" else f"{column}::{column_type}"
         elif label == name:
             structure[name] = column_type

@@ -34,6 +34,7 @@ _SCALARS: Final[dict[str, tuple[str, Any]]] = {
     "int128": ("HUGEINT", _INTEGER),
     "double": ("DOUBLE", float),
     "string": ("VARCHAR", str),
+    "mixed": ("VARCHAR", str | bool | int | float),
     "date": ("DATE", datetime.date),
     "time": ("TIME", Annotated[datetime.time, msgspec.Meta(tz=False)]),
     "timestamp": ("TIMESTAMPTZ", Annotated[datetime.datetime, msgspec.Meta(tz=True)]),
@@ -145,10 +146,17 @@ def _widened(known: ValueType, value: Any, depth: int) -> ValueType:
         if len(fields) <= (_MAX_NESTED_FIELDS if depth else MAX_COLUMNS):
             return known
         first, *others = [kind for kind in fields.values() if kind != "null"] or ["null"]
-        return {"map": first if all(kind == first for kind in others) else "json"}
+        return {"map": first if all(kind == first for kind in others) else _common_type([first, *others])}
     ((container, kind),) = known.items()
     items = value if isinstance(value, list) else value.values()
     return {container: reduce(lambda so_far, item: _widened(so_far, item, depth + 1), items, kind)}
+
+
+def _common_type(kinds: list[ValueType]) -> str:
+    """Return a type that fits the values of several different types."""
+    if all(kind in ("int64", "double") for kind in kinds):
+        return "double"
+    return "mixed" if all(isinstance(kind, str) and kind != "json" for kind in kinds) else "json"
 
 
 def _widened_scalar(known: str, value: Any) -> str:
@@ -156,15 +164,15 @@ def _widened_scalar(known: str, value: Any) -> str:
         if known == "string" or (known == "double" and value in _NOT_FINITE):
             return known
         found = _string_type(value)
-        return found if known in ("null", found) else "string" if known in _STRINGS else "json"
+        return found if known in ("null", found) else "string" if known in _STRINGS else "mixed"
     if isinstance(value, bool):
-        return "boolean" if known in ("null", "boolean") else "json"
+        return "boolean" if known in ("null", "boolean") else "mixed"
     if known.startswith("decimal") or (known == "uint64" and isinstance(value, int) and 0 <= value < 1 << 64):
         return known
     found = "double" if isinstance(value, float) or value not in _INT128 else "int64" if value in _INT64 else "int128"
     if known in ("null", found):
         return found
-    return "json" if known not in _NUMBERS else "double" if "double" in (known, found) else "int128"
+    return "mixed" if known not in _NUMBERS else "double" if "double" in (known, found) else "int128"
 
 
 def _string_type(text: str) -> str:

@@ -31,7 +31,8 @@ def test_an_incomplete_result_is_printed_but_fails(cli):
 
 
 @pytest.mark.parametrize(
-    ("words", "code", "message"), [(["selec 1"], 1, "syntax error"), (["from sql_none"], 1, "sql_none"), ([], 2, "give either")]
+    ("words", "code", "message"),
+    [(["selec 1"], 1, "\nLINE 1: selec 1\n"), (["from sql_none"], 1, "sql_none"), ([], 2, "give either")],
 )
 def test_errors(cli, words, code, message):
     said = cli("sql", *words)

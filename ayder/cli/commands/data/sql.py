@@ -6,6 +6,7 @@ Examples:
   ayder sql 'select * from orders join "eu-users" using (user)' -o csv > report.csv
   ayder sql 'from orders' -o parquet > orders.parquet
   ayder sql 'describe orders'                   list the columns and their types
+  ayder sql 'show tables'                       list the topics
 """
 
 from __future__ import annotations
@@ -22,8 +23,10 @@ from ayder.cli.output.progress import Progress, say
 from ayder.cli.remote.listing import print_table
 from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options
+from ayder.client.errors import Invalid
 from ayder.client.plans import Plan
 from ayder.client.sql.methods import MissingExtra, with_database
+from ayder.formats.printable import printable
 from ayder.formats.text_encoding import decode_text
 
 if TYPE_CHECKING:
@@ -57,6 +60,14 @@ def run(options: Options) -> int:
         code: int = client.backend.run(with_database(client, partial(_print_result, query, options, progress), progress.add))
     except MissingExtra as error:
         raise CommandExit(REFUSED, str(error)) from None
+    except Invalid as error:
+        if error.code != "invalid_sql":
+            raise
+        progress.clear()
+        first, *others = error.message.split("\n")  # DuckDB adds suggestions, and points at the mistake
+        say(first)
+        sys.stderr.writelines(f"{printable(line)}\n" for line in others)
+        return REFUSED
     finally:
         progress.clear()
     return code
