@@ -55,10 +55,7 @@ class JoinMachine:
         driver = RIGHT if kind == "right" else LEFT
         window, emit = request.window, request.emit
         self.join = WindowedJoin(size_ms=window.size_ms, lateness_ms=window.allowed_lateness_ms, driver=driver, once=request.once)
-        self.decoders = [
-            SourceDecoder(codec, is_json=source.decode.is_plain_json, explain=request.explain)
-            for codec, source in ((left, request.left), (right, request.right))
-        ]
+        self.decoders = [SourceDecoder(codec, explain=request.explain) for codec in (left, right)]
         self._keys = (join_key(request.on.left), join_key(request.on.right))
         self._times = (
             time_of(window.left_time_field, window.left_time_unit, time_zone=window.time_zone),

@@ -8,14 +8,16 @@ more.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final, Protocol
 
 import attrs
 
-from ayder.schemas.decoding import Codec
+from ayder.schemas.decoding import Codec, JsonCodec
+from ayder.schemas.errors import Undecodable
 from ayder.streams.omissions import MAX_EXPLAINED, Omissions
 
-__all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "SCAN_MEMORY_BYTES", "Batch", "Machine", "SourceDecoder"]
+__all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "SCAN_MEMORY_BYTES", "Batch", "FallbackCodec", "Machine", "SourceDecoder"]
 
 MEMORY_BYTES: Final = 64 << 20
 """Approximate memory limit of one operator, in bytes."""
@@ -59,12 +61,30 @@ class Machine(Protocol):
         ...
 
 
+@attrs.frozen
+class FallbackCodec:
+    """A codec that tries others when the preferred one fails. Only the preferred one may be a ``SlowCodec``."""
+
+    preferred: Codec
+    fallbacks: tuple[Codec, ...]
+
+    def decode(self, value: bytes, /) -> object:
+        try:
+            return self.preferred.decode(value)
+        except Undecodable:
+            for codec in self.fallbacks:
+                with suppress(Undecodable):
+                    if type(found := codec.decode(value)) is dict:
+                        return found
+            raise
+
+
 class SourceDecoder:
     """A source's codec, with a tally of the records that did not decode to an object."""
 
-    def __init__(self, codec: Codec, *, is_json: bool, explain: bool) -> None:
+    def __init__(self, codec: Codec, *, explain: bool) -> None:
         self.codec = codec
-        self.is_json = is_json
+        self.is_json = isinstance(codec, JsonCodec)
         self.omitted = Omissions(explain=explain)
         self.samples: list[bytes] = []
         """Prefixes of the first few undecodable values."""

@@ -64,7 +64,7 @@ class QueryMachine:
         self.rows = JsonArrayChunks()
         self.aggregates = JsonArrayChunks()
         """Encoded group rows."""
-        self.decoder = SourceDecoder(codec, is_json=request.source.decode.is_plain_json, explain=request.explain)
+        self.decoder = SourceDecoder(codec, explain=request.explain)
         self.scanned = self.matched = self.late = 0
         self.first_object: dict[str, Any] | None = None
         self.missing_time = Omissions(explain=request.explain)

@@ -7,6 +7,7 @@ instead.
 from __future__ import annotations
 
 import difflib
+import re
 from collections.abc import Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, Final
@@ -30,6 +31,7 @@ __all__ = ["incomplete_result", "join_warnings", "query_warnings", "stream_warni
 _MAX_NAMES: Final = 20
 _MAX_NAME_CHARACTERS: Final = 40
 _COMPARED_KEYS: Final = 10_000
+_CONTROL_CHARACTER: Final = re.compile(rb"[\x00-\x08\x0e-\x1f]")
 
 
 def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) -> list[str]:
@@ -165,6 +167,8 @@ def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
         yield (
             f"{name}: the record holds more than one JSON value. Produce it with produce-ndjson to store each line as a record"
         )
+    elif _CONTROL_CHARACTER.search(decoder.samples[0]):
+        yield f"{name}: the record looks binary. To read Avro or Protobuf, set the topic's schema or {name}.decode"
 
 
 def _about_unseen(request: QueryRequest, run: QueryMachine, record: dict[str, Any]) -> Iterator[str]:

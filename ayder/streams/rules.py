@@ -22,7 +22,7 @@ Version 2: paths also match names that contain dots. Microseconds and nanosecond
 written to the table. The JSON and payloads listed above are accepted. Avro and Protobuf follow their specifications.
 
 Version 3: a filter compares two strings as text, even if both look like numbers. Continuous queries have one watermark per
-partition.
+partition, and a row that is made from one record keeps that record's key unless the query has ``partition_by``.
 """
 FIRST: Final = 1
 SECOND: Final = 2

@@ -20,7 +20,7 @@ import trio
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.codecs import SlowCodec
 from ayder.schemas.decoding import Codec
-from ayder.streams.machine import Batch, Machine
+from ayder.streams.machine import Batch, FallbackCodec, Machine
 from ayder.streams.merge import Merge
 
 __all__ = ["MAX_RUNNING", "MAX_WAITING", "QueryScheduler", "drain", "execute", "node_scheduler"]
@@ -98,7 +98,8 @@ async def execute(
 
     ``codecs`` are the operator's codecs, by source. Values that are slow to decode are decoded in a thread between slices.
     """
-    slow_codecs = {source: codec for source, codec in enumerate(codecs) if isinstance(codec, SlowCodec)}
+    preferred = [codec.preferred if isinstance(codec, FallbackCodec) else codec for codec in codecs]
+    slow_codecs = {source: codec for source, codec in enumerate(preferred) if isinstance(codec, SlowCodec)}
     while True:
         if merge.needs_data:
             await merge.fill()

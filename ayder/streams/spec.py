@@ -20,6 +20,7 @@ from ayder.streams.timestamps import TimeUnit, parse_timestamp
 from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
 
 __all__ = [
+    "DEFAULT_DECODE",
     "MAX_MISTAKES", "Aggregate", "Condition", "Emit", "JoinRequest", "JoinType", "Measure", "On", "OrderBy", "QueryRequest",
     "Source", "TextRequest", "TimeUnit", "Window", "join_mistakes", "query_mistakes", "read_join", "read_query", "refuse",
     "typed",
@@ -58,6 +59,10 @@ COMPARISONS: Final = ("eq", "ne", "gt", "ge", "lt", "le")
 Kind = Literal["inner", "left", "right", "full"]
 
 
+DEFAULT_DECODE: Final = Decode()
+"""The ``decode`` of a source that omits it. Compare by identity, because an explicit ``{"type": "json"}`` is equal."""
+
+
 class Source(Struct, frozen=True, forbid_unknown_fields=True):
     """The records to read, from one, several or (by default) all partitions of a topic, merged by log time."""
 
@@ -68,7 +73,7 @@ class Source(Struct, frozen=True, forbid_unknown_fields=True):
     offset: Offset | None = None
     offsets: dict[str, Offset] | None = None
     limit: Annotated[int, Meta(ge=1, le=MAX_RECORDS)] | None = None
-    decode: Decode = Decode()
+    decode: Decode = DEFAULT_DECODE
 
     def __post_init__(self) -> None:
         if self.partition is None and self.partitions is None:

@@ -172,9 +172,9 @@ async def test_records_deleted_by_retention_are_not_silently_skipped() -> None:
         await client.post("/streams/s/pause")
         await produce(client, "t", {"n": 1}, {"n": 2})
         await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 2})
-        await client.post("/streams/s/resume")
-        assert "retention" in (await failed(client, "s"))["reason"]
-        await client.post("/streams/s/resume?skip_lost=1")
+        assert "1 of its unread records" in (await client.post("/streams/s/resume"))["warnings"][0]
+        assert "--skip-lost" in (await failed(client, "s"))["reason"]
+        assert "warnings" not in await client.post("/streams/s/resume?skip_lost=1")
         await until_read(client, "s")
         assert await records(client, "out") == [{"n": 0}, {"n": 2}]
 

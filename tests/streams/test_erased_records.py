@@ -60,3 +60,14 @@ async def test_joins_skip_erased_records(client: Client) -> None:
     await put(client, "j", JOIN)
     status = await until_read(client, "j", lambda status: status["rows_out"] == 1)
     assert status["undecodable"] == 0 and [row["key"] for row in await records(client, "joined")] == ["b"]
+
+
+async def test_copies_keep_their_key_and_are_erased_with_it(client: Client) -> None:
+    for key in ("ann", "bob", "k" * 1024):
+        await client.post(f"/broker/topics/t/produce?key={key}", {"u": key[:3]})
+    for name, more in (("new", {}), ("old", {"rules": 2})):
+        await put(client, name, {"source": {"topic": "t"}, "into": {"topic": name}, **more})
+        await until_read(client, name)
+    await client.post("/broker/erase", {"keys": ["ann", "k" * 1024], "topics": ["t"]})
+    assert await records(client, "new") == [{"u": "bob"}]
+    assert len(await records(client, "old")) == 3

@@ -83,10 +83,19 @@ async def test_rows_come_from_the_whole_topic() -> None:
         assert "more than one `where`" in (await ask(client, "t where n > 1 where n < 5", ok=400))["message"]
 
 
+async def test_a_doubled_quote_is_one_quote() -> None:
+    async with running() as client:
+        await produce(client, "t", {"n": 1, "s": "O'Fallon"}, {"n": 2, "s": 'a"b'}, {"n": 3, "s": ""}, {"n": 4, "s": "''"})
+        for text, n in (("'O''Fallon'", 1), ("'O\\'Fallon'", 1), ('"a""b"', 2), ("''", 3), ("\"''\"", 4), ("'" * 6, 4)):
+            assert (await ask(client, f"t where s = {text} select n"))["rows"] == [{"n": n}], text
+
+
 async def test_joins_and_dry_runs() -> None:
     async with running() as client:
         await produce(client, "t", *BILLS)
         await produce(client, "u", {"id": 2, "name": "Ann"}, {"id": 3, "name": "Bob"})
+        cut = await client.post("/broker/query", {"query": "t join u on id = id select t.billed", "max_bytes": 10})
+        assert "the join reached the response size limit" in cut["incomplete"]
         joined = await ask(client, "t join u on id = id select t.billed, u.name limit 1")
         assert [(row["left"], row["right"]) for row in joined["rows"]] == [({"billed": 9}, {"name": "Ann"})]
         assert not joined["truncated"]

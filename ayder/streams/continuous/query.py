@@ -1,7 +1,7 @@
 """The continuous query operator, which filters and groups records and emits rows in steps.
 
 * Without grouping, every record that passes the filter becomes a row. A record that lacks a key field is not written to the
-  table, where it would overwrite another row.
+  table, where it would overwrite another row. Without key fields, a row keeps its record's key, so that erasure finds it.
 * With a window, a group is written to the topic once, when the window closes, and has a table row from its first record on.
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
@@ -42,7 +42,7 @@ from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
-from ayder.streams.rules import FIRST
+from ayder.streams.rules import FIRST, THIRD
 
 __all__ = ["ContinuousQuery"]
 
@@ -56,8 +56,6 @@ _NULL: Final = "null"
 
 class ContinuousQuery:
     """The operator of a continuous query. It holds the open groups and the changes that have not been committed yet."""
-
-    takes_keys = False
 
     def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
         self.stopped_by: str | None = None
@@ -75,6 +73,7 @@ class ContinuousQuery:
         self._group_names = field_names(spec.aggregate.group_by, spec.rules)
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
         self._is_grouped = is_grouped(spec)
+        self.takes_keys = spec.rules >= THIRD and not self._is_grouped and not self._key_getters
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=chunked_accumulator_factory)
         self._limits = limits or StateLimits()
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
@@ -164,13 +163,15 @@ class ContinuousQuery:
             value = encode_or_null(found if self._project is None else self._project(found))
         parts = [get(found) for get in self._key_getters]
         key = key_of(["" if part is MISSING else stored_text_of(part, self._rules) for part in parts]).encode()
+        if self.takes_keys and batch.keys is not None:
+            key = batch.keys[index]
         table_key = None
         if self._to_table:
             if self._rules != FIRST and any(part is MISSING or part is None for part in parts):
                 self.counters.without_key += 1
             else:
                 table_key = table_key_of(key, self._rules)
-        self._rows.add(OutRow(key, value, batch.partition, table_key))
+        self._rows.add(OutRow(key, value, batch.partition, table_key, self.takes_keys))
 
     def _group(self, found: dict[str, Any], partition: int, timestamp_ms: int) -> None:
         time_ms = timestamp_ms if self._time_of is None else self._time_of(found, timestamp_ms)

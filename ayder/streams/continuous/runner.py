@@ -55,12 +55,13 @@ from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
 
-__all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
+__all__ = ["SKIP_LOST", "SKIP_LOST_ADVICE", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
 
 logger = logging.getLogger("ayder.stream_runner")
 
 SKIP_LOST: Final = "records that retention took are skipped"
 """The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
+SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"
 STEP_S: Final = 0.1
 STEP_RECORDS: Final = 20_000
 _STEP_TIMEOUT_MS: Final = 10_000
@@ -294,7 +295,7 @@ class StreamRunner:
                     raise StreamFailed(
                         f"retention deleted records before the query read them: partition {one.number} of source "
                         f"{one.source} now starts at offset {one.partition.log_start_offset}, but the query had "
-                        f"reached {one.next_offset}"
+                        f"reached {one.next_offset}; {SKIP_LOST_ADVICE}"
                     )
                 one.next_offset = one.partition.log_start_offset
         if parts.output is not None:
@@ -374,7 +375,7 @@ def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
     count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:
-        key = truncate_key(row.key, MAX_RECORD_KEY_BYTES) if row.key else b""
+        key = truncate_key(row.key, MAX_RECORD_KEY_BYTES) if row.key and not row.has_record_key else row.key
         partition = partition_for_key(key, count) if key else row.source_partition % count
         by_partition.setdefault(partition, []).append(Record(row.value, key))
     return [(RUN, encode_records(topic.topic_id, number, records)) for number, records in by_partition.items()]

@@ -32,7 +32,7 @@ The limit keeps computing or applying a step from blocking the event loop.
 MAX_STEP_BYTES: Final = 1 << 20
 """Soft limit on the size of a step's rows. The step ends after the record that exceeds it."""
 MAX_RECORD_KEY_BYTES: Final = 1000
-"""Maximum size of a record key in the output topic."""
+"""Maximum size of a record key that a query builds for the output topic."""
 _MAX_KEY_BYTES: Final = 380
 _WHOLE_TABLE: Final = b"all"
 """Table key of the single row of a query without key fields."""
@@ -72,6 +72,8 @@ class OutRow(NamedTuple):
     """The input record's partition, which determines the output partition if the row has no key."""
     table_key: bytes | None = None
     """The row's key in the table, or ``None`` if it is written only to the topic."""
+    has_record_key: bool = False
+    """Whether ``key`` is the input record's key. It is then never shortened, because erasure would not find it."""
 
 
 @attrs.define(slots=True)

@@ -26,7 +26,7 @@ from ayder.streams.spec import COMPARISONS, MeasureOp
 __all__ = ["NUMBER", "OPERATOR", "USE_SQL", "Order", "ParsedQuery", "Word", "parse_query", "parse_with_words"]
 
 _TOKEN: Final = re.compile(
-    r"""\s*(?:(?P<text>'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*")|(?P<field>`[^`]+`)|(?P<sign><=|>=|!=|<>|==|[=<>(),])"""
+    r"""\s*(?:(?P<text>'(?:[^'\\]|\\.|'')*'|"(?:[^"\\]|\\.|"{2})*")|(?P<field>`[^`]+`)|(?P<sign><=|>=|!=|<>|==|[=<>(),])"""
     r"""|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""
 )
 OPERATOR: Final = re.compile(r"[-+/%^|&]|(?<!\.)\*|\*(?!\.|$)")
@@ -321,4 +321,6 @@ class _Parser:
 def _unquoted(text: str) -> str:
     if len(text) > 2 and text[0] == text[-1] == "`":
         return text[1:-1]
-    return re.sub(r"\\(.)", r"\1", text[1:-1]) if text[:1] in ("'", '"') else text
+    if text[:1] not in ("'", '"'):
+        return text
+    return re.sub(rf"[\\{text[0]}](.)", r"\1", text[1:-1])  # a quote is escaped with a backslash or, as in SQL, by doubling it

@@ -12,7 +12,7 @@ from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.comparisons import comparable
 from ayder.streams.expressions import getter
-from ayder.streams.machine import Batch
+from ayder.streams.machine import ERASED, Batch
 from ayder.streams.one_line.query import NUMBER, OPERATOR, USE_SQL, Word
 from ayder.streams.spec import COMPARISONS
 from ayder.streams.unseen_fields import UnseenFields
@@ -82,7 +82,7 @@ class WordResolver:
     def feed(self, batch: Batch) -> int:
         for taken, value in enumerate(batch.values, 1):
             try:
-                found = self._decode(value)
+                found = None if value is ERASED else self._decode(value)
             except Undecodable:
                 found = None
             if isinstance(found, dict):

@@ -23,7 +23,7 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
-from ayder.cli.output.progress import amount, say
+from ayder.cli.output.progress import say
 from ayder.cli.parsing.files import read_request
 from ayder.cli.remote.listing import print_table
 from ayder.cli.remote.session import Node
@@ -32,6 +32,7 @@ from ayder.cli.runner import Options
 from ayder.client import Invalid, OutcomeUnknown
 from ayder.client.queries import time_limit_s
 from ayder.streams.one_line.join import is_join, parse_join
+from ayder.streams.one_line.limits import limit_reached
 from ayder.streams.one_line.query import ParsedQuery, parse_with_words
 from ayder.streams.ordering import sort_key
 from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS
@@ -149,16 +150,12 @@ def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
         response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]
     _show(response, options, {})
     if len(response["rows"]) != parsed.limit:
-        _require_complete(response)
+        _require_complete(response, "join")
 
 
-def _require_complete(response: dict[str, Any]) -> None:
+def _require_complete(response: dict[str, Any], what: str = "query") -> None:
     if response["truncated"]:
-        default = (
-            f"the result is incomplete: the query reached a limit ({response['stopped_by']}), such as "
-            f"{amount(MAX_RECORDS)} records per topic; use `ayder sql`"
-        )
-        raise CommandExit(REFUSED, response.get("incomplete", default))
+        raise CommandExit(REFUSED, response.get("incomplete") or limit_reached(what, response["stopped_by"]))
 
 
 def _ask(node: Node, options: Options, body: Any, endpoint: str = "query", **parameters: int) -> Any:

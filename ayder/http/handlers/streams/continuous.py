@@ -8,6 +8,7 @@ whether the output topic could accept any row) and the token's scopes. The outpu
 from __future__ import annotations
 
 import secrets
+from collections.abc import Iterator
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final
@@ -28,7 +29,7 @@ from ayder.model.records import check_name
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.health import progress_of
 from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of
-from ayder.streams.continuous.runner import SKIP_LOST, STEP_RECORDS, STEP_S, read_round
+from ayder.streams.continuous.runner import SKIP_LOST, SKIP_LOST_ADVICE, STEP_RECORDS, STEP_S, read_round
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
 from ayder.streams.continuous.steps import StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
@@ -36,6 +37,8 @@ from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, gate
 from ayder.streams.query_warnings import stream_warnings
 from ayder.streams.rules import FIRST, NEWEST, SECOND
 from ayder.streams.scheduler import node_scheduler
+from ayder.streams.spec import Source
+from ayder.streams.topic_schemas import implied_decodes
 
 __all__ = ["ROUTES"]
 
@@ -107,9 +110,29 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     require_schema_access(request, *(source.decode for source in sources_of(spec)))
     require_ready(context)
     query.require_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
-    if query.flag("dry_run"):
-        return Work(lambda: _dry_run(context, spec))
-    return Work(lambda: _create(context, name, spec, decode_body(request)))
+    is_dry_run, body = query.flag("dry_run"), decode_body(request)
+    existing = None if is_dry_run else context.broker.state.streams.by_name.get(name)
+    if _use_topic_schemas(context, spec, body, existing):
+        spec = read_stream(body)
+    return Work(lambda: _dry_run(context, spec) if is_dry_run else _create(context, name, spec, body))
+
+
+def _named_sources(spec: StreamQuery | StreamJoin) -> Iterator[tuple[str, Source]]:
+    return zip(("source",) if isinstance(spec, StreamQuery) else ("left", "right"), sources_of(spec), strict=True)
+
+
+def _use_topic_schemas(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any], existing: Stream | None) -> bool:
+    """Set ``decode`` in the sources that rely on their topic's schema, and return whether there are any.
+
+    If the query already exists with a source that reads plain JSON, that source is left alone, so that the definitions match.
+    """
+    stored, is_changed = {} if existing is None else _decode(existing.spec), False
+    for name, source in _named_sources(spec):
+        implied = implied_decodes(source, context.broker.topic(source.topic).schema, context.schemas)
+        if implied and (name not in stored or "decode" in stored[name]):
+            body[name]["decode"] = {field: value for field, value in msgspec.structs.asdict(implied[0]).items() if value}
+            is_changed = True
+    return is_changed
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
@@ -118,8 +141,7 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
     The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
     made explicit, because members on release 0.1.0 require that.
     """
-    names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
-    for name, source in zip(names, sources_of(spec), strict=True):
+    for name, source in _named_sources(spec):
         if source.partitions == "all":
             body[name]["partitions"] = "all"
         if source.decode.schema is not None:
@@ -383,7 +405,22 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
     context.streams.poke()
     body: dict[str, Any] = {"ok": True, "stream": command.name}
     body |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
+    is_plain_resume = isinstance(command, SetStreamState) and command.state == RUNNING and command.reason != SKIP_LOST
+    if is_plain_resume and (lost := _lost_records(context, command.name)):
+        body["warnings"] = [f"the query will fail, because {lost:,} of its unread records were deleted; {SKIP_LOST_ADVICE}"]
     return Response(200, _encode(body))
+
+
+def _lost_records(context: Context, name: str) -> int:
+    """Return the number of records that retention deleted before a query read them, unless the query may skip them."""
+    stream = context.broker.state.streams.by_name.get(name)
+    if stream is None or stream.reason == SKIP_LOST:
+        return 0
+    try:
+        inputs = inputs_of(context.broker, decode_spec(stream.spec))
+    except (AyderError, SpecRefused):
+        return 0
+    return sum(max(0, one.partition.log_start_offset - stream.next_offsets.get(one.place, one.next_offset)) for one in inputs)
 
 
 _SCOPE: Final = Scope("consume")

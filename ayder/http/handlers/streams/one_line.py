@@ -11,12 +11,13 @@ import trio
 from msgspec import structs
 
 from ayder.http.handlers.streams.spec_body import spec_errors
-from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.schemas.decoding import Codec, ReadOptions
 from ayder.schemas.errors import Mistake, SpecRefused
 from ayder.streams.merge import Cursor, Merge
 from ayder.streams.one_line.join import is_join, parse_join
-from ayder.streams.one_line.query import Word, parse_with_words
+from ayder.streams.one_line.query import OPERATOR, Word, parse_with_words
 from ayder.streams.one_line.words import WordResolver
+from ayder.streams.read_options import read_options
 from ayder.streams.scheduler import execute, node_scheduler
 from ayder.streams.spec import MAX_PAGE_MS, MAX_ROWS, JoinRequest, QueryRequest, TextRequest, read_join, read_query
 
@@ -51,14 +52,18 @@ class OneLineQuery:
             parsed, words = (parse_join(request.query), []) if is_join(request.query) else parse_with_words(request.query)
         return cls(request, parsed.sorted_body(), parsed.limit, words)
 
-    async def resolve_words(self, sample: Iterable[Cursor]) -> None:
+    def sample_options(self) -> ReadOptions:
+        """Return the decoding options for ``resolve_words``, under which any word may be the name of a Protobuf field."""
+        options = read_options(self.spec())
+        names = {name for word in self.words for path in (word.text, *OPERATOR.split(word.text)) for name in path.split(".")}
+        return attrs.evolve(options, names=options.names | names)
+
+    async def resolve_words(self, sample: Iterable[Cursor], codec: Codec) -> None:
         """Decide what the unquoted words mean from a sample of the topic, and update ``body`` and ``warnings``."""
-        if not self.words:
-            return
-        resolver = WordResolver(self.words, JsonCodec(Decode()))
+        resolver = WordResolver(self.words, codec)
         scheduler, deadline = node_scheduler(), trio.current_time() + min(self.request.max_ms, MAX_PAGE_MS) / 1000
         async with scheduler.admitted(deadline):
-            await execute(resolver, Merge(sample), scheduler, deadline)
+            await execute(resolver, Merge(sample), scheduler, deadline, [codec])
         with _syntax_errors():
             self.warnings = resolver.resolve()
 

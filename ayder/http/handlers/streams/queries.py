@@ -22,12 +22,13 @@ from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import build_codec
-from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.decoding import Codec, Decode, ReadOptions
+from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.join_machine import JoinMachine
 from ayder.streams.json_rows import encode
 from ayder.streams.machine import SourceDecoder
 from ayder.streams.merge import Budget, Cursor, Merge
+from ayder.streams.one_line.limits import limit_reached
 from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_warnings import incomplete_result, join_warnings, query_warnings
@@ -45,6 +46,7 @@ from ayder.streams.spec import (
     read_query,
     typed,
 )
+from ayder.streams.topic_schemas import implied_decodes, source_codec
 from ayder.streams.windowed_join import LEFT, RIGHT
 
 __all__ = ["ROUTES"]
@@ -59,9 +61,6 @@ _SCAN_SCALE: Final = 4
 """Factor by which a long scan enlarges its reads and batches."""
 _RESPONSE_MS: Final = 30_000
 """Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
-_INCOMPLETE_JOIN: Final = (
-    "the result is incomplete: the join reached a limit ({}), such as 100,000 records per topic or 100,000 rows; use `ayder sql`"
-)
 
 
 def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -99,7 +98,8 @@ def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> A
         as_of = _as_of(context, request)
 
         async def run() -> Response:
-            await text.resolve_words(sample.cursors)
+            if text.words:
+                await text.resolve_words(sample.cursors, await sample.codec(context.schemas, "source", text.sample_options()))
             resolved = text.spec()
             if is_dry_run:
                 return Response(200, encode({"ok": True, "request": text.body, "limit": text.limit, "warnings": text.warnings}))
@@ -143,6 +143,8 @@ class _ResolvedSource:
     starts: dict[int, int]
     skipped: dict[int, int]
     """The log start offset of each partition in which retention has deleted records that the group had not yet read."""
+    implied: list[Decode]
+    """The ways to decode with the topic's schema, if the source uses it."""
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
@@ -171,7 +173,12 @@ class _ResolvedSource:
             )
             for number, partition in partitions.items()
         )  # fmt: skip
-        return cls(source, cursors, starts, skipped)
+        return cls(source, cursors, starts, skipped, implied_decodes(source, topic.schema, context.schemas))
+
+    async def codec(self, schemas: SchemaRegistry, name: str, options: ReadOptions) -> Codec:
+        """Build the codec for the source, which is in the request field ``name``. Raise ``AyderError`` (invalid_request)."""
+        with spec_errors():
+            return await source_codec(self.source, self.implied, f"{name}.decode", schemas, options)
 
     @property
     def has_more(self) -> bool:
@@ -243,11 +250,10 @@ async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QuerySche
 
 
 async def _run_query(
-    schemas: Schemas, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any], text: OneLineQuery | None = None
+    schemas: SchemaRegistry, spec: QueryRequest, opened: _ResolvedSource, as_of: dict[str, Any], text: OneLineQuery | None = None
 ) -> Response:
     row_limit = None if text is None or spec.is_grouped else text.limit
-    with spec_errors():
-        codec = await build_codec(spec.source.decode, "source.decode", schemas, read_options(spec))
+    codec = await opened.codec(schemas, "source", read_options(spec))
     ends = {one.partition: one.end_offset for one in opened.cursors if one.has_more and spec.is_whole_topic}
     run, is_whole_topic = QueryMachine(spec, codec, row_limit=row_limit, ends=ends), spec.is_whole_topic or text is not None
     is_long = is_whole_topic and opened.records > MAX_RECORDS
@@ -286,16 +292,16 @@ async def _run_query(
 
 
 async def _run_join(
-    schemas: Schemas,
+    schemas: SchemaRegistry,
     spec: JoinRequest,
     sides: tuple[_ResolvedSource, _ResolvedSource],
     as_of: dict[str, Any],
     text: OneLineQuery | None = None,
 ) -> Response:
-    with spec_errors():
-        options = read_options(spec)
-        left = await build_codec(spec.left.decode, "left.decode", schemas, options)
-        run = JoinMachine(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options))
+    options = read_options(spec)
+    run = JoinMachine(
+        spec, await sides[LEFT].codec(schemas, "left", options), await sides[RIGHT].codec(schemas, "right", options)
+    )
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     cursors = [cursor for side in sides for cursor in side.cursors]
     async with scheduler.admitted(deadline):
@@ -320,7 +326,7 @@ async def _run_join(
     more = more and (text is None or run.rows.count != text.limit)
     tail |= _bounds(more, run.stopped_by) | as_of
     if more and text:
-        tail["incomplete"] = _INCOMPLETE_JOIN.format(tail["stopped_by"])
+        tail["incomplete"] = limit_reached("join", tail["stopped_by"])
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:

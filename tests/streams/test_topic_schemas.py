@@ -1,0 +1,69 @@
+"""A source without ``decode`` is read with its topic's schema."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from tests.schemas.orders import PROTO, V1, V2
+from tests.schemas.orders import put as register
+from tests.streams.stream_requests import put, records, until_read
+from tests.support.in_process import Client, running, scoped_tokens
+
+AVRO_TEA, AVRO_V2_JAM, PROTO_TEA = b"\x02\x06tea", b"\x04\x06jam\x02x", b"\x08\x01\x12\x03tea"
+COPY = {"source": {"topic": "pay"}, "into": {"topic": "out"}}
+
+
+async def binary(client: Client, topic: str, schema: str, kind: str = "avro", **more: str) -> int:
+    registered = await register(client, topic, schema, kind=kind)
+    await client.post("/broker/topics", {"name": topic, "schema": {"name": topic, "encoding": "binary", **more}})
+    return registered["id"]
+
+
+async def send(client: Client, topic: str, value: bytes) -> None:
+    await client.call("POST", f"/broker/topics/{topic}/produce?partition=0", value, ok=200)
+
+
+async def ask(client: Client, text: str) -> Any:
+    return await client.post("/broker/query", {"query": text})
+
+
+async def test_queries_read_current_and_older_records() -> None:
+    async with running(scoped_tokens(reader="consume:pay")) as client:
+        await send(client, "pay", b'{"id":4,"item":"oil"}')
+        await binary(client, "pay", V1)
+        await send(client, "pay", AVRO_TEA)
+        await register(client, "pay", V2)
+        await send(client, "pay", AVRO_V2_JAM)
+        found = await ask(client.holding("reader"), "pay select count, sum(id)")
+        assert (found["aggregates"][0]["sum_id"], found["stats"]["undecodable"]) == (7, 0)
+        assert (await ask(client, "pay where item = tea"))["rows"] == [{"id": 1, "item": "tea", "note": ""}]
+        body = {"source": {"topic": "pay"}, "aggregate": {"measures": [{"op": "count"}]}}
+        assert (await client.post("/broker/query", body))["aggregates"][0]["count"] == 3
+        body["source"]["decode"] = {"type": "json"}
+        as_json = await client.post("/broker/query", body)
+        assert as_json["aggregates"][0]["count"] == 1 and "source.decode" in as_json["warnings"][1]
+
+
+async def test_framed_avro_joins_protobuf() -> None:
+    async with running() as client:
+        number = await binary(client, "pay", V1, framing="confluent")
+        await send(client, "pay", b"\0" + number.to_bytes(4, "big") + AVRO_TEA)
+        await binary(client, "ship", PROTO.replace("}", "int64 max_id = 3; }"), "proto")
+        await send(client, "ship", PROTO_TEA + b"\x18\x05")
+        (row,) = (await ask(client, "pay join ship on id = id select pay.item, ship.max_id"))["rows"]
+        assert (row["left"], row["right"]) == ({"item": "tea"}, {"max_id": 5})
+        assert (await ask(client, "ship where id < max_id select id"))["rows"] == [{"id": 1}]
+
+
+async def test_only_a_new_continuous_query_takes_the_schema() -> None:
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "pay"})
+        older = {**COPY, "into": {"topic": "other"}}
+        await put(client, "older", older)
+        await binary(client, "pay", V1)
+        await send(client, "pay", AVRO_TEA)
+        assert (await put(client, "older", older))["created"] is False
+        assert (await put(client, "s", COPY, query="?dry_run=1"))["rows"][0]["value"] == {"id": 1, "item": "tea"}
+        assert [(await put(client, "s", COPY))["created"] for _ in range(2)] == [True, False]
+        assert (await until_read(client, "s"))["definition"]["source"]["decode"]["version"] == 1
+        assert await records(client, "out") == [{"id": 1, "item": "tea"}]
