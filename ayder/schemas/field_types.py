@@ -1,7 +1,7 @@
 """Describes the type of a schema's decoded values, in the same terms for Avro and Protobuf.
 
 A type is a name (``"int64"``, ``"timestamp"``, ``"decimal(9,2)"``) or an object with one key: ``{"struct": {name: type}}``,
-``{"list": type}`` or ``{"map": type}``. ``"json"`` stands for values that have no single type.
+``{"list": type}`` or ``{"map": type}``. ``"mixed"`` stands for scalars of several types, and ``"json"`` for any value.
 """
 
 from __future__ import annotations
@@ -72,7 +72,8 @@ class _Walk:
         match kind := kind_of(schema):
             case "union":
                 branches = [found for branch in schema if (found := self.avro(branch, known)) != "null"] or ["null"]
-                return branches[0] if len(branches) == 1 else "json"
+                are_scalars = all(isinstance(one, str) and one != "json" for one in branches)
+                return branches[0] if len(branches) == 1 else "mixed" if are_scalars else "json"
             case "record" if self._has_capacity(len(schema["fields"])):
                 return {"struct": {field["name"]: self.avro(field["type"], known) for field in schema["fields"]}}
             case "record":

@@ -22,7 +22,7 @@ from ayder.schemas.field_types import protobuf_field_names
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.subjects import Registered
 
-__all__ = ["TopicValues", "is_single_line_json", "registered_for"]
+__all__ = ["TopicValues", "decodes_for", "is_single_line_json", "registered_for"]
 
 _MAX_EARLIER_VERSIONS: Final = 16
 _MAX_SCHEMA_IDS: Final = 64
@@ -37,6 +37,25 @@ def registered_for(registry: SchemaRegistry, schema: TopicSchema) -> Registered:
     if found is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}", schema=schema.name)
     return found
+
+
+def decodes_for(registry: SchemaRegistry, schema: TopicSchema, reader: Registered) -> list[Decode]:
+    """Return the ways to decode a topic's values as ``reader``, in the order in which to try them."""
+    decode = Decode(
+        type=reader.content.type,
+        schema=reader.name,
+        version=reader.version,
+        encoding="binary" if schema.encoding == "binary" else "json",
+        framing="confluent" if schema.framing == "confluent" else "none",
+        apply_defaults=True,
+    )
+    decodes = [decode]
+    if decode.type == "avro" and decode.framing == "none":  # nothing in such a value identifies its writer's schema
+        subject = registry.directory().subjects.get(reader.name)
+        earlier = [one.version for one in (subject.versions if subject else ()) if one.version < reader.version]
+        writers = [registry.find(reader.name, version) for version in reversed(earlier[-_MAX_EARLIER_VERSIONS:])]
+        decodes += [msgspec.structs.replace(decode, writer_schema_text=one.content.text) for one in writers if one]
+    return decodes
 
 
 def is_single_line_json(values: list[bytes]) -> bool:
@@ -96,20 +115,7 @@ class TopicValues:
         schema, reader = self._schema, self._reader
         if schema is None or reader is None:
             return []
-        decode = Decode(
-            type=reader.content.type,
-            schema=reader.name,
-            version=reader.version,
-            encoding="binary" if schema.encoding == "binary" else "json",
-            framing="confluent" if schema.framing == "confluent" else "none",
-            apply_defaults=True,
-        )
-        decodes = [decode]
-        if decode.type == "avro" and decode.framing == "none":  # nothing in such a value identifies its writer's schema
-            subject = self._registry.directory().subjects.get(reader.name)
-            earlier = [one.version for one in (subject.versions if subject else ()) if one.version < reader.version]
-            writers = [self._registry.find(reader.name, version) for version in reversed(earlier[-_MAX_EARLIER_VERSIONS:])]
-            decodes += [msgspec.structs.replace(decode, writer_schema_text=one.content.text) for one in writers if one]
+        decodes = decodes_for(self._registry, schema, reader)
         return [codec for one in decodes if (codec := await self._build(one, reader)) is not None]
 
     async def _framed_codec(self, value: bytes) -> Codec | None:

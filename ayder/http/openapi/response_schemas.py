@@ -365,6 +365,7 @@ RESPONSES: Final[dict[str, Schema]] = {
     }),
     "StreamChanged": fields({**OK, "stream": text()}, {
         "state": _STREAM_STATE, "changed": _CHANGED, "deleted": boolean(),
+        "warnings": array(text("Why the resumed stream will fail again")),
     }),
     "KeyPut": fields({**OK, "cas": _CAS, **_KV_DURABLE}, {"expires_at_ms": _EXPIRES, **_RETRIED, **_RECEIPT_EXTRAS}),
     "KeyDeleted": fields({**OK, "deleted": boolean("False if the key did not exist"), **_KV_DURABLE},

@@ -213,7 +213,10 @@ def _streams(listing: dict[str, Any]) -> Results:
         name = one["stream"]
         if one["state"] == "failed":
             text = f"continuous query {name} failed: {one.get('problem', f'see `ayder stream show {name}`')}"
-            yield WARNING, text, f"remove the cause, then run `ayder stream resume {name}`"
+            if one.get("problem", "").startswith("retention deleted"):
+                yield WARNING, text, f"run `ayder stream resume {name} --skip-lost` to continue without those records"
+            else:
+                yield WARNING, text, f"remove the cause, then run `ayder stream resume {name}`"
         elif "problem" in one:
             yield WARNING, f"continuous query {name} {one['problem']}", "correct or filter the records, or allow more lateness"
 

@@ -7,7 +7,7 @@ import os
 from typing import Any
 
 from ayder.cli.commands.data.query import translate
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.files import read_request
 from ayder.cli.remote.listing import print_json, print_table, report_result
@@ -88,6 +88,8 @@ def _control(verb: str, method: str, *names: str) -> Action:
     def run(options: Options) -> int:
         query = {"skip_lost": 1} if getattr(options, "skip_lost", False) else {}
         response = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
+        if "warnings" in response:
+            raise CommandExit(REFUSED, f"{options.name}: {response['warnings'][0]}")
         report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
         return DONE
 
@@ -111,7 +113,7 @@ def _definition_flags(parser: argparse.ArgumentParser) -> None:
         help="a query in the syntax of `ayder query`, or a JSON file with the definition (- for standard input)",
     )
     parser.add_argument(
-        "--into", metavar="TOPIC", help="write result rows to this topic (default: a topic with the query's name)"
+        "--into", metavar="TOPIC", help="write result rows to this topic (default: the query's name, or none with --table)"
     )
     parser.add_argument("--table", metavar="NAMESPACE", help="keep the latest row for each key in this KV namespace")
 
