@@ -35,7 +35,7 @@ from ayder.streams.unseen_fields import UnseenFields
 __all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES - (1 << 20)
-"""Hard limit on the encoded groups, in bytes, just below the size that a follower can forward.
+"""Hard limit on the encoded groups, in bytes, just below the size that a follower of release 0.2.0 can forward.
 
 It is generous because ``max_bytes`` is checked only against an estimate.
 """

@@ -54,6 +54,10 @@ class ModelQueue:
             return self.lease_again(offsets, op.ms, now)
         if op.kind in (QueueOpKind.PARK, QueueOpKind.SKIP):
             return 0
+        if op.kind == QueueOpKind.END_DELAY:
+            for record in (self.records[offset] for offset in offsets if offset in self.records):
+                record.until = record.until if record.lease else 0
+            return ()
         refused = []
         for offset in offsets:
             reason = self.refusal(offset, op.lease)

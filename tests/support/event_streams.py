@@ -76,7 +76,7 @@ class Subscriber:
         for event in whole:
             fields = [line.partition(": ") for line in event.decode().split("\n") if not line.startswith(":")]
             self.events.append({name: value for name, _, value in fields})
-            if "id" in self.events[-1] and "data" in self.events[-1]:
+            if "id" in self.events[-1] and "data" in self.events[-1] and "event" not in self.events[-1]:
                 entry = msgspec.json.decode(self.events[-1]["data"])
                 self.values.append(entry["key"] if "revision" in entry else entry["value"])
 

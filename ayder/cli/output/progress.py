@@ -36,8 +36,8 @@ def records_text(number: int) -> str:
 
 
 def say(text: str) -> None:
-    """Print a message to standard error. Control characters other than line feeds are escaped, as it may quote stored text."""
-    print("ayder: " + "\n".join(map(printable, text.split("\n"))), file=sys.stderr, flush=True)
+    """Print a message to standard error as one line, escaping control characters, because it may quote stored text."""
+    print(f"ayder: {printable(text)}", file=sys.stderr, flush=True)
 
 
 class Progress:

@@ -19,7 +19,9 @@ from ayder.http.middleware import forwarding
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.consensus import Consensus
 from ayder.runtime.poller import Poller
+from tests.support.event_streams import Subscriber
 from tests.support.ports import free_ports
 from tests.support.three_nodes import name_of, three_nodes, until
 
@@ -363,3 +365,26 @@ async def test_the_headers_that_a_follower_adds_do_not_count_against_the_limit()
     async with three_nodes(cluster__forward=True) as cluster:
         headers = {b"x-%d" % number: b"1" for number in range(62)}  # 64 with Host and Authorization
         await cluster.followers[0].call("POST", PRODUCE, b"x", headers=headers, ok=200)
+
+
+async def test_a_subscriber_of_a_follower_misses_nothing_when_the_leader_dies(monkeypatch: pytest.MonkeyPatch) -> None:
+    noticed, peer_gone = [], Consensus.peer_gone
+    monkeypatch.setattr(Consensus, "peer_gone", lambda core, peer: (noticed.append(peer), peer_gone(core, peer))[1])
+    async with three_nodes(cluster__forward=True) as cluster:
+        follower, leader = cluster.followers[0], name_of(cluster.leader)
+        await follower.call("POST", PRODUCE, b"old", ok=200)
+        port, path = follower.node.config.http.port, b"/broker/topics/t/records?from=latest"
+        first = await Subscriber.open(port, path)
+        async with first.stream:
+            await first.read(lambda one: bool(one.last_id))
+            noticed.clear()
+            await cluster.stop(leader)
+            await first.read(lambda one: one.is_over)
+        assert (first.events[-1]["event"], first.values) == ("end", [])
+        await until(lambda: leader in noticed)
+        await cluster.settle()
+        await follower.call("POST", PRODUCE, b"new", ok=200)
+        second = await Subscriber.open(port, path, first.last_id)
+        async with second.stream:
+            await second.read(lambda one: bool(one.values))
+        assert second.values == ["new"]

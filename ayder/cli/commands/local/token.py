@@ -46,7 +46,8 @@ def run(options: Options) -> int:
         _keep(Path(options.file), token)
     print("\n".join(lines))
     if not options.file:
-        say(f"the token of {options.name} is {token}\nayder: save it now, because it is not stored anywhere")
+        say(f"the token of {options.name} is {token}")
+        say("save it now, because it is not stored anywhere")
     return DONE
 
 
