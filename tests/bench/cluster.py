@@ -169,18 +169,18 @@ def measure_forwarding(nodes: Nodes, seconds: float) -> None:
     leader = nodes.nodes[nodes.leader()]
     follower = next(node for node in nodes.nodes.values() if node is not leader)
 
-    def cpu_us(node: Node, connections: int) -> float:
+    def cpu_us(node: Node, connections: int, pause_ms: int) -> float:
         used, written = sum(one.cpu_s() for one in nodes.nodes.values()), leader.end_offset("bench")
-        target = TARGET + "&forward=1"
-        wrk.start(node.url, [target], connections=connections, seconds=seconds, METHOD="POST", BODY_LINE=wrk.VALUE).result()
+        load = {"FEATURES": "library,request_id,traceparent,sizes,key", "DELAY_MS": str(pause_ms), "BODY_LINE": wrk.VALUE}
+        wrk.start(node.url, [TARGET + "&forward=1"], connections=connections, seconds=seconds, METHOD="POST", **load).result()
         return 1e6 * (sum(one.cpu_s() for one in nodes.nodes.values()) - used) / (leader.end_offset("bench") - written)
 
-    for connections in (1, 16, 64):
-        rounds = [(cpu_us(leader, connections), cpu_us(follower, connections)) for _ in range(3)]
+    for connections, pause_ms in ((1, 0), (64, 16), (16, 0), (64, 0)):
+        rounds = [(cpu_us(leader, connections, pause_ms), cpu_us(follower, connections, pause_ms)) for _ in range(3)]
         direct, forwarded = sorted(rounds, key=lambda pair: pair[1] / pair[0])[1]
         print(
-            f"{connections:>3} connections: {direct:.0f} µs of CPU per direct write, {forwarded:.0f} per forwarded write "
-            f"({forwarded / direct:.2f} x)",
+            f"{connections:>3} connections, pausing {pause_ms:>2} ms: {direct:.0f} µs of CPU per direct write, {forwarded:.0f} "
+            f"per forwarded write ({forwarded / direct:.2f} x)",
             flush=True,
         )
 
