@@ -171,7 +171,7 @@ def measure_forwarding(nodes: Nodes, seconds: float) -> None:
 
     def cpu_us(node: Node, connections: int, pause_ms: int) -> float:
         used, written = sum(one.cpu_s() for one in nodes.nodes.values()), leader.end_offset("bench")
-        load = {"FEATURES": "library,request_id,traceparent,sizes,key", "DELAY_MS": str(pause_ms), "BODY_LINE": wrk.VALUE}
+        load = {"FEATURES": wrk.APP, "DELAY_MS": str(pause_ms), "BODY_LINE": wrk.VALUE}
         wrk.start(node.url, [TARGET + "&forward=1"], connections=connections, seconds=seconds, METHOD="POST", **load).result()
         return 1e6 * (sum(one.cpu_s() for one in nodes.nodes.values()) - used) / (leader.end_offset("bench") - written)
 
