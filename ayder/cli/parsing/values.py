@@ -9,30 +9,14 @@ import re
 from datetime import datetime, timedelta
 from typing import Final, NamedTuple
 
+from ayder.formats.durations import UNIT_MS, duration_ms
+
 __all__ = ["Position", "age_ms", "duration_ms", "duration_text", "position", "rfc3339", "size_bytes"]
 
-_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 _CLEARLY_SECONDS: Final = 3600
 _POWERS: Final = " KMGT"
 _EPOCH: Final = datetime(1970, 1, 1)  # Naive, and in UTC like all times in this module.
 _TIME: Final = re.compile(r"(\d{4}-\d\d-\d\d)(?:[T ](\d\d:\d\d)(:\d\d(?:\.\d+)?)?(Z|[+-]\d\d:\d\d)?)?")
-
-
-def duration_ms(text: str) -> int:
-    """Parse a duration such as ``250ms``, ``1h30m`` or ``7d`` into milliseconds. A bare number means seconds."""
-    if re.fullmatch(r"\d+(\.\d+)?", text):
-        return _whole_ms(float(text) * 1000, text)
-    parts = re.findall(r"(\d+(?:\.\d+)?)(ms|[smhdw])", text)
-    if not parts or "".join(map("".join, parts)) != text:
-        raise ValueError(f"{text!r} is not a duration; use a value such as 250ms, 30s, 5m, 2h, 7d or 1h30m")
-    return _whole_ms(sum(float(number) * _MS[unit] for number, unit in parts), text)
-
-
-def _whole_ms(milliseconds: float, text: str) -> int:
-    try:
-        return round(milliseconds)
-    except OverflowError:
-        raise ValueError(f"the duration {text!r} is too long") from None
 
 
 def age_ms(text: str) -> int:
@@ -97,6 +81,6 @@ def rfc3339(moment_s: float) -> str:
 def duration_text(ms: float) -> str:
     """Format a duration in the largest unit that needs no fraction, such as ``7d``, ``90m`` or ``1500ms``."""
     unit = max(
-        (size, name) for name, size in _MS.items() if name != "w" and (ms % size == 0 or name == "ms") and size <= max(ms, 1)
+        (size, name) for name, size in UNIT_MS.items() if name != "w" and (ms % size == 0 or name == "ms") and size <= max(ms, 1)
     )
     return f"{ms / unit[0]:.0f}{unit[1]}"

@@ -57,6 +57,7 @@ _SWEEP_S: Final = 0.1
 _EVENT_STREAM: Final = b"text/event-stream"
 _TIMED_OUT: Final = "the request timed out; a larger timeout_ms allows more time"
 _SHUTTING_DOWN: Final = "this node is shutting down"
+_NOT_IN_TARGET: Final = re.compile(rb"\s")
 _NOT_LEADER_BODY: Final = re.compile(rb'\{"ok":false,"error":"(?:redirect_to_leader|not_leader)"')
 """Matches the response of a node that is no longer the leader, and so did not apply the request."""
 _HOP_BY_HOP: Final = frozenset(
@@ -137,8 +138,12 @@ class Forwarder:
             lines.append(b"%b: %b\r\n" % (_FORWARDED_HOST, client_host(request)))
         lines += (b"via: %b, " % headers[b"via"] if b"via" in headers else b"via: ", self._own_lines)
         target = b"%b?%b" % (request.path, request.query) if request.query else request.path
+        header_lines = b"".join(lines)
+        # HTTP/2 requests are not checked by the HTTP/1.1 parser, and a line break would start a second request on the connection.
+        if not header_lines.count(b"\n") == header_lines.count(b"\r") == len(lines) or _NOT_IN_TARGET.search(target):
+            raise AyderError(ErrorCode.INVALID_REQUEST, "a header contains a line break, or the URL contains whitespace")
         # HEAD is sent as GET, because this node's server computes Content-Length from the body.
-        return pool.head("GET" if request.method == "HEAD" else request.method, target, b"".join(lines), len(request.body))
+        return pool.head("GET" if request.method == "HEAD" else request.method, target, header_lines, len(request.body))
 
     def _add_pool(self, url: str, waits: bool) -> ConnectionPool:
         max_idle_s = self._config.http.idle_timeout_ms / 2000  # the leader is assumed to have the same setting

@@ -13,7 +13,7 @@ from __future__ import annotations
 import re
 from typing import Any, Final
 
-from ayder.streams.one_line.durations import duration_ms
+from ayder.formats.durations import duration_ms
 from ayder.streams.one_line.query import USE_SQL, ParsedQuery
 
 __all__ = ["ANY_TIME_MS", "is_join", "parse_join"]

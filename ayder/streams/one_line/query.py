@@ -20,7 +20,7 @@ from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
 from typing import Any, Final, NamedTuple, get_args
 
-from ayder.streams.one_line.durations import duration_ms
+from ayder.formats.durations import duration_ms
 from ayder.streams.spec import COMPARISONS, MeasureOp
 
 __all__ = ["NUMBER", "OPERATOR", "USE_SQL", "Order", "ParsedQuery", "Word", "parse_query", "parse_with_words"]

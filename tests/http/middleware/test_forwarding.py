@@ -388,3 +388,12 @@ async def test_a_subscriber_of_a_follower_misses_nothing_when_the_leader_dies(mo
         async with second.stream:
             await second.read(lambda one: bool(one.values))
         assert second.values == ["new"]
+
+
+@pytest.mark.parametrize(("query", "value"), [(b"", b"1\r\nother: 2"), (b"", b"1\n"), (b"a=1 HTTP/1.1\r\nother: 2", b"1")])
+async def test_a_request_with_a_line_break_is_rejected_instead_of_forwarded(query: bytes, value: bytes) -> None:
+    asked = request(query=query)
+    asked.headers[b"x-note"] = value
+    async with leader_that(leader := Recorder()) as (forward, _):
+        assert (await forward(asked)).status == 400
+    assert leader.connections == []

@@ -1,16 +1,13 @@
-"""Parses durations such as ``250ms``, ``1h30m`` and ``7d``.
-
-Command-line flags have the same syntax but their own parser, because client commands load no server package.
-"""
+"""Parses durations such as ``250ms``, ``1h30m`` and ``7d``, for command-line flags and one-line queries."""
 
 from __future__ import annotations
 
 import re
 from typing import Final
 
-__all__ = ["duration_ms"]
+__all__ = ["UNIT_MS", "duration_ms"]
 
-_UNIT_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
+UNIT_MS: Final = {"ms": 1, "s": 1000, "m": 60_000, "h": 3_600_000, "d": 86_400_000, "w": 604_800_000}
 
 
 def duration_ms(text: str) -> int:
@@ -20,7 +17,7 @@ def duration_ms(text: str) -> int:
     parts = re.findall(r"(\d+(?:\.\d+)?)(ms|[smhdw])", text)
     if not parts or "".join(map("".join, parts)) != text:
         raise ValueError(f"{text!r} is not a duration; use a value such as 250ms, 30s, 5m, 2h, 7d or 1h30m")
-    return _whole_ms(sum(float(number) * _UNIT_MS[unit] for number, unit in parts), text)
+    return _whole_ms(sum(float(number) * UNIT_MS[unit] for number, unit in parts), text)
 
 
 def _whole_ms(milliseconds: float, text: str) -> int:
