@@ -40,10 +40,11 @@ def test_compare_and_swap_requires_the_current_version(ayder: Client) -> None:
 
 def test_a_key_expires(ayder: Client) -> None:
     keys = ayder.kv("short")
-    version = keys.put("k", "v", ttl=0.3)
+    keys.put("k", "v", ttl=600)
     found = keys.get("k")
     assert found is not None
     assert found.expires_at is not None
+    version = keys.put("k", "v", ttl=0.05)
     changes = keys.watch(since=version - 1)
     assert [next(changes).type for _ in range(2)] == ["put", "expire"]
 

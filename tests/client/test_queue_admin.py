@@ -32,7 +32,7 @@ def test_update_keeps_the_other_settings(ayder: Client) -> None:
 
 
 def test_a_delay_longer_than_retention_is_logged_once(ayder: Client, caplog: pytest.LogCaptureFixture) -> None:
-    ayder.api("POST", "/broker/topics", b'{"name":"short-lived","retention":{"ttl_ms":60000}}')
+    ayder.api("POST", "/broker/topics", b'{"name":"short-retention","retention":{"ttl_ms":60000}}')
     for _ in range(2):
-        ayder.topic("short-lived").send("x", delay=3600)
+        ayder.topic("short-retention").send("x", delay=3600)
     assert caplog.text.count("longer than the retention") == 1

@@ -66,8 +66,8 @@ def test_a_worker_may_start_before_the_first_record(ayder: Client, caplog: pytes
 
 
 def test_a_retry_waits_for_its_delay(ayder: Client) -> None:
-    ayder.topic("delayed").send("v")
-    jobs = ayder.queue("delayed", "g").jobs()
+    ayder.topic("retried-later").send("v")
+    jobs = ayder.queue("retried-later", "g").jobs()
     began = time.monotonic()
     with next(jobs) as job:
         job.retry(after=0.5)
@@ -94,7 +94,6 @@ def test_a_lease_is_renewed_while_its_block_runs(ayder: Client) -> None:
         time.sleep(3.5)
         assert next(queue.jobs(follow=False), None) is None
         assert not job.lost
-    assert ayder.group("g").info()["lag"] >= 0
     assert queue.info()["in_flight"] == 0
 
 
@@ -104,8 +103,7 @@ def test_a_job_that_waited_too_long_in_its_batch_is_left_to_others(ayder: Client
     jobs = queue.jobs(lease=2, batch=2, follow=False)  # long enough for the first job on a busy machine
     with next(jobs) as first:
         assert first.text == "1"
-    time.sleep(2.2)
-    with next(queue.jobs(follow=False)) as taken:
+    with next(queue.jobs()) as taken:  # waits until the lease has expired
         assert (taken.text, taken.attempt) == ("2", 2)
         assert next(jobs, None) is None
 

@@ -41,7 +41,9 @@ with AsyncClient().kv("n").lock("k"): pass
 @pytest.mark.slow
 def test_type_checkers_distinguish_blocking_and_async_clients() -> None:
     def errors(code: str) -> list[str]:
-        command = [sys.executable, "-m", "mypy", "--config-file=", "--strict", "--no-error-summary", "-c", code]
+        # Errors inside the package are silenced, as they are for users, however this checkout is installed.
+        flags = ["--config-file=", "--strict", "--follow-imports=silent", "--no-error-summary"]
+        command = [sys.executable, "-m", "mypy", *flags, "-c", code]
         done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=300, check=False)
         assert not done.stderr, done.stderr
         return [line for line in done.stdout.splitlines() if "error:" in line]
