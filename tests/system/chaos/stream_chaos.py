@@ -44,6 +44,8 @@ ANY_INSTANT: Final = "at any instant"
 LIFE_S: Final = 6.0
 TRIES: Final = 6
 _READ_S: Final = 60.0
+_BATCHES_BEFORE_KILL: Final = 4
+"""Sent before the timer of a random kill starts, so that a run is conclusive on a slow machine too."""
 _LOST = (OSError, http.client.HTTPException)
 _CHECKPOINT: Final = "after: a checkpoint is written"
 MAIN: Final = "\nimport sys\nfrom ayder.__main__ import main\nsys.exit(main(sys.argv[1:]))\n"
@@ -66,7 +68,7 @@ class Findings:
         """Assert that every point was reached and that enough data was written."""
         missed = [point for point in points if not self.deaths[point]]
         assert not missed, f"never met: {missed}; {self.table()}"
-        assert self.batches >= 20 and self.rows >= 500, self  # a slow machine sends some 45 batches in the short form
+        assert self.batches >= 20 and self.rows >= 500, self
 
     def table(self) -> str:
         """Return a table of the number of crashes at each point."""
@@ -207,6 +209,8 @@ class _Lane:
 
     def _live_until_killed(self) -> None:
         self._server.start()
+        enough = self._producer.batches + _BATCHES_BEFORE_KILL
+        self._load(lambda: self._producer.batches >= enough)
         killer = threading.Timer(self._chance.uniform(0.05, 0.9), self._server.signal, (signal.SIGKILL,))
         killer.start()
         with contextlib.suppress(*_LOST):

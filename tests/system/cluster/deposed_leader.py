@@ -7,6 +7,7 @@ timeout passes. Clients query it throughout that time.
 from __future__ import annotations
 
 import json
+import secrets
 import time
 from collections import Counter
 from collections.abc import Callable
@@ -15,7 +16,8 @@ from typing import Any
 
 import trio
 
-from tests.system.cluster.local import Cluster
+from tests.system.chaos.http_client import Reply
+from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
 from tests.system.cluster.proxy import open_network
 
 QUESTIONS: dict[str, Callable[[Any], bool]] = {
@@ -31,7 +33,14 @@ QUESTIONS: dict[str, Callable[[Any], bool]] = {
 
 
 def post(cluster: Cluster, path: str, body: dict[str, object], among: list[str]) -> None:
-    reply = cluster.client(cluster.wait_leader(among)).request("POST", path, json.dumps(body).encode())
+    """Retry a write until it is acknowledged, because a busy disk may exceed the nodes' short timeout."""
+    headers = {"Idempotency-Key": secrets.token_hex(6)} if "/produce" in path else {}
+
+    def attempt() -> Reply | None:
+        reply = cluster.client(cluster.wait_leader(among)).request("POST", path, json.dumps(body).encode(), headers)
+        return None if reply.status in (503, 504) else reply
+
+    reply = wait_for(attempt, f"{path} is not acknowledged", SETTLE_S)
     assert reply.status == 200, reply
 
 

@@ -32,7 +32,7 @@ __all__ = ["FAULTS", "SHORT", "Findings", "check_run", "run_kv_chaos"]
 
 CALM_DOWN_S = 60.0
 PRODUCE_TIMEOUT_MS = 2000
-EXPIRED_READS, CHANGES = 10, 300
+EXPIRED_READS, CHANGES, WINS = 10, 300, 50
 """Minimum counts for a run to be conclusive."""
 FIGHTERS = 16
 GROUPS = ("north", "south")
@@ -64,7 +64,7 @@ class Findings:
 
     def check_worth(self) -> None:
         """Assert that the run exercised enough to be conclusive."""
-        assert self.operations >= 1000 and self.mismatches >= 100 and self.wins >= 50, self
+        assert self.operations >= 1000 and self.mismatches >= 100 and self.wins >= WINS, self
         assert self.elections >= 3 and self.statuses.get(307, 0) >= 1 and len(self.answered_by) >= 2, self
         assert self.expired_reads >= EXPIRED_READS and self.changes >= CHANGES and self.streams >= 5, self
 
@@ -126,8 +126,13 @@ class _Run:
     async def _until_enough(self) -> None:
         """Give a slow machine extra time to reach the minimum counts. If it does not, ``check_worth`` fails."""
         with trio.move_on_after(CALM_DOWN_S):
-            while len(self._watchers[0].changes) < CHANGES or self._traffic.expired_reads < EXPIRED_READS:
+            while len(self._watchers[0].changes) < CHANGES or self._traffic.expired_reads < EXPIRED_READS or self._wins() < WINS:
                 await trio.sleep(0.5)
+
+    def _wins(self) -> int:
+        """Return the number of acknowledged increments."""
+        counters = [history for key, history in self._traffic.histories.items() if key.startswith(COUNTER)]
+        return sum(isinstance(one.answer, Wrote) for history in counters for one in history)
 
     def _plan(self, started: float) -> Iterator[str]:
         if self._faults is not None:
@@ -191,7 +196,6 @@ class _Run:
         seen = [[one for one in watcher.changes if one["revision"] <= final["revision"]] for watcher in self._watchers]
         anomalies, states = check_run(traffic.histories, seen, final)
         operations = [one for history in traffic.histories.values() for one in history]
-        counters = [history for key, history in traffic.histories.items() if key.startswith(COUNTER)]
         kinds = [type(one.answer).__name__ for one in operations]
         return Findings(
             anomalies=anomalies,
@@ -202,7 +206,7 @@ class _Run:
             mismatches=kinds.count("Mismatch"),
             keys=len(traffic.histories),
             states=states,
-            wins=sum(isinstance(one.answer, Wrote) for history in counters for one in history),
+            wins=self._wins(),
             expired_reads=traffic.expired_reads,
             changes=len(self._watchers[0].changes),
             streams=sum(watcher.connections for watcher in self._watchers if not watcher.poll),

@@ -280,12 +280,12 @@ class Cluster:
                 return reply
         raise TimeoutError(f"{method} {target}: nobody took it")
 
-    def insist(self, method: str, target: str, body: bytes = b"") -> Reply:
+    def insist(self, method: str, target: str, body: bytes = b"", *, headers: Mapping[str, str] | None = None) -> Reply:
         """Send an idempotent request like ``call``, but also retry after an unknown outcome."""
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:
             with contextlib.suppress(OSError, http.client.HTTPException):
-                reply = self.call(method, target, body)
+                reply = self.call(method, target, body, headers=headers)
                 if reply.status != 504:
                     return reply
         raise TimeoutError(f"{method} {target}: nobody knows what became of it")

@@ -28,6 +28,8 @@ __all__ = ["Findings", "OneToThree", "grow_and_shrink"]
 FIRST, OTHERS = "n1", ("n2", "n3")
 CLIENTS = 4
 CALM_DOWN_S = 60.0
+WRITES = 200
+"""Minimum number of acknowledged writes for a run to be conclusive."""
 _PRODUCE_TIMEOUT_MS = 2000
 
 
@@ -63,7 +65,7 @@ class Findings:
     answered_by: dict[str, int]
 
     def check_worth(self) -> None:
-        assert self.acknowledged >= 200 and self.kills >= 5 and len(self.answered_by) >= 2, self
+        assert self.acknowledged >= WRITES and self.kills >= 5 and len(self.answered_by) >= 2, self
 
 
 def grow_and_shrink(directory: Path, seed: int) -> Findings:
@@ -105,13 +107,18 @@ class _Run:
                 for number in range(CLIENTS, 2 * CLIENTS):
                     nursery.start_soon(traffic.client, number)
                 await self._shrink()
+                with trio.move_on_after(CALM_DOWN_S):  # a slow machine needs longer to acknowledge enough writes
+                    while self._acknowledged() < WRITES:
+                        await trio.sleep(0.2)
                 traffic.stopping = True
                 nursery.cancel_scope.deadline = trio.current_time() + CALM_DOWN_S
             traffic.port = cluster.client_ports[FIRST]
             await read_everything(traffic)
             anomalies += [*check_cluster(recorder.events), *one_leader_a_term(cluster.leaders_by_term())]
-            receipts = list(LogOperations(recorder.events).acknowledged())
-        return Findings(anomalies, len(receipts), self._kills, dict(traffic.answered_by))
+        return Findings(anomalies, self._acknowledged(), self._kills, dict(traffic.answered_by))
+
+    def _acknowledged(self) -> int:
+        return sum(1 for _ in LogOperations(self._recorder.events).acknowledged())
 
     async def _grow(self) -> None:
         cluster = self._cluster

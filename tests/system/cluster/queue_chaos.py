@@ -147,7 +147,7 @@ def _produce(cluster: Cluster, chance: random.Random, number: int, records: int)
         body = "\n".join(map(json.dumps, made)).encode()
         target = f"/broker/topics/work/produce-ndjson?idempotency_key=batch-{number}-{partition}"
         headers = {"content-type": "application/vnd.ayder.records+ndjson"}
-        reply = cluster.call("POST", target, body, headers=headers)
+        reply = cluster.insist("POST", target, body, headers=headers)
         assert reply.status == 200, reply
         sent += [record | {"offset": reply.json["first_offset"] + at} for at, record in enumerate(made)]
     return sent

@@ -62,10 +62,10 @@ def a_leader_without_followers_claims_nothing(directory: Path, how: str) -> None
         assert answers[0] == (504, "commit_timeout", "unknown"), answers
         assert answers[-1] == (503, "no_quorum", "not_applied"), answers
         assert all(status in (503, 504) and (status == 504) == (what == "unknown") for status, _, what in answers), answers
-        reads = client.request("GET", "/broker/topics/t/0/records?offset=0")
+        reads = client.request("GET", "/broker/topics/t/0/records?offset=0&timeout_ms=400")
         assert reads.status == 503 and reads.json["error"] in ("no_quorum", "not_leader"), reads
         body = json.dumps({"name": "lonely", "partitions": 1}).encode()
-        assert client.request("POST", "/broker/topics", body).status in (503, 504)
+        assert client.request("POST", "/broker/topics?timeout_ms=400", body).status in (503, 504)
         cluster.start(*followers) if how == "killed" else cluster.resume(*followers)
         cluster.wait_leader()
         refused = {f"lonely-{n}" for n, (status, _, _) in enumerate(answers) if status == 503}

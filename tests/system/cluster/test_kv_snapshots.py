@@ -9,7 +9,7 @@ import pytest
 from tests.system.cluster.calls import create
 from tests.system.cluster.growth import Writer, collect, metric, trim, wait_collected
 from tests.system.cluster.kv_workload import SETTINGS, Keys
-from tests.system.cluster.local import Cluster, wait_for
+from tests.system.cluster.local import SETTLE_S, Cluster, wait_for
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -48,7 +48,7 @@ def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Pat
         cluster.start(away)
         cluster.wait_agreed()
         assert keys.on(away) == keys.held
-        assert cluster.call("POST", "/ha/transfer", f'{{"node_id":"{away}"}}'.encode()).status == 200
+        cluster.hand_lead(away, SETTLE_S)
         assert cluster.wait_leader() == away
         keys.send_again()
         cluster.wait_agreed()

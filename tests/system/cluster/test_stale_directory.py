@@ -21,6 +21,19 @@ from tests.system.cluster.repairs import wait_same, wait_whole
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
 
+def copy_data(source: Path, target: Path) -> None:
+    """Copy a data directory, starting again if its running node renames or deletes a file meanwhile."""
+    for attempts_left in reversed(range(5)):
+        try:
+            shutil.copytree(source, target)
+        except shutil.Error:
+            if not attempts_left:
+                raise
+            shutil.rmtree(target)
+        else:
+            return
+
+
 class Copies(Cluster):
     """Three nodes: ``back`` gets a stale directory, ``behind`` misses the latest records, and ``leader_`` has them all."""
 
@@ -39,7 +52,7 @@ class Copies(Cluster):
         kept = self.nodes[self.back].data.with_name("yesterday")
         if cold:
             self.stop(self.back)
-        shutil.copytree(self.nodes[self.back].data, kept)
+        copy_data(self.nodes[self.back].data, kept)
         if cold:
             self.start(self.back)
             wait_same(self)
@@ -210,7 +223,7 @@ def test_a_cluster_recovers_from_disk_snapshots_taken_at_different_times(tmp_pat
             produce(cluster, more := [f"before the copy of {name}: {number}" for number in range(30)])
             values += more
             time.sleep(1.5)
-            shutil.copytree(cluster.nodes[name].data, tmp_path / "copies" / name)
+            copy_data(cluster.nodes[name].data, tmp_path / "copies" / name)
         produce(cluster, ["after all copies"])
         cluster.kill()
         for name in cluster.names:
