@@ -8,18 +8,20 @@ boundaries. Identical trees are yielded once per distinct expectation.
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 import random
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
 from tests.system.chaos.volatile_disk import SECTOR_BYTES, Done, RecordingDisk, Tree
 
-__all__ = ["Crash", "crash_trees", "put_tree", "quick_directory"]
+__all__ = ["Crash", "crash_points", "crash_trees", "put_tree", "quick_directory"]
 
 _SHARED_MEMORY = Path("/dev/shm")
 
@@ -50,9 +52,10 @@ def crash_trees(
     """
     disk = RecordingDisk()
     seen: set[bytes] = set()
+    points = crash_points(begin, len(operations), share, choose)
     for done in range(len(operations) + 1):
         following = operations[done] if done < len(operations) else None
-        if done >= begin and (following is None or choose.random() < share):
+        if done in points:
             demand = repr(demanded(done)).encode()
             for how, tree in _trees(disk, following, choose, tears):
                 kept = {path: data for path, data in tree.items() if wanted(path)}
@@ -63,6 +66,16 @@ def crash_trees(
         if following is not None:
             disk.do(following)
             disk.operations.clear()  # it is being done again: no need to remember it twice
+
+
+def crash_points(begin: int, end: int, share: float, choose: random.Random) -> set[int]:
+    """Choose ``end`` and one point from each run of ``1 / share`` operations before it.
+
+    Recordings of a real node differ from run to run, so independent choices would sometimes skip a whole phase.
+    """
+    count = math.ceil((end - begin) * share)
+    bounds = [begin + (end - begin) * number // count for number in range(count)] + [end]
+    return {choose.randrange(low, high) for low, high in pairwise(bounds)} | {end}
 
 
 def _trees(disk: RecordingDisk, following: Done | None, choose: random.Random, tears: int) -> Iterator[tuple[str, Tree]]:

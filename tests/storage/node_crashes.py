@@ -201,7 +201,9 @@ class Life:
         try:
             self._pins.append(await trio.to_thread.run_sync(snapshots.pin))
         except LookupError:
-            return  # there is no checkpoint yet, or one is about to be made
+            # The checkpoint is missing or still being written. Skipping the pin would make the workload depend on timing.
+            await self._client.application._context.backups.snapshot()
+            self._pins.append(await trio.to_thread.run_sync(snapshots.pin))
 
 
 async def record_node(disk: RecordedDisk, seed: int, turns: int, *, lives: int = 2) -> NodeRecording:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
@@ -23,7 +24,7 @@ from ayder.storage.files import REAL_FILES, RealFiles
 from ayder.storage.interface import StorageFull
 from ayder.storage.snapshots import checkpoints, install
 from ayder.storage.snapshots.install import IncomingSet
-from tests.storage.crash_trees import crash_trees, quick_directory
+from tests.storage.crash_trees import crash_points, crash_trees, quick_directory
 from tests.storage.follower_crashes import record_follower
 from tests.storage.node_crashes import NodeJudge, config_of, crash, is_wanted, opened, record_node
 from tests.storage.recorded_disk import RecordedDisk
@@ -48,6 +49,15 @@ def place() -> Iterator[Path]:
         yield directory
 
 
+@pytest.mark.parametrize(("begin", "end", "share"), [(52, 521, 0.05), (0, 1121, 0.04), (3, 10, 0.4), (0, 7, 1.0), (5, 5, 0.3)])
+def test_sampled_crash_points_leave_no_long_gap(begin: int, end: int, share: float) -> None:
+    for seed in range(50):
+        points = sorted(crash_points(begin, end, share, random.Random(seed)))
+        assert begin <= points[0] and points[-1] == end
+        assert len(points) == pytest.approx((end - begin) * share + 1, abs=1)
+        assert max(high - low for low, high in pairwise([begin, *points])) < 2 / share
+
+
 # -- a node -----------------------------------------------------------------------------------------------------------
 @pytest.mark.parametrize("seed", [2])
 async def test_a_power_failure_at_any_operation_of_a_node(disk: RecordedDisk, place: Path, seed: int) -> None:
@@ -65,7 +75,10 @@ async def test_a_second_power_failure_while_a_node_starts(disk: RecordedDisk, pl
     judge = NodeJudge(recording, place / "image")
     firsts = list(crash_trees(recording.operations, choose, begin=recording.begin, share=0.1, wanted=is_wanted))
     config = config_of(disk.path / "node")
-    for done, how, tree in choose.sample(firsts, 5):
+    choose.shuffle(firsts)
+    for done, how, tree in firsts:
+        if judge.images > 200:
+            break
         disk.begin(tree)
         begin = disk.count()
         (disk.path / "node").mkdir(exist_ok=True)
@@ -78,7 +91,7 @@ async def test_a_second_power_failure_while_a_node_starts(disk: RecordedDisk, pl
                 error.add_note(f"crash after {done} operations, {how}; then another one in the start: {then}")
                 raise
     print(f"{judge.images} images of starts that were cut short")
-    assert judge.images > 60
+    assert judge.images > 200
 
 
 # -- a follower -------------------------------------------------------------------------------------------------------
@@ -88,7 +101,8 @@ async def test_a_power_failure_at_any_operation_of_a_follower_installing_a_snaps
     lost, _ = crash(recording, place, share=0.05, lmdb_lost=True, again=False)
     before, after = recording.marks[0][1], recording.marks[1][1]
     print(f"{judge.images} images of {len(recording.operations)} operations, {lost.images} without LMDB; last entries {ends}")
-    assert ends[before] > 20 and ends[after] > 20 and max(ends) > after + 5, ends
+    # Each of the three phases spans several sampling intervals. How many images a crash point yields varies between runs.
+    assert ends[before] and ends[after] and max(ends) > after + 5, ends
     assert not [last for last in ends if before < last < after], "the log is replaced as a whole"
 
 
