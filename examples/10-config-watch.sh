@@ -18,7 +18,7 @@ await() {
         sleep 0.1
     done
 }
-watch() { # from the revision in $1 on
+watch() { # REVISION; print the changes after it
     curl -sS -N -H "Authorization: Bearer $TOKEN" -H 'Accept: text/event-stream' -H "Last-Event-ID: $1" \
         "$space?watch=1&prefix=$prefix/" >"$seen" &
     watcher=$!

@@ -5,7 +5,7 @@ URL=${URL:-http://127.0.0.1:1109} TOKEN=${TOKEN:-dev}
 installed=$(dirname "$0")/../.venv/bin/ayder  # by make serve
 if [ -x "$installed" ]; then AYDER=${AYDER:-$installed}; else AYDER=${AYDER:-ayder}; fi
 call() { curl -sS --fail-with-body -H "Authorization: Bearer $TOKEN" "$@"; }
-there() { curl -sS --fail-with-body -H "Authorization: Bearer dev" "$@"; }  # the token of a node that only this machine reaches
+there() { curl -sS --fail-with-body -H "Authorization: Bearer dev" "$@"; }  # the restored node is local, so it accepts dev
 must() { case $2 in *"$1"*) echo "   $2" ;; *) echo "$0: expected $1 in: $2" >&2; exit 1 ;; esac; }
 
 topic="backup-$$" work=$(mktemp -d)

@@ -48,10 +48,10 @@ wait_ready() { # NODE...; a node is ready when it knows the leader and has appli
         done
     done
 }
-leader() { # as this NODE sees it: a number
+leader() { # NODE; print the leader's number, according to that node
     curl -sS -m 2 "$(url "$1")/ready" | sed -n 's/.*"leader":"node-\([0-9]*\)".*/\1/p'
 }
-write() { # NUMBER; asks again until it is acknowledged: the idempotency key sees to it that one record is written
+write() { # NUMBER; retry until acknowledged. The idempotency key prevents duplicates
     deadline=$(($(date +%s) + PATIENCE_S)) tries=0 answer=
     while [ "$(date +%s)" -lt "$deadline" ]; do
         node=$((($1 + tries) % 3 + 1)) tries=$((tries + 1))
@@ -67,9 +67,9 @@ write_all() { # FIRST LAST
         write "$number"
         asked=$((asked + tries)) number=$((number + 1))
     done
-    echo "   orders $1 to $2 acknowledged, $asked calls"
+    echo "   orders $1 to $2 acknowledged, $asked requests"
 }
-local_records() { # NODE; what this very node has, whoever leads
+local_records() { # NODE; read that node's own copy, even if it is a follower
     call -H 'Accept: application/x-ndjson' "$(url "$1")/broker/topics/$topic/0/records?consistency=local&offset=0&limit=10000"
 }
 
