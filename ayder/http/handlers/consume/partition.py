@@ -106,6 +106,7 @@ def read_options(raw: bytes) -> ReadOptions:
 def key_parameter(query: Query) -> bytes:
     """Return the record key to filter by, or ``b""`` if the request has none."""
     query.require_value("key", "omit it to read all records")
+    query.refuse("key_b64", "is not supported: pass the key's bytes in key, percent-encoded")
     return query.raw("key", max_bytes=_MAX_KEY_BYTES)
 
 
