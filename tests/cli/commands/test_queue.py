@@ -46,6 +46,7 @@ def test_one_setting_is_updated_and_problems_are_listed(cli: Cli) -> None:
     try:
         assert "queue3, g: retention" in cli("queue", "ls", "--problems").lines[-1]
         assert any("1 work queue is misconfigured" in line for line in cli("doctor").lines)
+        assert (cli("status").code, cli("status", "--ready").code) == (1, 0)
     finally:
         cli("queue", "purge", "queue3", "g")
 

@@ -189,7 +189,7 @@ def test_api_sends_any_request(cli: Cli) -> None:
 
 def test_status_and_top(cli: Cli) -> None:
     cli("produce", "top1", "x")
-    said = cli("status")
+    said = cli("status", "--ready")  # Other tests can leave warnings on the shared node.
     assert said.code == 0 and said.lines[1].split()[2:4] == ["leader", "ready"]
     assert cli("status", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
     found = cli("top", "-n", "1", "-i", "100ms", "-o", "json", "-t", "1000").documents

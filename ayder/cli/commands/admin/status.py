@@ -22,7 +22,8 @@ _TIMEOUT_S: Final = 2.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add no arguments, because ``ayder status`` takes only the common options."""
+    """Add the arguments of ``ayder status``."""
+    parser.add_argument("--ready", action="store_true", help="exit with 0 if all nodes are ready, even if they have warnings")
 
 
 class Member(NamedTuple):
@@ -62,10 +63,9 @@ def run(options: Options) -> int:
                 *([status["error"]] if "error" in status else ()),
             ):
                 print(f"{status['node']}: {text}")
-    is_healthy = all(status.get("ready") and not status["warnings"] for status in found) and any(
-        status.get("leader") for status in found
-    )
-    return DONE if is_healthy else REFUSED
+    is_ready = all(status.get("ready") for status in found) and any(status.get("leader") for status in found)
+    has_warnings = any(status.get("warnings") for status in found)
+    return DONE if is_ready and (options.ready or not has_warnings) else REFUSED
 
 
 def _node_status(member: Member) -> dict[str, Any]:
