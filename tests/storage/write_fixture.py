@@ -77,16 +77,20 @@ async def idempotent_writes(client: Client) -> list[Any]:
     return [reply.json() for reply in replies]
 
 
+async def erase(client: Client, key: str, topic: str) -> None:
+    erasure = await client.post("/broker/erase", {"keys": [key], "topics": [topic]})
+    with trio.fail_after(60):  # an erasure in progress would abort the backup
+        while not (await client.get(f"/broker/erase/{erasure['id']}"))["done"]:
+            await trio.sleep(0.05)
+
+
 async def use_features(client: Client) -> list[Any]:
     """Use what release 0.1.0 lacks: a queue, a transaction, an erasure, more partitions. Returns ``idempotent_writes``."""
     await client.post("/broker/topics", {"name": "jobs", "partitions": 2})
     for key in ("ann", "bob", "cy"):
         await client.post(f"/broker/topics/jobs/produce?partition=0&key={key}", key.encode())
     responses = await idempotent_writes(client)
-    erasure = await client.post("/broker/erase", {"keys": ["cy"], "topics": ["jobs"]})
-    with trio.fail_after(60):  # an erasure in progress would abort the backup
-        while not (await client.get(f"/broker/erase/{erasure['id']}"))["done"]:
-            await trio.sleep(0.05)
+    await erase(client, "cy", "jobs")
     await client.call("PUT", "/broker/topics/jobs", {"partitions": 5}, ok=200)
     await client.call("PUT", "/broker/queue/jobs/workers", {"max_attempts": 7, "dead_letter": "jobs.dead"}, ok=200)
     received = await client.post("/broker/queue/jobs/workers/receive?limit=2")
@@ -131,6 +135,16 @@ async def receive_and_release(client: Client) -> list[Any]:
     return [(one["value"], one["attempt"]) for one in messages]
 
 
+async def erase_a_delayed_record(client: Client) -> None:
+    """Erase a record that blocks its key during its backoff. The queue's next receive logs ``END_DELAY``."""
+    await client.post("/broker/topics", {"name": "delayed", "partitions": 1})
+    await client.call("PUT", "/broker/queue/delayed/by-key", {"order": "key", "backoff_ms": [YEARS_MS // 20]}, ok=200)
+    await client.post("/broker/topics/delayed/produce?key=dee", b"erased")
+    (message,) = (await client.post("/broker/queue/delayed/by-key/receive"))["messages"]
+    await client.post("/broker/queue/delayed/by-key/nack", {"receipts": [message["receipt"]]})
+    await erase(client, "dee", "delayed")
+
+
 async def feature_contents(client: Client) -> Any:
     """What ``use_features`` left behind, as a client reads it."""
     pages = [await client.get(f"/broker/topics/jobs/{partition}/records?offset=-1") for partition in range(5)]
@@ -166,6 +180,7 @@ async def write(target: Path) -> None:
             await fill(client)
             responses = await use_features(client)
             await use_level_2(client)
+            await erase_a_delayed_record(client)
             await client.post("/admin/snapshot")
             await client.produce("orders", b"between two snapshots", partition=1)
             await client.post("/admin/snapshot")
@@ -188,6 +203,7 @@ async def write(target: Path) -> None:
             expected["after the backup"] = "x"
             await idempotent_writes(client)  # retries after the last checkpoint: a replay must recognise them too
             await receive_and_release(client)
+            await client.post("/broker/queue/delayed/by-key/receive")
             live = client.node.broker.state
             expected["state"] = [live.level, live.applied_index, live.state_hash.hex(), live.kv.state_hash.hex()]
             (target / "expected.json").write_bytes(msgspec.json.format(msgspec.json.encode(expected)) + b"\n")

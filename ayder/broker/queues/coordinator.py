@@ -154,7 +154,7 @@ class QueueCoordinator:
         dispatcher = self.dispatcher(queue, topic)
         if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
             return None
-        if dispatcher.erased_delays.is_pending():
+        if self._must_end_delays(dispatcher):
             return None
         batch = dispatcher.acquire(options, self._broker.driver.clock_ms(), settlement)
         return batch if batch.count else None
@@ -180,7 +180,7 @@ class QueueCoordinator:
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
                     await self._load_page(dispatcher)
-            if dispatcher.erased_delays.is_pending():
+            if self._must_end_delays(dispatcher):
                 await dispatcher.erased_delays.search_page(partial(self._end_delays, dispatcher))
             if dispatcher.exhausted:
                 with trio.CancelScope(shield=True):  # or the records would stay leased to no worker; each write has a timeout
@@ -197,8 +197,12 @@ class QueueCoordinator:
             if topic.topic_id not in self._broker.state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
+    def _must_end_delays(self, dispatcher: Dispatcher) -> bool:
+        """Return whether to search for erased records with a delay. The search waits until every member supports its result."""
+        return dispatcher.erased_delays.is_pending() and not self._levels.members_below(RELEASE_LEVEL)
+
     async def _end_delays(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> None:
-        if not self._levels.members_below(RELEASE_LEVEL):  # with an older member, the records are removed when they are due
+        if not self._levels.members_below(RELEASE_LEVEL):  # a member may have been added during the search
             if raise_level := self._levels.require(RELEASE_LEVEL):
                 self._broker.proposals.put_first(raise_level)
             await submit_and_wait(dispatcher, ops)
@@ -228,7 +232,7 @@ class QueueCoordinator:
             batch = await self._select(dispatcher, options)
             if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
                 return batch
-            if dispatcher.erased_delays.is_pending():
+            if self._must_end_delays(dispatcher):
                 batch.stopped_early(Incomplete.SCAN)
                 return batch
             until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline

@@ -73,6 +73,24 @@ def work(acknowledged, client, _number):
         acknowledged.add(int(message["value"]))
 
 
+def block_a_key_with_an_erased_record(client):
+    topic, queue = client.topic("delayed"), client.queue("delayed", "by-key")
+    topic.create(1)
+    queue.configure(order="key")
+    topic.send("erased", key="ann", delay=3600)
+    assert unblocked(client) == []
+    client.erase("ann", topics="delayed")
+    topic.send("blocked", key="ann")
+
+
+def unblocked(client):
+    found = []
+    for job in client.queue("delayed", "by-key").jobs(follow=False):
+        with job:
+            found.append(job.text)
+    return found
+
+
 def states(cluster):
     found = [cluster.client(name).get("/ha/membership")["membership"] for name in cluster.running]
     return {(one["applied_index"], one["state_hash"]) for one in found}
@@ -112,12 +130,17 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
                 replace(cluster, name, NEW)
                 cluster.hand_lead(name, 30)
                 load.wait_for_progress(futures)
+            with Client(load.urls, token="dev") as client:
+                block_a_key_with_an_erased_record(client)
+                assert unblocked(client) == [], "n3 cannot apply END_DELAY"
             cluster.stop("n3")
             load.wait_for_progress(futures)
             assert levels(cluster, ("n1", "n2")) == {1}, "n3 can still come back with the old release"
             cluster.mistakes["n3"] = NEW
             cluster.start("n3")
             wait_for(lambda: levels(cluster, cluster.names) == {2} or None, "the feature level was not raised", 30)
+            with Client(load.urls, token="dev") as client:
+                assert unblocked(client) == ["blocked"]
             cluster.kill(cluster.wait_leader())
             load.wait_for_progress(futures)
             cluster.start(*set(cluster.names) - set(cluster.running))
