@@ -175,6 +175,9 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
             size += len(value)
         if not data:
             break
+        if len(waiting) == limit:  # the next line may be a long time coming
+            yield Batch(waiting, number)
+            number, waiting, size = number + limit, [], 0
     if waiting:
         yield Batch(waiting, number, is_unterminated)
 

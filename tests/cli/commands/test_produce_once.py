@@ -1,11 +1,15 @@
 """``ayder produce --once`` stores each record once, whatever happens to the command or its input."""
 
+import os
 import random
+import sys
 
 import pytest
 
 from ayder.cli.commands.data import produce
-from ayder.cli.parsing.record_input import Batch, RecordForm
+from ayder.cli.main import main
+from ayder.cli.parsing import json_input
+from ayder.cli.parsing.record_input import Batch
 from ayder.cli.remote.session import Node
 from ayder.client import Forbidden, OutcomeUnknown
 
@@ -87,7 +91,7 @@ def test_a_deleted_topic_is_loaded_again(cli):
 
 
 def test_only_one_of_two_concurrent_runs_continues(cli, monkeypatch):
-    def overtaken(options, form: RecordForm):
+    def overtaken(*_):
         yield Batch([b"a"], 1)
         monkeypatch.setattr(produce, "_batches", batches)
         assert load(cli, "once.twice", b"a\nb\nc\n", "-p", "0").code == 0
@@ -110,7 +114,8 @@ def test_without_the_kv_scope_idempotency_keys_still_protect_a_rerun(cli, monkey
     with monkeypatch.context() as patched:
         patched.setattr(Node, "json", produce_only)
         assert "kv:ayder-once" in load(cli, "once.scope", b"".join(LINES[:14]), "-K", ":").err
-        assert load(cli, "once.scope", b"".join(LINES[:21]), "-K", ":").code == 0
+        said = load(cli, "once.scope", b"".join(LINES[:21]), "-K", ":", "--linger", "1ms", "-q")
+        assert said.code == 0 and "--linger is ignored" in said.err
     assert load(cli, "once.scope", b"".join(LINES), "-K", ":").code == 0
     assert stored(cli, "once.scope") == sorted(LINES)
 
@@ -122,6 +127,25 @@ def test_a_csv_row_that_changes_a_column_type_is_explained(cli):
     assert cli("consume", "once.types").lines == ['{"id":1,"n":1}']
 
 
-def test_an_ignored_linger_is_reported(cli):
-    assert "--linger is ignored" in load(cli, "once.linger", b"a\n", "--linger", "1s").err
-    assert "--linger" not in load(cli, "once.linger", b"a\n").err
+@pytest.mark.parametrize("flags", [("--linger", "1ms"), ("--batch", "2")], ids=["linger", "batch"])
+def test_records_from_a_slow_pipe_are_sent_early_and_a_rerun_skips_them(flags, cli, monkeypatch):
+    topic, ask, (reading, writing) = f"once.slow{flags[0]}", Node.json, os.pipe()
+    os.set_blocking(reading, False)  # so that waiting for more input fails instead of hanging
+    chunks = [b"c\nd\n"]
+
+    def write_more_when_stored(node, call, timeout_s=None):
+        response = ask(node, call, timeout_s)
+        if call.path.endswith("/produce-ndjson"):
+            if not chunks:
+                raise OutcomeUnknown("the response was lost")
+            pipe.write(chunks.pop())
+        return response
+
+    with open(reading) as stdin, open(writing, "wb", buffering=0) as pipe, monkeypatch.context() as patched:
+        patched.setattr(json_input, "_READ_AHEAD_S", 0)
+        patched.setattr(Node, "json", write_more_when_stored)
+        patched.setattr(sys, "stdin", stdin)
+        pipe.write(b"a\nb\n")
+        assert main(["produce", topic, "--once", "import", "-p", "0", *flags]) == 3
+    assert load(cli, topic, b"a\nb\nc\nd\ne\n", "-p", "0").code == 0
+    assert cli("consume", topic).lines == list("abcde")

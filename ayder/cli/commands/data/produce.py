@@ -94,7 +94,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--linger",
         metavar="TIME",
         type=value_of(duration_ms),
-        help="how long to wait for more input before sending a partial batch (default: 5ms); ignored with --once",
+        help="how long to wait for more input before sending a partial batch (default: 5ms; with --once, no limit)",
     )
     parser.add_argument(
         "--ack",
@@ -122,7 +122,7 @@ def run(options: Options) -> int:
         elif len(options.values) == 1 and not (options.json or form.separator or form.key_field):
             sender.send(_single(options, form, options.values[0].encode(errors="surrogateescape")))
         else:
-            sender.send_batches(_batches(options, form))
+            sender.send_input()
     except (InvalidCsv, InvalidFile, MissingKey) as error:
         sender.stop()
         raise UsageError(f"{error}; {sender.stored() if sender.has_stored else 'nothing was stored'}") from None
@@ -163,14 +163,16 @@ class _Sender:
         except Refused as refused:
             raise self._explained(refused, RequestId(self._calls)) from None
 
-    def send_batches(self, batches: Iterator[Batch]) -> None:
-        """Send batches of records. With ``--once``, resume after those that earlier runs stored."""
+    def send_input(self) -> None:
+        """Send the input in batches. With ``--once``, resume after the records that earlier runs stored."""
+        options = self._options
+        is_resumable = options.once and not options.curl
+        journal = self._journal = self._open_journal() if is_resumable else None
+        batches = _batches(options, self._form, _linger_s(options, has_journal=journal is not None))
         if self._form.is_typed:
             batches = without_redriven(batches)
-        if self._options.once and not self._options.curl:
-            batches = batches if self._options.lines else complete_records(batches)
-            self._journal = self._open_journal()
-        journal = self._journal
+        if is_resumable and not options.lines:
+            batches = complete_records(batches)
         if journal is None:
             for number, batch in enumerate(batches, 1):
                 self._send_batch(batch, RequestId(number))
@@ -194,6 +196,8 @@ class _Sender:
                 raise
         if not self._options.quiet:
             say(f"the token lacks the scope kv:{NAMESPACE}, so a rerun with --once is safe only with exactly the same input")
+        if self._options.linger is not None:
+            say(f"--linger is ignored, because without the scope kv:{NAMESPACE} a rerun with --once must form the same batches")
         return None
 
     def _count_skipped(self, journal: Journal) -> None:
@@ -352,7 +356,18 @@ def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
     return Call("POST", path, _parameters(options), body, {"Content-Type": content_type}, needs_key=True)
 
 
-def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
+def _linger_s(options: Options, *, has_journal: bool) -> float | None:
+    """Return how long a partial batch waits for more input, or ``None`` if it waits until the input ends.
+
+    With ``--once``, only the journal allows a rerun to form different batches. Full batches remain the default, so that their
+    idempotency keys also protect a rerun that cannot read the journal.
+    """
+    if options.linger is None:
+        return None if options.once else _LINGER_MS / 1000
+    return float(options.linger / 1000) if has_journal or not options.once else None
+
+
+def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iterator[Batch]:
     if options.csv:
         return csv_batches(read_bytes("-"), options.batch, options.decimal)
     if options.values:
@@ -360,9 +375,6 @@ def _batches(options: Options, form: RecordForm) -> Iterator[Batch]:
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))
     if sys.stdin.isatty() and not options.quiet:
         say("type one record per line, then press Ctrl-D")
-    if options.once and options.linger is not None and not options.quiet:
-        say("--linger is ignored with --once, because a rerun must form the same batches; lower --batch to send records sooner")
-    linger_s = None if options.once else (_LINGER_MS if options.linger is None else options.linger) / 1000
     if options.lines:
         return batches(sys.stdin.fileno(), options.batch, linger_s)
     return input_batches(sys.stdin.fileno(), options.batch, linger_s, reads_json=not form.separator)
