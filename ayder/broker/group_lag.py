@@ -71,14 +71,14 @@ class GroupLag:
 
     async def _lags(self, group: str, time_slice: TimeSlice) -> dict[str, tuple[int, int]]:
         """Return the group's lag and the partition count, by topic name."""
-        found = {}
+        found, lag_of = {}, self._broker.skipped_copies.lag
         for topic_id in await self._topics(group, time_slice):
             topic = self._broker.state.catalogue.by_id.get(topic_id)
             if topic is not None:
                 is_rocket = topic.storage == ROCKET
                 offsets = (self._rocket.groups if is_rocket else self._broker.state.groups).committed.get(group, {})
                 live = (self._rocket.live_partition(one.uid) if is_rocket else one for one in topic.partitions)
-                lag = sum(one.lag(offsets.get(one.uid, AT_START)) for one in live if one is not None)
+                lag = sum(lag_of(group, one, offsets.get(one.uid, AT_START)) for one in live if one is not None)
                 found[topic.name] = lag, len(topic.partitions)
             if time_slice.is_over:
                 await time_slice.next()

@@ -33,7 +33,8 @@ def hides_records(pages: Sequence[Page], group: str) -> bool:
     return False
 
 
-def _visible(page: Page, group: str) -> Page:
+def _visible(fetcher: Fetcher, page: Page, group: str) -> Page:
+    """Return the page without the records that are hidden from ``group``, which then no longer count towards its lag."""
     if not hides_records([page], group):
         return page
     slices = []
@@ -42,6 +43,8 @@ def _visible(page: Page, group: str) -> Page:
         for hidden in (*redriven_indexes(piece.cached.run, piece.first, piece.last, group), piece.last):
             if first < hidden:
                 slices.append(Slice(piece.cached, first, hidden))
+            if hidden < piece.last:
+                fetcher.skipped_copies.add(group, page.uid, piece.cached.base_offset + hidden)
             first = hidden + 1
     return FilteredPage(page.uid, page.start_offset, page.next_offset, page.log_start_offset, page.high_watermark, slices)
 
@@ -50,7 +53,7 @@ async def _first_visible(fetcher: Fetcher, partition: Partition, offset: int, gr
     """Return the offset of the next record for ``group``, in large steps, so that a small page limit does not make it slow."""
     while offset < partition.next_offset:
         await trio.lowlevel.checkpoint()
-        page = _visible(await fetcher.fetch(partition, offset, _SCAN_RECORDS, _SCAN_BYTES), group)
+        page = _visible(fetcher, await fetcher.fetch(partition, offset, _SCAN_RECORDS, _SCAN_BYTES), group)
         if page.start_offset > offset:
             break  # retention has overtaken the scan; the next read reports the gap
         if page.slices:
@@ -75,7 +78,8 @@ class PartitionGroupReader:
     async def read(self) -> Page:
         """Raises like ``Fetcher.fetch``."""
         while True:
-            page = _visible(await self.fetcher.fetch(self.partition, self.offset, self.limit, self.max_bytes), self.group)
+            page = await self.fetcher.fetch(self.partition, self.offset, self.limit, self.max_bytes)
+            page = _visible(self.fetcher, page, self.group)
             if page.start_offset > self.offset:
                 self._start_offset = page.start_offset
             self.offset = page.next_offset
@@ -107,7 +111,7 @@ class TopicGroupReader:
             request = TopicRead(self.partitions, self.position, end_of(self.partitions), self.limit, self.max_bytes)
             page = await request.fetch(self.fetcher)
             self.position = page.reached
-            page.parts = [visible for part in page.parts if (visible := _visible(part, self.group)).slices]
+            page.parts = [visible for part in page.parts if (visible := _visible(self.fetcher, part, self.group)).slices]
             page.skipped = skipped = skipped + page.skipped
             if page.parts or not page.truncated:
                 return page

@@ -102,6 +102,7 @@ class Fetcher:
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
+        self.skipped_copies = broker.skipped_copies
         self._read_cache = RunCache(broker.config.storage.read_cache_bytes)
         broker.erased.holders.append(self._read_cache.forget_all)
         broker.erased.leftovers.append(self._read_cache.free_some)

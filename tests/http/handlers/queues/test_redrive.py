@@ -216,6 +216,36 @@ async def test_other_consumer_groups_skip_redriven_copies(path):
             assert not page.keys() & {"skipped", "skipped_to"}
 
 
+@pytest.mark.parametrize("path", ["/broker/consume/t/{group}/0?", "/broker/topics/t/records?group={group}&"])
+async def test_skipped_copies_do_not_count_as_lag(path):
+    async def lag(group):
+        (partition,) = (await client.get(f"/broker/groups/{group}"))["partitions"]
+        (listed,) = [one for one in (await client.get("/broker/groups?topic=t"))["groups"] if one["group"] == group]
+        assert listed["lag"] == partition["lag"]
+        metrics = (await client.call("GET", "/metrics", ok=200)).body.decode()
+        assert f'ayder_group_lag_records{{group="{group}",topic="t"}} {partition["lag"]}' in metrics
+        return partition["lag"]
+
+    async def commit(offset):
+        await client.post("/broker/commit", {"topic": "t", "group": "other", "partition": 0, "offset": offset})
+
+    async with running() as client:
+        await create(client)
+        await client.produce("t", b"a", b"b", b"c")
+        await commit(1)
+        for _ in range(2):
+            await finish_all(client, "nack")
+            await redrive_all(client)
+            assert values((await client.get(path.format(group="other")))["messages"]) == ["c"]
+            assert (await lag("other"), await lag("g")) == (1, 3)
+        await commit(2)
+        assert await lag("other") == 0
+        await client.produce("t", b"d")
+        for offset, expected in ((2, 1), (5, 1), (9, 0)):
+            await commit(offset)
+            assert await lag("other") == expected
+
+
 async def test_a_key_search_finds_a_redriven_record_once():
     async with running() as client:
         await create(client)

@@ -1,0 +1,38 @@
+"""Keeps the redriven copies that a consumer group has skipped out of its lag.
+
+A group never receives the copies that were redriven for other groups, so it has nothing to commit if they end a partition.
+Committing on its behalf would fail its next conditional commit. The node that serves its reads remembers them instead.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ayder.broker.state.partition import Partition
+
+__all__ = ["SkippedCopies"]
+
+_MAX_RANGES: Final = 65_536
+
+
+class SkippedCopies:
+    """The newest range of consecutive offsets that each group has skipped in each partition. Kept only in memory."""
+
+    def __init__(self) -> None:
+        self._ranges: dict[tuple[str, int], range] = {}
+
+    def add(self, group: str, uid: int, offset: int) -> None:
+        """Note that a read by ``group`` skipped the record at ``offset``."""
+        known = self._ranges.get((group, uid))
+        if known is None and len(self._ranges) >= _MAX_RANGES:
+            self._ranges.clear()
+        if known is None or offset >= known.stop:
+            start = known.start if known is not None and offset == known.stop else offset
+            self._ranges[group, uid] = range(start, offset + 1)
+
+    def lag(self, group: str, partition: Partition, committed_offset: int) -> int:
+        """Return ``Partition.lag`` without the copies that the group has skipped."""
+        lag = partition.lag(committed_offset)
+        if lag and self._ranges and (skipped := self._ranges.get((group, partition.uid))):
+            return lag - len(range(max(skipped.start, partition.next_offset - lag), skipped.stop))
+        return lag
