@@ -9,7 +9,7 @@ from collections import Counter
 import pytest
 import trio
 
-from ayder.client import AsyncClient, Conflict, Invalid, Message, NotFound, Refused
+from ayder.client import Conflict, Invalid, Message, NotFound, Refused
 from tests.client.combined import model
 from tests.client.combined.model import Entry
 
@@ -27,9 +27,10 @@ class HandlerError(Exception):
 
 
 class Application:
-    """``nodes`` has the ``url`` to connect to, and a ``restart`` method."""
+    """``nodes`` has the ``url`` to connect to, and a ``restart`` method. ``new_client`` is called like ``AsyncClient``."""
 
-    def __init__(self, nodes, clocks, seed):
+    def __init__(self, nodes, clocks, seed, new_client):
+        self.new_client = new_client
         self.nodes, self.clocks, self.random = nodes, clocks, random.Random(seed)
         self.client = self.connect()
         self.history = []
@@ -41,7 +42,7 @@ class Application:
         """The values that transactions have written to the topic ``results``."""
 
     def connect(self):
-        return AsyncClient(self.nodes.url, token="dev", timeout=120)
+        return self.new_client(self.nodes.url, token="dev", timeout=120)
 
     @property
     def now(self):

@@ -8,12 +8,13 @@ import os
 import pytest
 import trio
 
-from ayder.client import job_batch
+from ayder.client import AsyncClient, job_batch
 from ayder.config.loading import load_config
 from ayder.http.connection.listener import HttpServer
 from ayder.http.serve import ServedNode
 from ayder.node.node import open_node
 from tests.client.combined.application import Application
+from tests.client.combined.blocking import FromOtherThread, blocking_client
 from tests.support.clocks import Clocks
 from tests.support.ports import free_ports
 from tests.support.soak import in_soak
@@ -74,8 +75,8 @@ def clocks(monkeypatch):
     return Clocks().use(monkeypatch)
 
 
-async def run(nodes, clocks, seed, steps):
-    application = Application(nodes, clocks, seed)
+async def run(nodes, clocks, seed, steps, new_client=AsyncClient):
+    application = Application(nodes, clocks, seed, new_client)
     try:
         with trio.fail_after(HANG_S):
             await application.run(steps)
@@ -83,11 +84,15 @@ async def run(nodes, clocks, seed, steps):
         print(*application.history, sep="\n")  # pytest shows it after a failure
 
 
-async def run_on_one_node(directory, clocks, seed, steps):
+async def run_blocking(nodes, clocks, seed, steps):
+    await trio.to_thread.run_sync(trio.run, run, FromOtherThread(nodes), clocks, seed, steps, blocking_client)
+
+
+async def run_on_one_node(directory, clocks, seed, steps, runner=run):
     async with trio.open_nursery() as nursery:
         node = OneNode(nursery, directory)
         await node.restart()
-        await run(node, clocks, seed, steps)
+        await runner(node, clocks, seed, steps)
         nursery.cancel_scope.cancel()
 
 
@@ -95,6 +100,12 @@ async def run_on_one_node(directory, clocks, seed, steps):
 @pytest.mark.parametrize(("seed", "steps"), [(SHORT_SEED, 120), *(in_soak(seed, 150) for seed in SOAK_SEEDS)])
 async def test_one_node(seed, steps, clocks, tmp_path):
     await run_on_one_node(tmp_path, clocks, seed, steps)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("seed", "steps"), [(SHORT_SEED, 40), *(in_soak(seed, 150) for seed in SOAK_SEEDS)])
+async def test_one_node_with_the_blocking_client(seed, steps, clocks, tmp_path):
+    await run_on_one_node(tmp_path, clocks, seed, steps, run_blocking)
 
 
 def release_as_nack(records, first, count):
@@ -123,7 +134,8 @@ async def test_the_model_detects_a_fault(target, fault, symptom, clocks, tmp_pat
 @pytest.mark.slow
 @pytest.mark.soak
 @pytest.mark.parametrize("seed", SOAK_SEEDS[::4])
-async def test_three_nodes_with_forwarding(seed, clocks, tmp_path):
+@pytest.mark.parametrize("runner", [run, run_blocking], ids=["async", "blocking"])
+async def test_three_nodes_with_forwarding(runner, seed, clocks, tmp_path):
     # The model does not allow for responses that an unplanned election loses, hence the long election timeout.
     async with three_nodes(tmp_path, cluster__forward=True, raft__election_timeout_ms=3000, **SETTINGS) as cluster:
-        await run(ThroughFollower(cluster), clocks, seed, 80)
+        await runner(ThroughFollower(cluster), clocks, seed, 80)
