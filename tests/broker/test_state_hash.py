@@ -3,8 +3,6 @@
 It covers the ``repr`` of commands. If a test fails after a class or field was renamed, restore the name instead of the hash.
 """
 
-
-
 from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import QUEUE_OPS, RUN, CreateTopic, PutQueue, QueueSettings, Retention, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry, Placement
