@@ -51,6 +51,7 @@ class Group(Resource[W]):
         """
         begin = None if start is None else from_parameter(start, self._session.now())
         options = Options(begin, follow, limit, partition_numbers(partition), path_segment(self.name) and self.name)
+        path_segment(topic)  # reject a ``Topic`` object now, with a clear message
         return Reader(self._session.policy, topic, partial(GroupRecord[W], group=self), options)
 
     @call
@@ -59,7 +60,8 @@ class Group(Resource[W]):
 
         Raises ``NotFound`` if the topic was deleted or recreated after the group read the records.
         """
-        yield from self.commit_plan(records)
+        if records:
+            yield from self.commit_plan(records)
 
     def commit_plan(self, records: Iterable[Record]) -> Plan[Reply]:
         """Return the operation that commits offsets, and whose result is the node's response. For internal use."""

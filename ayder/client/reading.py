@@ -60,6 +60,12 @@ class Options:
     """The partitions to read; ``None`` means all."""
     group: str = ""
 
+    def __post_init__(self) -> None:
+        if isinstance(self.limit, str):
+            raise TypeError("limit must be an int, not str")
+        if self.limit is not None and self.limit < 0:
+            raise ValueError(f"limit must not be negative, got {self.limit}; use None for no limit")
+
 
 def from_parameter(start: object, now: datetime) -> str:
     """Convert a start position to the API's ``from`` parameter, or to an offset in digits. Raises ``ValueError``."""

@@ -54,6 +54,7 @@ _WRITE: Mapping[type, Callable[[Any], str]] = {str: encode_basestring, int: str}
 
 ``_to_json`` builds an encoder on each call, which takes four times as long as encoding the rest of a record.
 """
+_DELAY_HEADERS = ("ayder-deliver-after-ms", "ayder-deliver-at")
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
@@ -114,7 +115,10 @@ class Message:
         if self.key is not None and (key := key_bytes(self.key)):
             fields |= text_or_base64("key", key)
         if self.headers or self.delay is not None:
-            fields["headers"] = _checked_headers(self.headers or {}) | _delay_header(self.delay)
+            headers = _checked_headers(self.headers or {})
+            if self.delay is not None:  # it replaces the delay in the headers of a forwarded record
+                headers = {name: value for name, value in headers.items() if name not in _DELAY_HEADERS}
+            fields["headers"] = headers | _delay_header(self.delay)
         if self.partition is not None:
             fields["partition"] = _checked_integer("partition", self.partition)
         if self.timestamp_ms is not None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Awaitable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
@@ -32,7 +33,14 @@ class Transaction(Resource[W]):
         self._timeout = timeout
         self._operations: list[Mapping[str, dict[str, object]]] = []
         self._is_applied = False
+        self._lacks_block = True
         self._jobs: list[Job[W]] = []
+
+    def __del__(self) -> None:
+        """Warn if the ``with`` block was forgotten, because nothing else tells the program that its writes were dropped."""
+        if self._lacks_block and self._operations:
+            text = "a transaction was never applied: add its operations inside `with client.transaction() as changes:`"
+            warnings.warn(text, RuntimeWarning, stacklevel=2)
 
     def send(
         self,
@@ -99,11 +107,16 @@ class Transaction(Resource[W]):
         for job in self._jobs:
             job.is_settled = True
 
+    def _discard(self) -> None:
+        """Drop the operations of a block that raised, so that another block on this object does not apply them."""
+        self._operations, self._jobs = [], []
+
     def _request(self) -> Call[Sequence[Mapping[str, Any]]]:
         body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})
         return Call("POST", "/broker/transaction", _results, body=body, timeout=self._timeout)
 
     def __enter__(self: Transaction[Blocks]) -> Transaction[Blocks]:
+        self._lacks_block = False
         self._require_blocking()
         return self
 
@@ -112,8 +125,11 @@ class Transaction(Resource[W]):
     ) -> None:
         if error is None:
             self.backend.run(self._submit())
+        else:
+            self._discard()
 
     async def __aenter__(self: Transaction[Awaits]) -> Transaction[Awaits]:
+        self._lacks_block = False
         self._require_async()
         await self.backend.checkpoint()
         return self
@@ -121,6 +137,8 @@ class Transaction(Resource[W]):
     def __aexit__(
         self: Transaction[Awaits], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> Awaitable[None]:
+        if error is not None:
+            self._discard()
         ended: Awaitable[None] = self.backend.run(self._submit()) if error is None else self.backend.checkpoint()
         return ended
 

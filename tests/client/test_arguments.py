@@ -34,6 +34,22 @@ def test_an_impossible_delay_is_rejected(delay):
         Message("x", delay=delay).line()
 
 
+def test_a_delay_replaces_the_one_in_forwarded_headers():
+    headers = {"ayder-deliver-after-ms": "3600000", "kept": "yes"}
+    fields = Message("x", headers=headers, delay=datetime(2020, 1, 1, tzinfo=UTC)).fields()
+    assert fields["headers"].keys() == {"kept", "ayder-deliver-at"}
+
+
+def test_a_negative_limit_is_rejected(ayder):
+    with pytest.raises(ValueError, match="negative"):
+        ayder.topic("t").read(limit=-1)
+
+
+def test_committing_no_records_does_nothing(ayder):
+    ayder.group("no-records").commit()
+    assert "no-records" not in ayder.groups()
+
+
 def test_dates_uuids_and_decimals_become_json_strings():
     value = [datetime(2026, 1, 2, 3, 4, tzinfo=UTC), date(2026, 1, 2), UUID(int=1), Decimal("0.10")]
     expected = '["2026-01-02T03:04:00+00:00","2026-01-02","00000000-0000-0000-0000-000000000001","0.10"]'
@@ -55,6 +71,8 @@ def test_dates_uuids_and_decimals_become_json_strings():
         (lambda c: c.topic("t").producer().send("x", timestamp_ms=1.5), "timestamp_ms must be"),
         (lambda c: c.topic("t").read(1.5), "start must be"),
         (lambda c: c.topic("t").read(partition="all"), "partition must be"),
+        (lambda c: c.topic("t").read(limit="5"), "limit must be"),
+        (lambda c: c.group("g").read(c.topic("t")), "name must be a str"),
         (lambda c: c.group("g").commit([]), r"commit\(\*records\)"),
         (lambda c: c.kv("n").get(5), "KV key"),
         (lambda c: c.kv("n").put("k", "v", ttl="1h"), "ttl must be"),

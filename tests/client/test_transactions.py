@@ -44,6 +44,21 @@ def test_nothing_is_applied_if_a_condition_fails_or_the_block_raises(ayder: Clie
     assert keys["there"] == b"x"
 
 
+def test_a_later_block_does_not_apply_the_operations_of_one_that_raised(ayder):
+    changes = ayder.transaction()
+    with pytest.raises(KeyError), changes:  # noqa: PT012
+        changes.put("reused", "first", "x")
+        raise KeyError
+    with changes:
+        changes.put("reused", "second", "x")
+    assert [entry.key for entry in ayder.kv("reused").items()] == ["second"]
+
+
+def test_a_forgotten_block_causes_a_warning(ayder):
+    with pytest.warns(RuntimeWarning, match="never applied"):
+        ayder.transaction().put("forgotten", "k", "x")
+
+
 def test_the_async_client_supports_transactions(ayder_node: Node) -> None:
     async def main() -> None:
         async with AsyncClient(ayder_node.url) as client, client.transaction() as changes:
