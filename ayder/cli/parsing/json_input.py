@@ -7,6 +7,7 @@ slower input may never end, so its first line decides whether it is multi-line J
 from __future__ import annotations
 
 import os
+import re
 import select
 import sys
 import time
@@ -26,6 +27,9 @@ _READ_AHEAD_S: Final = 0.2
 _MAX_BYTES: Final = 256 << 20
 _SILENCE_S: Final = 1.0
 """Seconds without input after which the objects that are complete so far are sent."""
+_ARRAY_WAIT_S: Final = 5.0
+"""Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
+_ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
 
 
 def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
@@ -39,6 +43,9 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
             return bytes(data), True
         if deadline is None and b"\n" in chunk and not data.isspace() and not _may_be_utf16(bytes(data[:256])):
             deadline, limit = time.monotonic() + _READ_AHEAD_S, len(data) + _READ_AHEAD_BYTES
+            if _ARRAY_LINE.fullmatch(data):  # it is one record if another line follows, and otherwise a file of records
+                has_input(descriptor, _ARRAY_WAIT_S)
+                deadline = time.monotonic() + _READ_AHEAD_S
     return bytes(data), False
 
 

@@ -54,6 +54,11 @@ def test_a_changed_or_shorter_input_stores_nothing(cli):
     assert stored(cli, "once.changed") == sorted(LINES)
 
 
+def test_a_single_record_with_another_key_is_not_reported_as_stored(cli):
+    codes = [load(cli, "once.key", b"", "-p", "0", "-k", key, "done").code for key in ("ann", "ann", "bob")]
+    assert codes == [0, 0, 1] and stored(cli, "once.key") == [b"ann:done\n"]
+
+
 def test_a_line_that_was_cut_off_is_stored_whole_by_the_rerun(cli):
     assert load(cli, "once.cut", b"one\ntw", "-p", "0").code == 0
     assert "record 2 was cut off" in load(cli, "once.cut", b"one\ntwo\nthree", "-p", "0").err

@@ -247,3 +247,7 @@ def test_a_second_consumer_in_the_same_group_causes_a_warning(cli: Cli, monkeypa
     monkeypatch.setattr(consume._Commits, "printed", slowly)
     assert "another process is also reading as group shared" in cli("consume", "t9", "-g", "shared", "-n", "1").err
     assert "another process" not in cli("consume", "t9", "-g", "shared", "-n", "1", "--from", "0").err
+
+
+def test_consume_rejects_a_negative_count(cli):
+    assert cli("consume", "any", "-n", "-1").code == 2

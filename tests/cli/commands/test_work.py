@@ -88,6 +88,20 @@ def test_a_record_that_arrives_after_a_signal_is_released(cli, tmp_path, monkeyp
     assert not (tmp_path / "started").exists() and attempts(cli, "w9") == [1]
 
 
+@pytest.mark.parametrize(("script", "next_attempt"), [("kill -TERM $$", 1), ("exit 1", 2)])
+def test_a_program_that_the_workers_signal_kills_uses_no_attempt(script, next_attempt, cli, monkeypatch):
+    run, topic = work.Supervisor.run, f"w.signalled{next_attempt}"
+
+    def signalled(supervisor, *arguments):
+        supervisor.stopped_by = signal.SIGTERM
+        return run(supervisor, *arguments)
+
+    cli("produce", topic, "x")
+    monkeypatch.setattr(work.Supervisor, "run", signalled)
+    assert cli("work", topic, "g", "--delay", "0", "--", "sh", "-c", script).code == 0
+    assert attempts(cli, topic) == [next_attempt]
+
+
 def test_a_worker_outlasts_an_outage_and_an_incomplete_scan(cli, monkeypatch):
     cli("produce", "w10", "-p", "0", "a", "b", "c")
     ask, script = Node.json, []

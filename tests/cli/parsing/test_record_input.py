@@ -50,6 +50,19 @@ def test_a_partial_batch_is_sent_after_the_linger_time() -> None:
     os.close(read)
 
 
+def test_a_one_line_array_is_a_file_even_if_its_writer_is_slow_to_exit(monkeypatch):
+    def closed_after_a_second(_descriptor, timeout_s=0.0):
+        if timeout_s > 1:
+            pipe.close()
+        return pipe.closed
+
+    read, write = os.pipe()
+    monkeypatch.setattr(json_input, "has_input", closed_after_a_second)
+    with open(read, "rb"), open(write, "wb", buffering=0) as pipe:
+        pipe.write(b'[{"a":1},{"a":2}]\n')
+        assert next(input_batches(read, 10, 0.0)).lines == [b'{"a":1}', b'{"a":2}']
+
+
 INDENTED = json.dumps([{"a": 1, "b": ["x"]}, {"a": 2}], indent=2).encode()
 
 

@@ -75,6 +75,8 @@ def run(options: Options) -> int:
         raise UsageError(str(error)) from None
     if options.follow and options.end:
         raise UsageError("--to cannot be combined with --follow")
+    if (options.count or 0) < 0:
+        raise UsageError("--count must not be negative; use --from -N for the last N records")
     node = Node(options)
     if options.curl:
         _print_call(node, options)

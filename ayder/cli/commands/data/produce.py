@@ -13,7 +13,9 @@ from __future__ import annotations
 
 import argparse
 import json
+import os
 import sys
+from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import Any, Final
@@ -162,6 +164,18 @@ class _Sender:
             self._send(call, 1, RequestId(self._calls))
         except Refused as refused:
             raise self._explained(refused, RequestId(self._calls)) from None
+        if self._options.once and self._last.get("duplicate") and self._has_another_key(self._last):
+            raise changed_input("in the record's key")
+
+    def _has_another_key(self, response: dict[str, Any]) -> bool:
+        """Return whether a single record was first stored with a different key. The node compares only its value."""
+        path = path_of("broker", "topics", self._options.topic, response["partition"], "records")
+        try:
+            page = self._node.json(Call("GET", path, {"offset": response["offset"], "limit": 1, "encoding": "b64"}))
+        except Refused:  # The token may not read the topic, or retention has deleted the record.
+            return False
+        keys = [b64decode(one.get("key_b64", "")) for one in page["messages"] if one["offset"] == response["offset"]]
+        return any(key and key != os.fsencode(self._form.key) for key in keys)  # an erased record has no key
 
     def send_input(self) -> None:
         """Send the input in batches. With ``--once``, resume after the records that earlier runs stored."""

@@ -203,7 +203,10 @@ class _Workers:
             self.error = self.error or error
             self._release([receipt])
             return
-        if code != 0 and (self._supervisor.is_terminating or is_output_closed()):
+        supervisor = self._supervisor
+        # Ctrl-C and service managers signal the program along with this process.
+        is_interrupted = bool(supervisor.stopped_by) and code == 128 + supervisor.stopped_by
+        if code != 0 and (is_interrupted or supervisor.is_terminating or is_output_closed()):
             self._release([receipt])
         else:
             self._settle(message, code)
