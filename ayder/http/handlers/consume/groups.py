@@ -91,7 +91,7 @@ async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Re
     groups = []
     for name in names:
         offsets = committed.get(name, {})
-        lag = sum(partition.lag(offsets.get(partition.uid, AT_START)) for partition in partitions)
+        lag = sum(context.broker.skipped_copies.lag(name, one, offsets.get(one.uid, AT_START)) for one in partitions)
         groups.append({"group": name, "partitions": len(offsets.keys() & uids), "lag": lag})
         if time_slice.is_over:
             await time_slice.next()
@@ -182,7 +182,7 @@ def _partition_status(context: Context, group: str, topic: Topic, number: int) -
         partition, groups = context.rocket.partition(topic, number), context.rocket.committed()
     committed = groups.get(group, partition.uid)
     at_ms = groups.committed_at.get(group, {}).get(partition.uid)
-    lag = partition.lag(AT_START if committed is None else committed)
+    lag = context.broker.skipped_copies.lag(group, partition, AT_START if committed is None else committed)
     status: dict[str, object] = {
         "topic": topic.name,
         "partition": number,
