@@ -41,6 +41,8 @@ _LEASE_MARGIN_MS: Final = 10_000
 _WAIT_MS: Final = 5_000
 _PROBE_WAIT_MS: Final = 500
 _RETRY_S: Final = 1.0
+_MAX_BLOCKED_S: Final = 3600.0
+"""Maximum time for which failing records keep their last attempt in an ordered queue, where they may block all others."""
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
 
@@ -156,12 +158,12 @@ class Delivery:
         if topic.storage == ROCKET:
             raise AyderError(ErrorCode.NOT_SUPPORTED, "rocket topics do not support queues; use a sealed topic")
         queue = node.queues.find(topic, config.group) or await node.queues.open(topic, config.group)
-        depth = self.health.probe_depth if is_probe and queue.settings.order != BY_PARTITION else 1
+        depth = 1 if queue.settings.order == BY_PARTITION else self.health.depth
         options = ReceiveOptions(depth, _MAX_LEASED_BYTES, config.timeout_ms + _LEASE_MARGIN_MS, worker)
         batch = await node.queues.receive(queue, topic, options, _PROBE_WAIT_MS if is_probe else _WAIT_MS)
         if not batch.leased:
             return None
-        ranges = batch.ranges  # only the last record is sent; a probe releases the ones before it
+        ranges = batch.ranges  # only the last record is sent; the ones before it are released
         partition, first, count, number = ranges.pop()
         page = slice_page(batch.leased[-1].page, first + count - 1, 1)
         node.queues.release_nowait(queue, topic, ranges + ([(partition, first, count - 1, number)] if count > 1 else []))
@@ -204,7 +206,10 @@ class Delivery:
         health = self.health
         before = health.is_down, health.is_gone
         self._counts["failed"] += 1
-        uses_attempt = health.failed(result, lease.event.webhook_id, trio.current_time(), is_probe=lease.is_probe)
+        now = trio.current_time()
+        is_blocking = lease.queue.settings.order != "none" and now - health.failing_since > _MAX_BLOCKED_S
+        is_last = not is_blocking and self._node.queues.has_last_attempt(lease.queue, [lease.event.range])
+        uses_attempt = health.failed(result, lease.event.webhook_id, now, is_probe=lease.is_probe, is_last_attempt=is_last)
         if (health.is_down, health.is_gone) != before:
             action = "stopped" if health.is_gone else "slowed down"
             logger.warning(

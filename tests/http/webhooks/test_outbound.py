@@ -190,6 +190,49 @@ async def test_records_that_always_fail_do_not_block_the_queue(tmp_path, out, sh
         await until(lambda: node.outbound()["delivered"] == accepted and node.outbound()["dead"] >= 4)
 
 
+@pytest.mark.parametrize(
+    ("order", "backlog", "attempts", "concurrency", "dead"),
+    [("none", 5, 2, 8, 0), ("none", 30, 1, 8, 0), ("none", 30, 1, 1, 0), ("key", 5, 2, 8, 0), ("partition", 12, 2, 8, 1)],
+)
+async def test_500_for_everything_does_not_dead_letter_the_backlog(
+    tmp_path, out, short_pauses, order, backlog, attempts, concurrency, dead
+):
+    """In a single ordered partition, the first record cannot be told from a poison record."""
+    async with receiving(lambda _call: 500) as receiver, configured(tmp_path, "") as node:
+        keyed = [{"value": str(n), "key": str(n)} for n in range(backlog)]
+        await prepare(node, keyed, order=order, max_attempts=attempts, **DEAD_LETTERS)
+        await node.reconfigure(out(receiver.url, concurrency=concurrency))
+        await until(lambda: node.outbound()["failed"] > 22 or node.outbound()["dead"] > dead)
+        receiver.answer = lambda _call: 200
+        await drained(node)
+        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (dead, backlog - dead)
+
+
+@pytest.mark.parametrize(
+    ("order", "poison", "good", "attempts"),
+    [("none", 1, 0, 1), ("none", 1, 0, 3), ("none", 3, 2, 1), ("key", 1, 2, 2), ("partition", 1, 2, 2)],
+)
+async def test_poison_records_become_dead_letters_without_an_outage(tmp_path, out, order, poison, good, attempts):
+    async with receiving(lambda call: 500 if int(call.body) < poison else 200) as receiver, configured(tmp_path, "") as node:
+        keyed = [{"value": str(n), "key": "same"} for n in range(poison + good)]
+        await prepare(node, keyed, order=order, max_attempts=attempts, **DEAD_LETTERS)
+        await node.reconfigure(out(receiver.url, concurrency=1))
+        await drained(node)
+        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (poison, good)
+        assert node.outbound()["failed"] == poison * max(attempts, 2)
+
+
+async def test_consecutive_poison_records_block_an_ordered_queue_for_a_limited_time(tmp_path, out, short_pauses, monkeypatch):
+    async with receiving(lambda call: 500 if int(call.body) < 3 else 200) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(4), order="partition", max_attempts=2, **DEAD_LETTERS)
+        await node.reconfigure(out(receiver.url))
+        await until(lambda: node.outbound()["state"] == "down")
+        assert node.outbound()["dead"] == 1
+        monkeypatch.setattr(delivery, "_MAX_BLOCKED_S", 0)
+        await drained(node)
+        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (3, 1)
+
+
 async def test_a_hanging_receiver_times_out_and_does_not_delay_another(tmp_path, out):
     async with receiving(lambda _call: trio.sleep_forever()) as slow, receiving() as fast, configured(tmp_path, "") as node:
         await prepare(node, range(20))
