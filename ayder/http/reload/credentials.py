@@ -38,10 +38,14 @@ _RELOADED: Final = ("auth.tokens", "auth.anonymous_scopes", "sqs.credentials", "
 
 
 class Credential(ABC):
-    """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings."""
+    """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings.
 
-    def __init__(self, name: str) -> None:
+    ``source`` replaces the name in reports of a failure, if the files hold more than this credential.
+    """
+
+    def __init__(self, name: str, source: str = "") -> None:
         self.name = name
+        self._source = source or name
         self.error = ""
         """The reason why the last reload failed; empty if it succeeded."""
         self._seen: object = None
@@ -69,7 +73,7 @@ class Credential(ABC):
 
     def warnings(self) -> list[str]:
         """Return the problems that need an operator's attention."""
-        return [f"{self.name}: reload failed, so the previous version stays in use: {self.error}"] if self.error else []
+        return [f"{self._source}: reload failed, so the previous version stays in use: {self.error}"] if self.error else []
 
     async def check(self) -> None:
         """Reload the files if they have changed, or if the last reload failed."""
@@ -84,7 +88,7 @@ class Credential(ABC):
             reason = str(error).replace("\n", "; ") or type(error).__name__
             if reason != self.error:
                 self.error = reason
-                logger.warning("credential reload failed", extra={"what": self.name, "reason": reason})
+                logger.warning("credential reload failed", extra={"what": self._source, "reason": reason})
             return
         self._seen, self.error = present, ""
         if apply():
@@ -152,7 +156,7 @@ class Tokens(Credential):
     """
 
     def __init__(self, config: Config, started_with: StartedWith, authenticator: Authenticator) -> None:
-        super().__init__("tokens")
+        super().__init__("tokens", source="settings")
         self._config, self._started_with, self._authenticator = config, started_with, authenticator
         self.listeners: list[Callable[[Config], None]] = []
 

@@ -137,11 +137,17 @@ async def test_a_stream_revoked_between_authorisation_and_start_ends_immediately
 
 async def test_an_invalid_file_changes_nothing_and_is_reported(tmp_path: Path) -> None:
     async with place(tmp_path) as node:
-        for mistake in ("[auth", "[http]\nprot = 1\n", '[[auth.tokens]]\nname = "x"\nsha256 = "abc"\n'):
+        for mistake, cause in (
+            ("[auth", "configuration file"),
+            ("[http]\nprot = 1\n", "http.prot"),
+            ('[[auth.tokens]]\nname = "x"\nsha256 = "abc"\n', "auth.tokens"),
+            ('[[webhooks.in]]\nname = "x"\n', "webhooks.in[0]"),
+            ('[[sqs.credentials]]\naccess_key_id = "x"\n', "sqs.credentials[0]"),
+        ):
             await node.accept("new", more=mistake)
             assert (await node.client.call("GET", "/broker/topics")).status == 200
             (warning,) = (await node.client.get("/ready"))["warnings"]
-            assert warning.startswith("tokens: reload failed, so the previous version stays in use: ")
+            assert warning.startswith(f"settings: reload failed, so the previous version stays in use: {cause}")
             assert b"\nayder_renewals_failing 1.0\n" in (await node.client.call("GET", "/metrics")).body
         await node.accept("new")
         assert (await node.client.call("GET", "/broker/topics")).status == 401
