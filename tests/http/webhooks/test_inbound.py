@@ -210,3 +210,14 @@ def test_one_hook_body_may_exceed_the_share_but_two_may_not():
     assert whole.held == 600 and whole.fits(400, 0)
     first.resize(0)
     assert (whole.held, share.held) == (0, 0)
+
+
+async def test_other_methods_get_405_without_a_token_whether_or_not_the_hook_exists(tmp_path):
+    hook = entry("in", name="a", topic="t", scheme="standard", secret_files=[secret_file(tmp_path, "secret", SECRET)])
+    async with configured(tmp_path, hook) as node:
+        stranger = node.client.holding("wrong")
+        for method, path in (("GET", "/hooks/a"), ("HEAD", "/hooks/a"), ("PUT", "/hooks/a/secret"), ("GET", "/hooks/unknown")):
+            response = await stranger.ask(method, path)
+            assert (response.status, dict(response.headers)[b"allow"]) == (405, b"OPTIONS, POST")
+        for path in ("/hooks/", "/hooks/a/b/c", "/broker/topics/t/produce"):
+            assert (await stranger.ask("GET", path)).status == 401
