@@ -104,7 +104,7 @@ async def test_a_stream_is_not_woken_by_unrelated_writes(target: str) -> None:
             await trio.testing.wait_all_tasks_blocked()
             with counted() as steps:
                 await be_busy(client)
-            assert len(sent) == 1 and sent[0].startswith(b"retry: 1000\n\n")
+            assert len(sent) == 1 and sent[0].startswith(b"retry: 1000\n")
             assert steps["the quiet one"] == 0 < sum(steps.values())
             nursery.cancel_scope.cancel()
 

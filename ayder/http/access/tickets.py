@@ -36,7 +36,7 @@ _KV_KEY: Final = namespace_prefix("_tickets") + b"key"
 _FIELDS: Final = struct.Struct(">Q8s")
 _SIGNATURE_BYTES: Final = 20
 _TICKET: Final = re.compile(rb"[A-Za-z0-9_-]{48}")
-_UNSIGNED: Final = frozenset(b"ticket cursor from offset since forward redirect".split())
+_UNSIGNED: Final = frozenset(b"ticket cursor from offset since start_event forward redirect".split())
 """Parameters that a ticket's holder may change. The start position is among them, because ``Last-Event-ID`` can set it anyway."""
 
 

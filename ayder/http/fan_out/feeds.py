@@ -26,7 +26,7 @@ from ayder.model.errors import AyderError
 
 __all__ = ["Feed", "FeedChunk", "OffloadingSender", "event", "event_stream"]
 
-_RETRY: Final = b"retry: 1000\n\n"
+_RETRY: Final = b"retry: 1000\n"
 _HEADERS: Final = ((b"cache-control", b"no-store"), (b"x-accel-buffering", b"no"))
 
 S = TypeVar("S")
@@ -126,13 +126,14 @@ def event(kind: str, details: Mapping[str, object]) -> bytes:
     return b"event: %b\ndata: %b\n\n" % (kind.encode(), msgspec.json.encode(details))
 
 
-def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"") -> Response:
+def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"", *, start_event: bool = False) -> Response:
     """Return a response that streams ``feed`` and releases ``slot`` when it ends.
 
-    Pass ``start_id`` if the same URL would start at a later position next time. It is sent in a ``start`` event, so that a client
-    that reconnects before its first record misses nothing. Some clients ignore an id in an event without data.
+    Pass ``start_id`` if the same URL would start at a later position next time. A client that reconnects before its first record
+    then misses nothing. The id is sent without data, because scripts take every ``data:`` line for a record. ``start_event``
+    sends it in a ``start`` event instead, for clients that ignore an id without data.
     """
-    opening = _RETRY + (b"id: %b\n%b" % (start_id, event("start", {})) if start_id else b"")
+    opening = _RETRY + (b"id: %b\n" % start_id if start_id else b"") + (event("start", {}) if start_id and start_event else b"\n")
     return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, slot, opening).run)
 
 

@@ -17,7 +17,7 @@ __all__ = ["PARAMETERS", "is_typo", "suggest_parameters", "suggest_path"]
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_offset epoch"
     b" format forward from group idempotency_key key key_field lease_ms limit max_bytes metadata offset partition"
-    b" prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost ticket timeout_ms timing topic"
+    b" prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event ticket timeout_ms timing topic"
     b" topic_id ttl_ms until values version wait_ms watch worker durable linearizable_timeout_ms".split()
 )
 """All query parameters, followed by those that only the C implementation has. None of them is treated as a typo."""

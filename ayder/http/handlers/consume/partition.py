@@ -66,6 +66,7 @@ class ReadOptions:
     topic_id: str = ""
     key: bytes = b""
     """If not empty, only records with this key are returned."""
+    start_event: bool = False
 
     def require_no_key(self) -> None:
         """Reject ``key`` for an event stream, whose subscribers all receive the same bytes."""
@@ -95,6 +96,7 @@ def read_options(raw: bytes) -> ReadOptions:
         epoch=query.text("epoch"),
         topic_id=query.text("topic_id"),
         key=key_parameter(query),
+        start_event=query.flag("start_event"),
     )
     if offset is not None and query.text("from"):
         raise invalid("from", "cannot be combined with offset")
@@ -258,7 +260,7 @@ async def long_poll(
 
 
 async def _tail(reader: _Reader, resumed: int | None) -> Response:
-    context, partition = reader.context, reader.partition
+    context, partition, options = reader.context, reader.partition, reader.options
     start = await _start(reader) if resumed is None else resumed
     if start > partition.next_offset:  # probably from a deleted topic of this name; waiting would silently skip records
         raise AyderError(
@@ -266,8 +268,10 @@ async def _tail(reader: _Reader, resumed: int | None) -> Response:
             offset=start, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
         )  # fmt: skip
     hub = PartitionHub(context.broker, context.fetcher, partition)
-    start_from = reader.options.start if resumed is None else ""
-    return tail_response(context, hub, start, reader.options.max_bytes, b64=reader.options.b64, start_from=start_from)
+    start_from = options.start if resumed is None else ""
+    return tail_response(
+        context, hub, start, options.max_bytes, b64=options.b64, start_from=start_from, start_event=options.start_event
+    )
 
 
 # -- start offset -------------------------------------------------------------------------------------------------

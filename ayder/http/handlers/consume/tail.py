@@ -41,15 +41,17 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
     return int(found[2]) + 1, (found[1] or b"").decode()
 
 
-def tail_response(context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "") -> Response:
+def tail_response(
+    context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "", start_event: bool = False
+) -> Response:
     """Return a response that streams records from ``start``, in chunks limited by ``limit_bytes``.
 
     ``start_from`` is the ``from`` parameter, if it determined ``start``. Raise ``AyderError`` (overloaded) if too
     many streams are open.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
-    is_relative = start_from.startswith(("latest", "tail:"))
-    return event_stream(feed, context.stream_limiter.acquire(), hub.id_before(start) if is_relative else b"")
+    start_id = hub.id_before(start) if start_from.startswith(("latest", "tail:")) else b""
+    return event_stream(feed, context.stream_limiter.acquire(), start_id, start_event=start_event)
 
 
 class _Records(Feed[S], Generic[S]):

@@ -161,7 +161,10 @@ async def _tail(reader: _Reader) -> Response:
     context, options = reader.context, reader.options
     hub = TopicHub(context.broker, context.fetcher, reader.cursors)
     start_from = options.start if reader.start is None else ""
-    return tail_response(context, hub, await _start(reader), options.max_bytes, b64=options.b64, start_from=start_from)
+    start = await _start(reader)
+    return tail_response(
+        context, hub, start, options.max_bytes, b64=options.b64, start_from=start_from, start_event=options.start_event
+    )
 
 
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:

@@ -57,7 +57,7 @@ def watch(context: Context, request: Request, query: Query, namespace: str, pref
     since = int(resumed) if resumed else query.integer("since")
     selection = _Watch(namespace, prefix, context.kv.store.revision if since is None else since, one_key)
     if wants_stream(request.headers.get(b"accept", b"")):
-        return Work(lambda: _stream(context, selection, starts_now=since is None))
+        return Work(lambda: _stream(context, selection, starts_now=since is None, start_event=query.flag("start_event")))
     limit = query.limit(DEFAULT_LIMIT, MAX_LIMIT)
     wait_ms = min(query.integer("wait_ms", KEY_WAIT_MS if one_key else 0) or 0, context.config.http.max_long_poll_ms)
     return Work(lambda: _poll(context, selection, limit, wait_ms / 1000))
@@ -113,10 +113,11 @@ def _page(context: Context, found: KvChanges) -> Response:
 
 
 # -- stream -------------------------------------------------------------------------------------------------------
-async def _stream(context: Context, selection: _Watch, *, starts_now: bool) -> Response:
+async def _stream(context: Context, selection: _Watch, *, starts_now: bool, start_event: bool) -> Response:
     place = context.stream_limiter.acquire()
     await _check_known(context, selection)
-    return event_stream(_Changes(context, selection), place, b"%d" % selection.since if starts_now else b"")
+    start_id = b"%d" % selection.since if starts_now else b""
+    return event_stream(_Changes(context, selection), place, start_id, start_event=start_event)
 
 
 class _Changes(Feed[int]):

@@ -7,37 +7,44 @@ import trio
 
 from tests.support.in_process import running
 
+URLS = [
+    "/broker/topics/t/records?from=latest",
+    "/broker/topics/t/0/records?from=latest",
+    "/kv/t?watch=1",
+    "/kv/t/between?watch=1",
+]
 
-async def events_of(client, url, count, last_id=b""):
-    """Return the first ``count`` events of a stream, each as a dict of its fields."""
+
+async def blocks_of(client, url, count, last_id=b""):
+    """Return the first ``count`` blocks of a stream, each as a dict of its fields."""
     response = await client.ask("GET", url, headers={b"accept": b"text/event-stream", b"last-event-id": last_id})
-    events = []
+    blocks = []
     with trio.fail_after(30), trio.CancelScope() as enough:
 
         async def send(chunk):
-            blocks = [block for block in chunk.split(b"\n\n") if b"data:" in block]
-            events.extend(dict(line.split(b": ", 1) for line in block.split(b"\n")) for block in blocks)
-            if len(events) >= count:
+            blocks.extend(dict(line.split(b": ", 1) for line in block.split(b"\n")) for block in chunk.split(b"\n\n")[:-1])
+            if len(blocks) >= count:
                 enough.cancel()
 
         await response.stream(send)
-    return events
+    return blocks
 
 
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
-@pytest.mark.parametrize(
-    "url", ["/broker/topics/t/records?from=latest", "/broker/topics/t/0/records?from=latest", "/kv/t?watch=1"]
-)
+@pytest.mark.parametrize("url", URLS)
 async def test_a_reconnect_before_the_first_record_misses_nothing(url, storage):
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1, "storage": storage})
-        (start,) = await events_of(client, url, 1)
+        (opening,) = await blocks_of(client, url, 1)
+        assert opening.keys() == {b"retry", b"id"}  # scripts take every data line for a record
+        assert await blocks_of(client, f"{url}&start_event=1", 1) == [{**opening, b"event": b"start", b"data": b"{}"}]
         await client.post("/kv/t/between" if url.startswith("/kv") else "/broker/topics/t/produce", b"between")
-        (resumed,) = await events_of(client, url, 1, start[b"id"])
-        assert start[b"event"] == b"start" and b"between" in resumed[b"data"]
+        _, resumed = await blocks_of(client, f"{url}&start_event=1", 2, opening[b"id"])
+        assert b"between" in resumed[b"data"]
 
 
 async def test_a_stream_whose_url_fixes_its_start_has_only_records():
     async with running() as client:
         await client.produce("t", b"x")
-        assert b"event" not in (await events_of(client, "/broker/topics/t/records", 1))[0]
+        opening, record = await blocks_of(client, "/broker/topics/t/records?start_event=1", 2)
+        assert (opening.keys(), record.keys()) == ({b"retry"}, {b"id", b"data"})
