@@ -193,7 +193,8 @@ function deleteSection(group) {
     "Delete group",
     async () => {
       const lost = "The group's committed offsets and queues will be deleted. A new group with this name starts from scratch.";
-      if (!(await askToConfirm(`Delete ${group}?`, lost, "Delete group", group))) return;
+      const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
+      if (!(await askToConfirm(`Delete ${group}?`, sqs + lost, "Delete group", group))) return;
       await call("DELETE", ["broker", "groups", group]);
       notify(`${group} was deleted.`);
       location.hash = "#/groups";

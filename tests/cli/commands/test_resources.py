@@ -47,6 +47,14 @@ def test_groups(cli: Cli) -> None:
     assert (absent.code, absent.err) == (1, "ayder: group g2 does not exist\n")
 
 
+def test_removing_a_group_reports_its_queues(cli: Cli) -> None:
+    cli("topic", "new", "n2q")
+    for group in ("g2q", "sqs"):
+        assert cli("queue", "set", "n2q", group).code == 0
+    assert cli("group", "rm", "g2q").err == "ayder: g2q deleted, with 1 queue\n"
+    assert "every SQS queue" in cli("group", "rm", "sqs").err
+
+
 def test_kv_values_round_trip_byte_for_byte(cli: Cli) -> None:
     value = b"\x00\xff\n"
     assert cli("kv", "put", "n3/a/b c", stdin=value).code == 0

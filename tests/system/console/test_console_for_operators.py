@@ -271,3 +271,25 @@ def test_no_column_is_clipped_on_a_phone(browser: Browser, node: Node) -> None:
             ".map((one) => `${one.tagName} ${one.className} ${one.innerText.slice(0, 40)}`)"
         )
         assert cut == [], place
+
+
+def test_deleting_the_sqs_group_warns_about_its_queues(browser: Browser, node: Node) -> None:
+    node.produce("mail", {"value": "x", "partition": 0})
+    node.call("POST", "/broker/commit", {"topic": "mail", "group": "sqs", "partition": 0, "offset": 0})
+    sign_in(browser, node)
+    go(browser, "#/groups/sqs")
+    browser.click("button", "Delete group")
+    browser.see("Every SQS queue belongs to this group")
+
+
+def test_event_source_learns_where_to_resume_before_the_first_record(browser: Browser, node: Node) -> None:
+    node.produce("quiet", *[{"value": "old", "partition": 0}] * 3)
+    url = node.call("POST", "/tickets", {"url": "/broker/topics/quiet/0/records?from=latest"})["url"]
+    sign_in(browser, node)
+    browser.evaluate(
+        f"window.source = new EventSource({json.dumps(url)});"
+        "source.addEventListener('end', (event) => { window.ended = event; source.close(); })"
+    )
+    browser.until("source.readyState === EventSource.OPEN")
+    node.call("DELETE", "/broker/topics/quiet")
+    assert browser.until("window.ended && [ended.lastEventId]") == ["2"]

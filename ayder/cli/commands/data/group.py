@@ -72,9 +72,12 @@ def _seek(options: Options) -> int:
 
 def _remove(options: Options) -> int:
     response = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
-    report_result(
-        options, response, f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
-    )
+    sentence = f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
+    if queues := response.get("queues"):  # release 0.2.0 does not report them
+        sentence += f", with {amount(queues)} {'queue' if queues == 1 else 'queues'}"
+        if options.group == "sqs":
+            sentence += "; every SQS queue belongs to this group, so all of them are gone, but their topics and records remain"
+    report_result(options, response, sentence)
     return DONE if response["deleted"] else REFUSED
 
 
@@ -104,5 +107,5 @@ ACTIONS = {
     "ls": Action("list consumer groups", _list, _list_flags),
     "show": Action("show a group's offsets and lag", _show, _group),
     "seek": Action("move a group to another position in a topic", _seek, _seek_flags),
-    "rm": Action("delete a group and its offsets", _remove, _group),
+    "rm": Action("delete a group, its offsets and its queues", _remove, _group),
 }

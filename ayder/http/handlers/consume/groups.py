@@ -249,7 +249,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
         in_memory = context.rocket.committed().committed.get(group, {})
         context.rocket.commit(tuple(removal(group, in_memory)))
         log_index = await remove_groups(context.broker, [group])
-        return json_response({"ok": True, "group": group, "deleted": is_known, "batch_id": log_index})
+        return json_response({"ok": True, "group": group, "deleted": is_known, "queues": len(queues), "batch_id": log_index})
 
     return Work(run)
 
