@@ -73,6 +73,9 @@ _PRODUCE_ERRORS: Final = (
     _E.SCHEMA_NOT_FOUND,
     _E.PAYLOAD_TOO_LARGE,
 )
+_START_EVENT: Final = query(
+    "start_event", text("Event streams only. 1: send a relative start position as a `start` event", choices=("0", "1"))
+)
 _READ_QUERY: Final = (
     query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
     query("from", text("Start position: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")),
@@ -84,6 +87,7 @@ _READ_QUERY: Final = (
     query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
     query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
     KEY_FILTER,
+    _START_EVENT,
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
 _READ: Final = OperationSpec(
@@ -155,7 +159,10 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
         parameters=(
             *_PRODUCE_QUERY, query("key", text("The key of every record that has none of its own")),
-            query("format", text("csv: the body is a CSV file, and each row becomes a record")),
+            query("format", text(
+                "csv: the body is a CSV file, and each row becomes a record. records: each line is an object with a record's "
+                "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson"
+            )),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
             query("key_field", text("JSON field or CSV column that holds each record's key")),
         ),
@@ -315,7 +322,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("raw_key", text("1: treat a trailing /meta as part of the key", choices=("0", "1"))), _CONSISTENCY,
             query("watch", text("1: watch this key for changes, as `GET /kv/{ns}` does for a prefix", choices=("0", "1"))),
             query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
-            query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)),
+            query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)), _START_EVENT,
             header("If-None-Match", text("A version in quotes. The response is 304 if the key still has this version")),
         ),
         errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
@@ -331,7 +338,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("watch", text("1: watch for changes instead of listing keys", choices=("0", "1"))),
             query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
             query("wait_ms", integer("Maximum time to wait for the first change", minimum=0)),
-            header("Last-Event-ID", text("Event streams only: resume after this revision")),
+            header("Last-Event-ID", text("Event streams only: resume after this revision")), _START_EVENT,
         ),
         errors=(_E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED),
     ),

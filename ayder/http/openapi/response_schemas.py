@@ -55,6 +55,11 @@ _KV_DURABLE: Final = {
     "synced": nullable(boolean()), "batch_id": _BATCH_ID,
 }  # fmt: skip
 _EXPIRES: Final = integer("Expiry time, as log time in Unix milliseconds; absent if the key never expires")
+_WATCHED: Final = {
+    "changes": array(reference("KeyChange")),
+    "next_since": _REVISION,
+    "truncated": boolean("With `watch=1`: whether more changes are available now"),
+}
 _KEY_FIELDS: Final = {
     "key": text("The key, if it is valid UTF-8"),
     "key_b64": text("The key in base64, if it is not valid UTF-8"),
@@ -255,7 +260,10 @@ RESPONSES: Final[dict[str, Schema]] = {
         **OK, "group": text(), "topic": text(), "batch_id": integer(),
         "partitions": array(fields({"partition": integer(minimum=0), "next_offset": _OFFSET})),
     }),
-    "GroupDeleted": fields({**OK, "group": text(), "deleted": boolean(), "batch_id": integer()}),
+    "GroupDeleted": fields(
+        {**OK, "group": text(), "deleted": boolean(), "batch_id": integer()},
+        {"queues": integer("Number of queues that were deleted with the group", minimum=0)},
+    ),
     "Group": fields({**OK, "group": text(), "lag": integer(minimum=0), "partitions": array(fields(_GROUP_PARTITION))}),
     "Received": fields({
         "messages": array(fields(
@@ -372,9 +380,10 @@ RESPONSES: Final[dict[str, Schema]] = {
     "KeyDeleted": fields({**OK, "deleted": boolean("False if the key did not exist"), **_KV_DURABLE},
                           {"revision": _REVISION, **_RETRIED, **_RECEIPT_EXTRAS}),
     "KeyValue": fields(
-        {"cas": _CAS},
-        {"value": text("Base64"), "ttl_ms": integer("With /meta: remaining time to live; 0 if the key never expires", minimum=0),
-         "as_of_index": integer("With `consistency=local`")},
+        {},
+        {"cas": _CAS, "value": text("Base64"), "as_of_index": integer("With `consistency=local`"),
+         "ttl_ms": integer("With /meta: remaining time to live; 0 if the key never expires", minimum=0),
+         **OK, "count": integer(minimum=0), "revision": _REVISION, **_WATCHED},
     ),
     "NamespaceList": fields({**OK, "namespaces": array(text()), "next_after": _NEXT_AFTER}),
     "KeyList": fields(
@@ -387,8 +396,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             "next_after_b64": text("Replaces `next_after` if that key is not UTF-8; pass it as `after_b64`"),
             "log_time_ms": integer("Current log time, which determines expiry, in Unix milliseconds"),
             "as_of_index": integer("With `consistency=local`"),
-            "changes": array(reference("KeyChange")), "next_since": _REVISION,
-            "truncated": boolean("With `watch=1`: whether more changes are available now"),
+            **_WATCHED,
         },
     ),
     "KeyChange": fields(

@@ -153,6 +153,7 @@ async def test_responses_match_their_schemas() -> None:
         ("DELETE", "/kv/{ns}/{key}", "/kv/app/a/b", b""),
         ("DELETE", "/kv/{ns}/{key}", "/kv/app/a/b", b""),
         ("GET", "/kv/{ns}", "/kv/app?watch=1&since=0", b""),
+        ("GET", "/kv/{ns}/{key}", "/kv/app/a/b?watch=1&since=0", b""),
         ("GET", "/health", "/health", b""),
         ("GET", "/ready", "/ready", b""),
         ("GET", "/admin/checkup", "/admin/checkup", b""),

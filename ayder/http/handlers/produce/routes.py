@@ -125,10 +125,11 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
             parameter="body",
         )
     key_field = Query(request.query).text("key_field") if b"key_field=" in request.query else ""
-    if b"format=" in request.query and (query := Query(request.query)).text("format").lower() == "csv":
-        decimals = cast("Decimals | None", query.text("decimal", choices=DECIMALS) or None)
+    body_format = Query(request.query).text("format").lower() if b"format=" in request.query else ""
+    if body_format == "csv":
+        decimals = cast("Decimals | None", Query(request.query).text("decimal", choices=DECIMALS) or None)
         return Work(partial(_produce_csv, context, request, head, decimals, key_field))
-    if content_type != _TYPED_RECORDS:
+    if content_type != _TYPED_RECORDS and body_format != "records":
         split = partial(split_lines, request.body, topics.max_batch_records, content_type)
         if key_field:
             return Work(partial(_produce_keyed, context, request, head, split, key_field))

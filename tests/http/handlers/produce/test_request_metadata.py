@@ -69,3 +69,13 @@ async def test_repeated_headers_cannot_multiply_a_small_request(line, content_ty
         headers = {b"ayder-header-big": b"x" * 4000, b"content-type": content_type}
         await client.call("POST", BATCH, line * 5000, headers=headers, ok=413)
         assert (await client.get("/broker/topics"))["topics"] == []
+
+
+async def test_a_client_that_cannot_set_the_content_type_selects_typed_records_in_the_url():
+    async with running() as client:
+        generic = {b"content-type": b"application/octet-stream"}
+        await client.call(
+            "POST", f"{BATCH}?format=records", b'{"value":"v","key":"k","headers":{"a":"b"}}', headers=generic, ok=200
+        )
+        await client.call("POST", f"{BATCH}?format=records", b"not a record", headers=generic, ok=400)
+        assert await stored(client) == [("k", "v", {"a": "b"})]
