@@ -1,6 +1,7 @@
 """Response order, pipelining, streams, handler tasks and disconnects, on an in-memory connection."""
 
 import itertools
+import socket
 
 import h11
 import pytest
@@ -77,6 +78,30 @@ def test_responses_keep_request_order_and_are_coalesced() -> None:
     client.server.run_due()
     assert bodies(client) == [b"0", b"1", b"2", b"3", b"4"]
     assert len(client.transport.sends) == 1
+
+
+async def test_pipelined_responses_are_sent_before_the_iteration_ends() -> None:
+    """The log writer then waits for the next requests, which cannot come from a client that has no response yet."""
+    client, sent = Client.open(), []
+    client.send(request("/later", "POST", b"x") * 2)
+    poller, ended = client.server.poller, trio.Event()
+    poller.iteration_ended = lambda: (sent.append(bodies(client)), ended.set())
+    ours, theirs = socket.socketpair()
+
+    def commit() -> None:
+        poller.forget(ours.fileno())
+        for deferred in client.application.deferred:
+            deferred.resolve(Response(200, b"done"))
+        poller.end_iteration()
+
+    with ours, theirs:
+        poller.watch(ours.fileno(), commit)
+        theirs.send(b"x")
+        async with trio.open_nursery() as nursery:
+            await nursery.start(client.server.run)
+            await ended.wait()
+            nursery.cancel_scope.cancel()
+    assert sent[0] == [b"done", b"done"]
 
 
 @given(st.permutations(range(8)), st.lists(st.integers(0, 400), max_size=6), st.data())
