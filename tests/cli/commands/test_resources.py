@@ -47,6 +47,14 @@ def test_groups(cli: Cli) -> None:
     assert (absent.code, absent.err) == (1, "ayder: group g2 does not exist\n")
 
 
+def test_removing_a_group_reports_its_queues(cli: Cli) -> None:
+    cli("topic", "new", "n2q")
+    for group in ("g2q", "sqs"):
+        assert cli("queue", "set", "n2q", group).code == 0
+    assert cli("group", "rm", "g2q").err == "ayder: g2q deleted, with 1 queue\n"
+    assert "every SQS queue" in cli("group", "rm", "sqs").err
+
+
 def test_kv_values_round_trip_byte_for_byte(cli: Cli) -> None:
     value = b"\x00\xff\n"
     assert cli("kv", "put", "n3/a/b c", stdin=value).code == 0
@@ -189,7 +197,7 @@ def test_api_sends_any_request(cli: Cli) -> None:
 
 def test_status_and_top(cli: Cli) -> None:
     cli("produce", "top1", "x")
-    said = cli("status")
+    said = cli("status", "--ready")  # Other tests can leave warnings on the shared node.
     assert said.code == 0 and said.lines[1].split()[2:4] == ["leader", "ready"]
     assert cli("status", "-s", "127.0.0.1:1", "--timeout", "100ms").code == 4
     found = cli("top", "-n", "1", "-i", "100ms", "-o", "json", "-t", "1000").documents
