@@ -312,6 +312,8 @@ class LogCleaner:
         """Write checkpoints until the two newest are past ``_wanted_index``, or the next lacks a log entry or disk space."""
         try:
             while self._covered_index < self._wanted_index and await self._has_open_entry():
+                # A segment is collected as a whole, and entries may have joined it before it was rolled.
+                self._wanted_index = max(self._wanted_index, self._end_of(self._wanted_index))
                 await self.seal_until(self._store.last_index)
         except StorageFull as full:
             logger.warning(

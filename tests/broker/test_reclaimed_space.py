@@ -117,3 +117,22 @@ async def test_a_follower_waiting_to_reclaim_space_soon_accepts_entries_again(
         cleaner._wanted_index = cleaner._covered_index + 1
         with trio.fail_after(30):
             await cleaner.reclaim()
+
+
+async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_reclamation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
+    async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
+        leader = cluster.leader
+        cleaner, seal_until = leader.node.cleaner, leader.node.cleaner.seal_until
+
+        async def append_then_seal(target: int) -> None:
+            assert await cleaner.append_entry()
+            await seal_until(target)
+
+        await fill(leader)
+        await delete_records(leader)
+        monkeypatch.setattr(cleaner, "seal_until", append_then_seal)
+        await cleaner.reclaim()
+        assert log_bytes(leader) < 3 * RECORD_BYTES
