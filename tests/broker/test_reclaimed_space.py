@@ -136,3 +136,16 @@ async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_recla
         monkeypatch.setattr(cleaner, "seal_until", append_then_seal)
         await cleaner.reclaim()
         assert log_bytes(leader) < 3 * RECORD_BYTES
+
+
+async def test_a_backup_right_after_a_deletion_does_not_prevent_reclamation(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The backup seals the segment, whose index then no longer lists the deleted records."""
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
+    async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
+        await fill(client)
+        await delete_records(client)
+        await client.node.cleaner.seal_until(client.node.broker.applied_index)
+        await client.post("/admin/sealed/gc", {})
+        assert log_bytes(client) < 3 * RECORD_BYTES
