@@ -171,6 +171,25 @@ def test_lines_that_are_json_only_together_are_rejected():
     assert inference.decode_lines(b'{"n":\n1}\n{"n":1}{"n":1}', 3) is None
 
 
+@pytest.mark.parametrize("needed", [{"n"}, {"n", "late"}])
+def test_only_the_needed_fields_are_converted(needed):
+    inference = TypeInference({"struct": {"n": "int64", "other": "timestamp"}}, needed)
+    assert not inference.has_timestamps
+    assert inference.decode([b'{"n":1,"other":[{}]}']) is not None
+    assert inference.decode([b'{"n":0.5}']) is None
+    assert (inference.decode([b'{"n":1,"LATE":1}']) is None) == ("late" in needed)
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_a_syntax_error_in_an_unused_field_is_reported(ayder):
+    others = [b"1", b"2", b'"x"', b"[]", b"[1,]", b"01", b'"\xff"', b"{}"]
+    ayder.topic("sql_unused").send_batch([Message(b'{"n":1,"other":%s}' % one, "key") for one in others], partition=0)
+    for query in ("select sum(n) from sql_unused", "select sum(n) as total from sql_unused order by total"):
+        with pytest.raises(Invalid, match="3 undecodable records"):
+            ayder.sql(query)
+        assert rows(ayder, query, skip_undecodable=True) == [(5,)]
+
+
 def test_statements_other_than_select_and_errors(ayder):
     ayder.topic("sql_kinds").send_batch([{"k": "a", "n": 1}, {"k": "b", "n": 2}])
     ayder.topic("sql_empty").create()

@@ -58,7 +58,8 @@ class TypeInference:
     def __init__(self, declared: ValueType | None = None, needed: Collection[str] | None = None) -> None:
         """Start from the type of the topic's schema, if it has one.
 
-        ``needed`` are the lower-case names of the fields whose types matter, or ``None`` if all do.
+        ``needed`` are the lower-case names of the fields whose types matter, or ``None`` if all do. Other fields may be missing
+        from ``type``, or have a type that is too narrow.
         """
         self._needed = needed
         self.type: ValueType = declared if isinstance(declared, dict) and "struct" in declared else {"struct": {}}
@@ -70,13 +71,18 @@ class TypeInference:
         return {name: (f"f{at}", kind) for at, (name, kind) in enumerate(fields.items()) if name.lower() in (self._needed or ())}
 
     def _compile(self) -> None:
-        self._decoder = msgspec.json.Decoder(_decoded_as(self.type))
-        self._lines_decoder = self._decoder
-        fields = self.needed_fields()
-        if self._needed is not None and set(self._needed) == set(map(str.lower, fields)) and all(map(_is_supported, fields)):
-            # No needed field can still appear, so the others can be skipped.
-            self._lines_decoder = msgspec.json.Decoder(_struct(fields, is_complete=False))
-        self.has_timestamps = "timestamp'" in repr(self.type)
+        """Build a decoder that converts only the needed fields. It checks the syntax of the others, but not their types."""
+        if self._needed is None or not (isinstance(self.type, dict) and "struct" in self.type):
+            kind, checked = _decoded_as(self.type), repr(self.type)
+        else:
+            fields = self.needed_fields()
+            checked = repr(fields.values())
+            if set(self._needed) == set(map(str.lower, fields)) and all(map(_is_supported, fields)):
+                kind = _struct(fields, is_complete=False)  # no needed field can still appear
+            else:
+                kind = _struct({name: (f"f{at}", "json") for at, name in enumerate(self.type["struct"])} | fields)
+        self._decoder = msgspec.json.Decoder(kind)
+        self.has_timestamps = "timestamp'" in checked
 
     def decode(self, values: Sequence[bytes]) -> list[Any] | None:
         """Return the values as structs, or ``None`` unless they all fit the current type."""
@@ -91,7 +97,7 @@ class TypeInference:
         if lines.count(b"}\n{") != count - 1:
             return None
         try:
-            decoded = self._lines_decoder.decode_lines(lines)
+            decoded = self._decoder.decode_lines(lines)
         except _REJECTED:
             return None
         return decoded if len(decoded) == count else None
@@ -193,11 +199,12 @@ def _decoded_as(kind: ValueType) -> Any:
     if container != "struct":
         item = _nullable(inner)
         return list[item] if container == "list" else dict[str, item]  # type: ignore[valid-type]
-    return _struct({name: (f"f{at}", field) for at, (name, field) in enumerate(inner.items()) if _is_supported(name)})
+    return _struct({name: (f"f{at}", field) for at, (name, field) in enumerate(inner.items())})
 
 
 def _struct(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
     """Define a struct from each field's attribute and type. A complete one rejects all other fields."""
+    fields = {name: field for name, field in fields.items() if _is_supported(name)}
     names = {attribute: name for name, (attribute, _) in fields.items()}
     types = [(attribute, _nullable(kind), None) for attribute, kind in fields.values()]
     return msgspec.defstruct("Value", types, rename=names, forbid_unknown_fields=is_complete, gc=False)
