@@ -25,9 +25,13 @@ class PartitionReader:
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
         """Read a chunk starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
         limit = max(1, min(max_records, self._end_offset - offset))
-        page = self._fetcher.from_memory(self._partition, offset, limit, max_bytes)
+        fetcher, partition = self._fetcher, self._partition
+        page = fetcher.from_memory(partition, offset, limit, max_bytes)
+        if page is None and (cached := fetcher.run_in_memory(partition, offset)) is not None:
+            # Finish the cached run first, because a disk read that starts inside it would read all of it again.
+            page = fetcher.from_memory(partition, offset, min(limit, cached.end_offset - offset), max_bytes)
         if page is None:
-            page = await self._fetcher.fetch(self._partition, offset, limit, max_bytes)
+            page = await fetcher.fetch(partition, offset, limit, max_bytes)
         return chunk_of(page, self._end_offset, with_keys=self._with_keys)
 
 
