@@ -68,7 +68,15 @@ def column_getter(path: str, rules: Rules = NEWEST) -> Callable[[list[Any]], lis
     parts, get = segments(path), getter(path, rules)
     if len(parts) > 1:
         return lambda records: list(map(get, records))
-    return lambda records: list(map(dict.get, records, repeat(parts[0]), repeat(MISSING)))
+    get_present = operator.itemgetter(parts[0])
+
+    def get_column(records: list[Any]) -> list[Any]:
+        try:
+            return list(map(get_present, records))
+        except KeyError:
+            return list(map(dict.get, records, repeat(parts[0]), repeat(MISSING)))
+
+    return get_column
 
 
 def _getter(parts: Sequence[str], rules: Rules) -> Getter:

@@ -17,7 +17,6 @@ from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from itertools import chain
-from operator import attrgetter, itemgetter
 from typing import Any, Final
 
 import attrs
@@ -25,15 +24,15 @@ from msgspec import Struct
 
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
 from ayder.streams.event_time import assigner, is_closed
-from ayder.streams.expressions import Getter, column_getter, getter
+from ayder.streams.expressions import Getter, getter
 from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values, large_table
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 
-__all__ = ["Group", "Grouping", "group_key", "release_group"]
+__all__ = ["ACCUMULATOR_BYTES", "GROUP_BYTES", "Group", "Grouping", "group_key", "release_group"]
 
-_GROUP_BYTES: Final = 400
-_ACCUMULATOR_BYTES: Final = 120
+GROUP_BYTES: Final = 400
+ACCUMULATOR_BYTES: Final = 120
 _FREED_AT_ONCE: Final = 500
 _SHOW_VALUES: Final = frozenset({"min", "max", "first", "last"})
 """Measures whose result is a value from a record, and can therefore be long."""
@@ -78,7 +77,6 @@ class _Input:
     """A field that one or more measures read. ``count`` without a field has a dummy input."""
 
     get: Getter
-    get_column: Callable[[list[Any]], list[Any]]
     indexes: list[int]
     """Indexes of the measures that read the field."""
     numeric: str | None
@@ -92,8 +90,7 @@ def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
     found = []
     for field, indexes in by_field.items():
         numeric = any(measures[index].op in TAKE_NUMBERS for index in indexes)
-        get, get_column = (_no_field, list) if field is None else (getter(field, rules), column_getter(field, rules))
-        found.append(_Input(get, get_column, indexes, field if numeric else None))
+        found.append(_Input(_no_field if field is None else getter(field, rules), indexes, field if numeric else None))
     return found
 
 
@@ -121,7 +118,6 @@ class Grouping:
         self._makers = [factory(measure) for measure in self._measures]
         self._inputs = _inputs(self._measures, rules)
         self._keys = group_keys(aggregate.group_by, rules)
-        self._single_key = column_getter(aggregate.group_by[0], rules) if len(aggregate.group_by) == 1 else None
         self.on_no_number: Callable[[str, Any], None] | None = None
         """Called with the field and its value when a numeric measure skips a non-numeric value."""
         self._arrivals = 0
@@ -182,42 +178,6 @@ class Grouping:
             self.memory_bytes += grown
         return True
 
-    def feed_many(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
-        """Add records as ``feed`` would, but faster. The query must have no window, and must not track changes.
-
-        ``on_no_number`` replaces the attribute of that name, and also receives the index of the record.
-        """
-        assert isinstance(self._windows, _Unwindowed) and not self.tracks_changes
-        if not records:
-            return
-        if self._single_key is None:
-            groups = [self._windows.groups_for(key, values, 0, None)[0] for key, values in map(self._keys, records)]
-        else:
-            groups = self.groups_of_values(self._single_key(records))
-        for group in groups:
-            group.count += 1
-        # With many groups, cache misses dominate. The CPU overlaps them in the tight loops of ``map``, but not in bytecode.
-        of_groups = list(map(attrgetter("accumulators"), groups))
-        arrivals = range(self._arrivals + 1, self._arrivals + 1 + len(records))
-        for one in self._inputs:
-            column = one.get_column(records)
-            if one.numeric is not None and not set(map(type, column)).issubset(_NUMBERS):
-                for at, value in enumerate(column):
-                    if number_of(value) is None:
-                        on_no_number(at, one.numeric, value)
-            for index in one.indexes:
-                accumulators = list(map(itemgetter(index), of_groups))
-                grown = sum(map(type(accumulators[0]).add, accumulators, column, times, arrivals))
-                self.memory_bytes += grown
-                if index in self._showing:
-                    self.shown_bytes += grown
-        self._arrivals += len(records)
-
-    def groups_of_values(self, values: list[Any]) -> list[Group]:
-        """Return the group for each value of the only key field, opening it if necessary. The query must have no window."""
-        assert isinstance(self._windows, _Unwindowed)
-        return self._windows.groups_of_values(values)
-
     def advance_watermark(self, watermark_ms: int, *, at_most: int | None = None) -> list[Group]:
         """Remove and return the groups whose windows are closed at this watermark, ordered by window end.
 
@@ -243,7 +203,7 @@ class Grouping:
     def open_group(self, values: tuple[Any, ...], start_ms: int | None, end_ms: int | None) -> Group:
         """Create a group and account for its memory. The caller stores it in a table."""
         self.groups += 1
-        self.memory_bytes += _GROUP_BYTES + len(self._measures) * _ACCUMULATOR_BYTES
+        self.memory_bytes += GROUP_BYTES + len(self._measures) * ACCUMULATOR_BYTES
         long_bytes = sum(map(held_bytes, values))
         self.memory_bytes += long_bytes
         self.shown_bytes += 2 * long_bytes  # shown in both ``key`` and ``group``
@@ -290,16 +250,6 @@ class _Unwindowed:
         if group is None:
             group = self._groups[key] = self._grouping.open_group(values, None, None)
         return (group,)
-
-    def groups_of_values(self, values: list[Any]) -> list[Group]:
-        """Return the group for each value of a single key field."""
-        keys = values if set(map(type, values)) <= {str, int} else list(map(group_key, values))
-        groups: list[Any] = list(map(self._groups.get, keys))
-        if not all(groups):
-            for at, group in enumerate(groups):
-                if group is None:
-                    (groups[at],) = self.groups_for(keys[at], (values[at],), 0, None)
-        return groups
 
     def reinsert(self, key: Key, group: Group) -> None:
         self._groups[key] = group

@@ -22,7 +22,7 @@ __all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "SCAN_MEMORY_BYTES", "Batc
 MEMORY_BYTES: Final = 64 << 20
 """Approximate memory limit of one operator, in bytes."""
 SCAN_MEMORY_BYTES: Final = 256 << 20
-"""The limit for an aggregate over a whole topic. It allows about 400,000 groups."""
+"""The limit for an aggregate over a whole topic. It allows about 500,000 groups."""
 
 
 class _ErasedValue(bytes):

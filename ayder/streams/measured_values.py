@@ -24,6 +24,8 @@ def number_of(value: Any) -> int | Decimal | None:
     """Return a value as a number for sums and percentiles, or ``None`` if it is not numeric."""
     if type(value) is int:
         return value
+    if type(value) is Decimal:
+        return None if value.is_nan() else value
     if type(value) is bool:
         return None
     found = comparable(value)

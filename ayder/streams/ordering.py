@@ -18,7 +18,7 @@ from ayder.streams.grouping import Group
 from ayder.streams.json_rows import group_key_parts
 from ayder.streams.spec import Aggregate
 
-__all__ = ["Sorter", "column_getters", "sort_key"]
+__all__ = ["Sorter", "column_getters", "count_of", "sort_key"]
 
 _RUN_ENTRIES: Final = 1000
 """Number of entries that are sorted or freed in one step."""
@@ -46,7 +46,7 @@ def column_getters(aggregate: Aggregate) -> dict[str, int | Callable[[Group], An
     keys = field_names(aggregate.group_by)
     found: dict[str, int | Callable[[Group], Any]] = {
         "key": lambda group: "|".join(group_key_parts(keys, group)),
-        "count": lambda group: group.count,
+        "count": count_of,
         "window": lambda group: group.start_ms,
     }
     for at, (measure, name) in enumerate(zip(aggregate.measures, measure_names(aggregate.measures), strict=True)):
@@ -54,6 +54,11 @@ def column_getters(aggregate: Aggregate) -> dict[str, int | Callable[[Group], An
     for at, path in enumerate(aggregate.group_by):
         found[path.replace("\\.", ".")] = found[path] = _key_field(at)
     return found
+
+
+def count_of(group: Group) -> int:
+    """Read the ``count`` column."""
+    return group.count
 
 
 def _key_field(at: int) -> Callable[[Group], Any]:

@@ -7,8 +7,8 @@ batch in an aggregate over a whole topic.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator, Mapping
-from itertools import chain, islice
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import chain, compress, islice
 from typing import Any, Final
 
 from ayder.formats.lenient_json import readable
@@ -17,6 +17,7 @@ from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.aggregates import TAKE_NUMBERS, Percentile
 from ayder.streams.batch_decoder import BatchDecoder
+from ayder.streams.columnar_groups import ColumnarGroups
 from ayder.streams.elements import elements_of
 from ayder.streams.event_time import EARLY_1970, Watermark, time_of
 from ayder.streams.expressions import comparisons_in, getter, predicate, projection
@@ -28,7 +29,6 @@ from ayder.streams.omissions import Omissions
 from ayder.streams.ordering import Sorter, column_getters, sort_key
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
-from ayder.streams.running_totals import RunningTotals, can_total
 from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
 from ayder.streams.unseen_fields import UnseenFields
 
@@ -78,7 +78,10 @@ class QueryMachine:
         self._max_rows = request.transform.emit_rows
         aggregate, window = request.aggregate, request.window
         self._row_limit = row_limit
-        self._grouping = Grouping(aggregate, window) if request.is_grouped else None
+        self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
+        self._estimates_size = _estimates_size(request, self._group_bytes)
+        self._columnar = ColumnarGroups(aggregate) if self._can_batch() else None
+        self._grouping = Grouping(aggregate, window) if request.is_grouped and self._columnar is None else None
         self._elements = elements_of(aggregate, window, NEWEST)
         self._time_of = None
         if window is not None and window.time_field is not None:
@@ -102,15 +105,12 @@ class QueryMachine:
         """The lowest such time, except for that of the current batch's partition."""
         self._closed: list[Group] = []
         """Groups of closed windows."""
-        self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
         self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
-        self._estimates_size = _estimates_size(request, self._group_bytes)
         self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if request.is_whole_topic else ())
         self.unseen_in_groups = UnseenFields(paths_of(aggregate))
         self.unseen_in_rows = UnseenFields(fields if fields and self._max_rows else ())
         self._sorter = Sorter(aggregate.limit)
-        self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._can_batch() else None
-        self._totals = RunningTotals(aggregate, self._grouping) if self._grouping and can_total(aggregate) else None
+        self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._columnar is not None else None
 
     def _can_batch(self) -> bool:
         request, aggregate = self._request, self._request.aggregate
@@ -141,11 +141,15 @@ class QueryMachine:
     @property
     def groups(self) -> int:
         """Number of groups, before ``aggregate.limit`` is applied."""
-        return len(self._closed) + (self._grouping.groups if self._grouping is not None else 0)
+        table = self._columnar or self._grouping
+        return len(self._closed) + (table.groups if table is not None else 0)
 
     def feed(self, batch: Batch) -> int:
         if self._row_limit is not None and self.rows.count >= self._row_limit:
             self.stopped_by = "emit_rows"
+            return 0
+        if self._columnar is not None and self._columnar.memory_bytes > self.memory_limit:
+            self.stopped_by = "memory"
             return 0
         if self._batch_decoder is not None and self.first_object is not None:  # warnings need all fields of one record
             records = self._batch_decoder.decode(batch.values)
@@ -161,34 +165,36 @@ class QueryMachine:
 
     def _feed_decoded(self, batch: Batch, records: list[Any]) -> bool:
         """Aggregate a whole batch. Return false, having consumed nothing, if it must be fed one record at a time."""
-        grouping, accepts, times = self._grouping, self._accepts, batch.times
-        assert grouping is not None
-        if grouping.memory_bytes > self.memory_limit:
-            return False
-        indexes: range | list[int] = range(len(records))
-        if accepts is not None:
+        indexes: Sequence[int] = range(len(records))
+        if self._accepts is not None:
             try:
-                indexes = [at for at, found in enumerate(records) if accepts(found)]
+                accepted = list(map(self._accepts, records))
             except Undecodable:
                 return False
             self.unseen_in_filter.observe(records)
-            records, times = [records[at] for at in indexes], [times[at] for at in indexes]
+            indexes, records = list(compress(indexes, accepted)), list(compress(records, accepted))
+        self._add_to_columns(batch, indexes, records)
+        self.scanned += len(batch.values)
+        self.matched += len(records)
+        return True
+
+    def _add_to_columns(self, batch: Batch, indexes: Sequence[int], records: list[Any]) -> None:
+        """Aggregate the matching records, which are at these indexes of the batch."""
 
         def leave_out(at: int, field: str, value: Any) -> None:
             self.without_number[field].add_value(batch.partition, batch.first_offset + indexes[at], field, value)
 
+        assert self._columnar is not None
         self.unseen_in_groups.observe(records)
-        if self._totals is None or not self._totals.add(records):
-            grouping.feed_many(records, times, leave_out)
-        self.scanned += len(batch.values)
-        self.matched += len(records)
-        return True
+        times = batch.times if len(indexes) == len(batch.times) else [batch.times[at] for at in indexes]
+        self._columnar.add(records, times, leave_out)
 
     def _feed_each(self, batch: Batch) -> int:
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
         slice_ended, group_bytes, elements = batch.slice_ended, self._group_bytes, self._elements
         bytes_left = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
         taken, estimates_size, memory_limit = 0, self._estimates_size, self.memory_limit
+        for_columns: dict[int, Any] = {}
         for index, value in enumerate(batch.values):
             if grouping is not None:
                 if grouping.memory_bytes > memory_limit:
@@ -227,9 +233,13 @@ class QueryMachine:
                     self._place = (batch.partition, batch.first_offset + index)
                     for one in grouped:
                         self._group(grouping, one, batch.times[index])
+                elif self._columnar is not None:
+                    for_columns[index] = found
             taken += 1
             if slice_ended():
                 break
+        if for_columns:
+            self._add_to_columns(batch, list(for_columns), list(for_columns.values()))
         self.scanned += taken
         self._take_closed()
         return taken
@@ -298,19 +308,18 @@ class QueryMachine:
         """
         while self._take_closed():
             yield
-        if self._grouping is None:
+        table = self._columnar or self._grouping
+        if table is None:
             return
-        if self._totals is not None:
-            yield from self._totals.flush()
         aggregate, window = self._request.aggregate, self._request.window
         names, keys = measure_names(aggregate.measures), field_names(aggregate.group_by)
-        groups: Iterator[Group] = chain(self._closed, self._grouping.finish())
+        groups: Iterator[Group | None] = chain(self._closed, table.finish())
         if not self.groups and not keys and (window is None or window.type == "all"):
-            groups = iter([self._grouping.open_group((), None, None)])  # as in SQL, the count of nothing is 0
+            groups = iter([Grouping(aggregate, None).open_group((), None, None)])  # as in SQL, the count of nothing is 0
         if aggregate.order_by:
             yield from self._sort(groups)
             groups = self._sorter.groups()
-        for group in islice(groups, aggregate.limit):
+        for group in islice(filter(None, groups), aggregate.limit):
             results = []
             for one in group.accumulators:
                 result = (yield from one.compute()) if isinstance(one, Percentile) else one.result()
@@ -324,10 +333,13 @@ class QueryMachine:
                 )
             yield
 
-    def _sort(self, groups: Iterable[Group]) -> Iterator[None]:
+    def _sort(self, groups: Iterable[Group | None]) -> Iterator[None]:
         getters = column_getters(self._request.aggregate)
         columns = [(getters[one.column], one.descending) for one in self._request.aggregate.order_by]
         for group in groups:
+            if group is None:  # skipped, because it cannot be within the limit
+                yield
+                continue
             key: list[Any] = []
             for column, descending in columns:
                 if isinstance(column, int):
@@ -342,8 +354,8 @@ class QueryMachine:
     def release(self) -> Iterator[None]:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         yield from self._sorter.release()
-        if self._totals is not None:
-            yield from self._totals.release()
+        if self._columnar is not None:
+            yield from self._columnar.release()
         while self._closed:
             yield from release_group(self._closed.pop())
         if self._grouping is not None:

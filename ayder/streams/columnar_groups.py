@@ -1,0 +1,286 @@
+"""The groups of an aggregate without a window, stored compactly and updated one batch of records at a time.
+
+With many groups, the time per record is dominated by cache misses, of which there is one for each object between a key and its
+totals. Here a key maps to a row number, and a row's count and integer totals are adjacent in one array. ``Group`` objects are
+created only for the result, and are the same as those that ``Grouping`` would produce.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from decimal import Decimal
+from itertools import chain, compress, islice, repeat
+from operator import itemgetter, not_
+from typing import Any, Final
+
+from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
+from ayder.streams.expressions import MISSING, column_getter
+from ayder.streams.group_keys import Key, group_key, large_table
+from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
+from ayder.streams.ordering import column_getters, count_of, sort_key
+from ayder.streams.spec import Aggregate, Measure
+
+__all__ = ["ColumnarGroups"]
+
+_MAX_INTEGER: Final = (1 << 63) - 1
+_FREED_AT_ONCE: Final = 500
+_MAX_PRESELECTED_LIMIT: Final = 500
+"""Largest ``limit`` for which rows that cannot be in the result are skipped before sorting."""
+_NULLS: Final = frozenset({type(None), type(MISSING)})
+
+
+def _add_to_sums(sums: memoryview, rows: Sequence[int], values: Sequence[int]) -> None:
+    for row, value in zip(rows, values, strict=True):
+        sums[row] += value
+
+
+def _add_to_minimums(minimums: memoryview, rows: Sequence[int], values: Sequence[int]) -> None:
+    for row, value in zip(rows, values, strict=True):
+        if value < minimums[row]:
+            minimums[row] = value
+
+
+def _add_to_maximums(maximums: memoryview, rows: Sequence[int], values: Sequence[int]) -> None:
+    for row, value in zip(rows, values, strict=True):
+        if value > maximums[row]:
+            maximums[row] = value
+
+
+_Update = Callable[[memoryview, Sequence[int], Sequence[int]], None]
+_INTEGER_OPS: Final[dict[str, tuple[_Update | None, int]]] = {
+    "sum": (_add_to_sums, 0),
+    "avg": (_add_to_sums, 0),
+    "min": (_add_to_minimums, _MAX_INTEGER),
+    "max": (_add_to_maximums, -_MAX_INTEGER),
+}
+"""The update function and the initial value of each measure whose state fits in one integer."""
+
+
+class _Cells:
+    """A table of 64-bit integers, stored row by row so that a row usually costs one cache miss. Column 0 counts records."""
+
+    def __init__(self) -> None:
+        self.rows = 0
+        self._cells = array("q")
+        self._new_row = array("q", (0,))
+
+    def add_column(self, initial: int) -> int:
+        """Add a column to the empty table and return its index."""
+        self._new_row.append(initial)
+        return len(self._new_row) - 1
+
+    def add_rows(self, number: int) -> None:
+        """Add rows. No view from ``column`` may exist."""
+        self.rows += number
+        self._cells += self._new_row * number
+
+    def column(self, index: int) -> memoryview:
+        """Return a writable view of a column."""
+        return memoryview(self._cells)[index :: len(self._new_row)]
+
+    def at(self, row: int, index: int) -> int:
+        """Return one cell."""
+        return self._cells[row * len(self._new_row) + index]
+
+    def counts(self) -> array[int]:
+        """Return a copy of column 0."""
+        return self._cells[:: len(self._new_row)]
+
+
+class _Column:
+    """One measure of all groups.
+
+    Values go to the cells until the first batch that they cannot hold, and to accumulators from then on. Every value in the cells
+    therefore precedes every value in the accumulators, which matters when ``min`` or ``max`` finds both ``7`` and ``7.0``.
+    """
+
+    def __init__(self, measure: Measure, cells: _Cells) -> None:
+        self._op = measure.op
+        self._make = accumulator_factory(measure)
+        self._update, initial = _INTEGER_OPS.get(measure.op, (None, 0))
+        self._cells = cells
+        self._index = 0 if self._update is None else cells.add_column(initial)
+        self._uses_cells = self._update is not None or measure.op == "count"
+        self._counts_in_cells = array("q")
+        """Number of records of each row when the measure stopped using the cells."""
+        self._nulls = array("q")
+        """Number of records of each row that had no value while the measure used the cells."""
+        self._max_sum = 0
+        """Upper bound on the magnitude of any sum."""
+        self._accumulators: list[Any] = []
+
+    def grow(self) -> None:
+        """Make room for all rows of the table."""
+        if self._uses_cells:
+            self._nulls += array("q", (0,)) * (self._cells.rows - len(self._nulls))
+        else:
+            self._accumulators += repeat(None, self._cells.rows - len(self._accumulators))
+
+    def add(self, rows: Sequence[int], values: list[Any], kinds: set[type], times: list[int], arrivals: range) -> int:
+        """Add values, whose types are ``kinds``, before their records are counted. Return the growth in bytes."""
+        if self._uses_cells:
+            if self._add_to_cells(rows, values, kinds):
+                return 0
+            self._uses_cells, self._counts_in_cells = False, self._cells.counts()
+            self.grow()
+        accumulators = self._accumulators
+        found = [accumulators[row] for row in rows]
+        for at in compress(range(len(rows)), map(not_, found)):
+            found[at] = accumulators[rows[at]] = accumulators[rows[at]] or self._make()
+        return sum(map(type(found[0]).add, found, values, times, arrivals))
+
+    def _add_to_cells(self, rows: Sequence[int], values: list[Any], kinds: set[type]) -> bool:
+        """Add all values, or return false and add none."""
+        if self._update is not None and not kinds - _NULLS <= {int}:
+            return False
+        null_rows = []
+        if kinds & _NULLS:
+            has_value = [value is not MISSING and value is not None for value in values]
+            null_rows = list(compress(rows, map(not_, has_value)))
+            rows, values = list(compress(rows, has_value)), list(compress(values, has_value))
+        if self._update is not None and values:
+            if self._update is _add_to_sums:
+                magnitude = self._max_sum = self._max_sum + sum(map(abs, values))
+            else:
+                magnitude = max(map(abs, values))
+            if magnitude > _MAX_INTEGER:
+                return False
+            self._update(self._cells.column(self._index), rows, values)
+        for row in null_rows:
+            self._nulls[row] += 1
+        return True
+
+    def accumulator(self, row: int) -> Accumulator:
+        """Return an accumulator with all values of a row."""
+        later: Accumulator | None = None if self._uses_cells else self._accumulators[row]
+        records = self._cells.at(row, 0) if self._uses_cells else self._counts_in_cells[row] if row < len(self._nulls) else 0
+        values = records and records - self._nulls[row]
+        if not values:
+            return later or self._make()
+        found, integer = self._make(), self._cells.at(row, self._index)
+        if self._op == "count":
+            found.load(values)
+        else:
+            found.load((values if self._update is _add_to_sums else integer, integer, None))
+        if later is not None:
+            found.merge(later)
+        return found
+
+    def release(self) -> Iterator[None]:
+        """Free the accumulators incrementally."""
+        while self._accumulators:
+            for one in self._accumulators[-_FREED_AT_ONCE:]:
+                if isinstance(one, Distinct | Percentile):
+                    yield from one.release()
+            del self._accumulators[-_FREED_AT_ONCE:]
+            yield
+
+
+class ColumnarGroups:
+    """A table with one row per group, in order of arrival."""
+
+    def __init__(self, aggregate: Aggregate) -> None:
+        self.memory_bytes = 0
+        """Upper estimate, which allows for a ``Group`` per row because sorting may need them all."""
+        self._aggregate = aggregate
+        self._key_getters = [column_getter(path) for path in aggregate.group_by]
+        self._getters = {one.field: column_getter(one.field) for one in aggregate.measures if one.field is not None}
+        self._numeric_fields = {one.field for one in aggregate.measures if one.op in TAKE_NUMBERS}
+        self._rows: dict[Key, int] = large_table()
+        self._cells = _Cells()
+        self._columns = [_Column(measure, self._cells) for measure in aggregate.measures]
+        self._arrivals = 0
+
+    @property
+    def groups(self) -> int:
+        """Number of groups."""
+        return self._cells.rows
+
+    def add(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
+        """Add records. ``on_no_number`` receives the record's index, the field and each value that a numeric measure skips."""
+        if not records:
+            return
+        rows = self._rows_of(records)
+        fields: dict[str | None, tuple[list[Any], set[type]]] = {None: ([], set())}
+        for field, get in self._getters.items():
+            values = get(records)
+            fields[field] = values, (kinds := set(map(type, values)))
+            if field in self._numeric_fields and not kinds <= {int, Decimal}:
+                for at, value in enumerate(values):
+                    if number_of(value) is None:
+                        on_no_number(at, field, value)
+        arrivals = range(self._arrivals + 1, self._arrivals + 1 + len(records))
+        self._arrivals += len(records)
+        for measure, column in zip(self._aggregate.measures, self._columns, strict=True):
+            self.memory_bytes += column.add(rows, *fields[measure.field], times, arrivals)
+        counts = self._cells.column(0)
+        for row in rows:
+            counts[row] += 1
+
+    def _rows_of(self, records: list[Any]) -> Sequence[int]:
+        """Return the row of each record, adding rows for new keys."""
+        parts = [get(records) for get in self._key_getters]
+        parts = [values if set(map(type, values)) <= {str, int} else list(map(group_key, values)) for values in parts]
+        keys = parts[0] if len(parts) == 1 else list(zip(*parts, strict=True)) if parts else [()] * len(records)
+        if len(keys) > 1:
+            with suppress(KeyError):
+                return itemgetter(*keys)(self._rows)  # type: ignore[no-any-return]  # the fastest way if no key is new
+        rows = list(map(self._rows.setdefault, keys, map(len, repeat(self._rows))))
+        if added := len(self._rows) - self.groups:
+            new_keys = islice(reversed(self._rows), added)
+            self.memory_bytes += sum(map(held_bytes, new_keys if len(parts) == 1 else chain.from_iterable(new_keys)))
+            self.memory_bytes += added * (GROUP_BYTES + len(self._columns) * ACCUMULATOR_BYTES)
+            self._cells.add_rows(added)
+            for column in self._columns:
+                column.grow()
+        return rows
+
+    def finish(self) -> Iterator[Group | None]:
+        """Yield each group in order of arrival, or ``None`` in place of a group that cannot be within the limit."""
+        is_single = len(self._key_getters) == 1
+        for (key, row), is_candidate in zip(self._rows.items(), self._candidates(), strict=False):
+            if not is_candidate:
+                yield None
+                continue
+            values = tuple([part[0] if type(part) is tuple else part for part in ((key,) if is_single else key)])
+            yield Group(values, tuple([column.accumulator(row) for column in self._columns]), count=self._cells.at(row, 0))
+
+    def _candidates(self) -> Iterator[bool]:
+        """Yield for each row whether it can be within the limit, judging by the first sort column of the earlier rows."""
+        value_of, limit = self._first_sort_column(), self._aggregate.limit
+        if value_of is None or not limit or limit > _MAX_PRESELECTED_LIMIT:
+            yield from repeat(True)
+            return
+        descending, best, cutoff = self._aggregate.order_by[0].descending, [], sort_key(None, descending=False)
+        for value in map(value_of, range(self.groups)):
+            key = sort_key(value, descending=descending)
+            if key < cutoff:
+                best.append(key)
+                if len(best) == 2 * limit:
+                    best = sorted(best)[:limit]
+                    cutoff = best[-1]
+            yield key <= cutoff
+
+    def _first_sort_column(self) -> Callable[[int], Any] | None:
+        """Return a function that reads the first sort column of a row, if it is a measure or count that is quick to compute."""
+        aggregate = self._aggregate
+        if not aggregate.order_by:
+            return None
+        at = column_getters(aggregate)[aggregate.order_by[0].column]
+        if not isinstance(at, int):
+            return (lambda row: self._cells.at(row, 0)) if at is count_of else None
+        if aggregate.measures[at].op not in {"count", "distinct", *_INTEGER_OPS}:
+            return None
+        accumulator = self._columns[at].accumulator
+        return lambda row: accumulator(row).result()
+
+    def release(self) -> Iterator[None]:
+        """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
+        for column in self._columns:
+            yield from column.release()
+        while self._rows:
+            for _ in range(min(_FREED_AT_ONCE, len(self._rows))):
+                self._rows.popitem()
+            yield

@@ -1,0 +1,83 @@
+"""An aggregate over a whole topic gives exactly the response that the record-by-record operator gives."""
+
+from __future__ import annotations
+
+import gc
+from random import Random
+from typing import Any
+
+import pytest
+
+from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.streams.columnar_groups import ColumnarGroups
+from ayder.streams.machine import Batch
+from ayder.streams.query_machine import QueryMachine
+from ayder.streams.spec import Aggregate, read_query
+
+OPS = ("count", "sum", "avg", "min", "max")
+MEASURES = [{"op": "count", "as": "records"}, *({"op": op, "field": "n", "as": f"{op}_n"} for op in OPS)]
+KEYS = [b"1", b"1.0", b'"1"', b"true", b"null", b"[]", *(b'"k%d"' % at for at in range(20))]
+SMALL = [b"%d" % n for n in range(-3, 4)]
+
+
+def responses(aggregate: Any, values: list[bytes]) -> list[Any]:
+    found = []
+    for source in ({"topic": "t"}, {"topic": "t", "limit": 1000}):  # only the first uses columns
+        run = QueryMachine(read_query({"source": source, "aggregate": aggregate}), JsonCodec(Decode()))
+        for first in range(0, len(values), 8):
+            batch = values[first : first + 8]
+            assert run.feed(Batch(0, 0, first, batch, [0] * len(batch))) == len(batch)
+        list(run.render_groups())
+        found.append((b"".join(run.aggregates.all()), run.groups, run.without_number["n"].count))
+        list(run.release())
+    return found
+
+
+def drawn_records(random: Random, keys: list[bytes], numbers: list[bytes], count: int = 64) -> list[bytes]:
+    return [b'{"k":%b,"n":%b}' % (random.choice(keys), random.choice(numbers)) for _ in range(count)]
+
+
+@pytest.mark.parametrize("group_by", [[], ["k"], ["k", "n"]])
+@pytest.mark.parametrize(
+    "later",
+    [
+        [b"null"],
+        [b"3.0", b"-3.0", b'"3"', b"0.5"],
+        [b'"text"', b"true", b"{}"],
+        [b"%d" % 2**62],
+        [b"%d" % n for n in (2**63 - 1, 1 - 2**63)],
+        [b"%d" % n for n in (2**63, -(2**63))],
+    ],
+)
+def test_other_values_can_follow_small_integers(group_by: list[str], later: list[bytes]) -> None:
+    random = Random(1)
+    values = drawn_records(random, KEYS[:9], [*SMALL, b"null"])
+    values += [b'{"k":"no value"}', *drawn_records(random, KEYS[3:14], later), *drawn_records(random, KEYS[6:], SMALL)]
+    in_columns, one_by_one = responses({"group_by": group_by, "measures": MEASURES}, values)
+    assert in_columns == one_by_one
+
+
+@pytest.mark.parametrize("column", ["count", "k", "sum_n", "avg_n", "max_n"])
+@pytest.mark.parametrize("descending", [False, True])
+def test_the_top_groups_include_ties_and_nulls(column: str, *, descending: bool) -> None:
+    values = drawn_records(Random(2), KEYS, [*SMALL, b"null", b"null", b"null"], 50)
+    for limit in (1, 3, 22):
+        order_by = [{"column": column, "descending": descending}, {"column": "min_n"}]
+        in_columns, one_by_one = responses(
+            {"group_by": ["k"], "measures": MEASURES, "order_by": order_by, "limit": limit}, values
+        )
+        assert in_columns == one_by_one
+
+
+def test_few_objects_are_created_for_the_top_groups() -> None:
+    aggregate = {"group_by": ["k"], "measures": MEASURES, "order_by": [{"column": "sum_n"}], "limit": 3}
+    table = ColumnarGroups(read_query({"source": {"topic": "t"}, "aggregate": aggregate}).aggregate)
+    table.add([{"k": f"k{n}", "n": n} for n in Random(3).sample(range(1000), 1000)], [0] * 1000, print)
+    assert 3 <= len(list(filter(None, table.finish()))) < 100
+
+
+def test_the_keys_are_hidden_from_the_garbage_collector_and_freed_incrementally() -> None:
+    table = ColumnarGroups(Aggregate(group_by=["k"]))
+    table.add([{"k": f"k{n}"} for n in range(2000)], [0] * 2000, print)
+    assert not gc.is_tracked(table._rows)
+    assert len(list(table.release())) > 3 and not table._rows
