@@ -189,6 +189,7 @@ class ColumnarGroups:
         self._getters = {one.field: column_getter(one.field) for one in aggregate.measures if one.field is not None}
         self._numeric_fields = {one.field for one in aggregate.measures if one.op in TAKE_NUMBERS}
         self._rows: dict[Key, int] = large_table()
+        """Not a ``defaultdict``, which is faster, because the garbage collector would visit all its keys in one pause."""
         self._cells = _Cells()
         self._columns = [_Column(measure, self._cells) for measure in aggregate.measures]
         self._arrivals = 0
@@ -213,9 +214,10 @@ class ColumnarGroups:
                         on_no_number(at, field, value)
         arrivals = range(self._arrivals + 1, self._arrivals + 1 + len(records))
         self._arrivals += len(records)
+        counts = self._cells.column(0)
+        itemgetter(*rows)(counts)  # a tight loop loads the rows into the CPU cache faster than the loops that follow would
         for measure, column in zip(self._aggregate.measures, self._columns, strict=True):
             self.memory_bytes += column.add(rows, *fields[measure.field], times, arrivals)
-        counts = self._cells.column(0)
         for row in rows:
             counts[row] += 1
 
