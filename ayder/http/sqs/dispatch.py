@@ -25,7 +25,7 @@ from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import management, receipts, receiving, requests, sending
 from ayder.http.sqs.catalog import GROUP, Call
-from ayder.http.sqs.errors import SqsError, missing_parameter, xml_error
+from ayder.http.sqs.errors import SqsError, missing_parameter, render, xml_error
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import verify
@@ -143,7 +143,17 @@ def _admit(context: Context, request: Request, principal: Principal, name: str, 
 @lru_cache(1)
 def _as_long_poll(route: Route) -> Match:
     """Return the route of a receive, which a follower forwards with a longer time limit and apart from other requests."""
-    return Match(attrs.evolve(route, long_poll=True, time_limit_ms=(route.time_limit_ms or 0) + MAX_WAIT_S * 1000), ())
+    time_limit_ms = (route.time_limit_ms or 0) + MAX_WAIT_S * 1000
+    return Match(attrs.evolve(route, long_poll=True, time_limit_ms=time_limit_ms, render_error=_render_receive_error), ())
+
+
+def _render_receive_error(error: AyderError) -> Response:
+    """Return no messages for a receive that a failover or restart interrupted, because a 5xx stops some Celery workers.
+
+    The consumer loses nothing: any message that was leased reappears after its visibility timeout, as it would after an error.
+    If the cluster stays without a leader, the next receive fails.
+    """
+    return response({}) if error.code in (ErrorCode.COMMIT_TIMEOUT, ErrorCode.SHUTTING_DOWN) else render(error)
 
 
 def _decode(name: str, body_type: type, body: bytes) -> object:

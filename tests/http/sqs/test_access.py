@@ -225,6 +225,23 @@ async def test_a_follower_verifies_and_forwards_and_idle_polls_do_not_block_send
         nursery.cancel_scope.cancel()
 
 
+async def test_a_receive_that_loses_its_leader_returns_no_messages_instead_of_an_error():
+    async with three_nodes() as cluster, trio.open_nursery() as nursery:
+        follower = Sqs(cluster.followers[0])
+        forwarder = follower.client.application.forwarder
+        await follower.create("idle")
+
+        async def break_connection():
+            await until(lambda: forwarder.calls == 1)
+            for call in list(forwarder._calls[True]):
+                await until(lambda: call.exchange is not None and call.exchange.was_sent)  # noqa: B023
+                call.stop("the connection was closed")
+
+        nursery.start_soon(break_connection)
+        with trio.fail_after(15):
+            assert await follower.receive("idle", WaitTimeSeconds=20) == []
+
+
 def test_a_node_without_sqs_clients_loads_only_the_route():
     code = "import sys, ayder.http.serve; print(*sorted(name for name in sys.modules if 'sqs' in name))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["ayder.http.sqs", "ayder.http.sqs.route"]

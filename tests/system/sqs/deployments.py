@@ -108,6 +108,7 @@ def deployed(folder: Path, kind: str) -> Iterator[Deployment]:
         proxy = (
             'proxy_pass http://ayder; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_set_header Host $http_host;'
         )
-        servers = f"upstream ayder {{ {upstream} keepalive 16; }} server {{ listen 127.0.0.1:{port}; location / {{ {proxy} }} }}"
+        locations = f"location / {{ {proxy} }} location = / {{ {proxy} proxy_next_upstream error non_idempotent; }}"
+        servers = f"upstream ayder {{ {upstream} keepalive 16; }} server {{ listen 127.0.0.1:{port}; {locations} }}"
         with running_nginx(folder, servers, port):
             yield Deployment(folder, port, ("app", "the-secret"), cluster)

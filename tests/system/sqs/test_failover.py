@@ -48,6 +48,7 @@ def test_every_accepted_task_is_stored_once_and_runs_in_its_groups_order(tmp_pat
             cluster.wait_leader()
             cluster.start(leader)
         assert lines("ran.log"), "the worker must be killed while it is working"
+        assert [worker.poll() for worker in workers] == [None, None], "a failover stopped a worker"
         kill(workers[0])
         programs.enter_context(deployment.program("worker-2.log", *WORKER))
 
