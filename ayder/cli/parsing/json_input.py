@@ -25,8 +25,10 @@ _READ_BYTES: Final = 1 << 18
 _READ_AHEAD_BYTES: Final = 8 << 20
 _READ_AHEAD_S: Final = 0.2
 _MAX_BYTES: Final = 256 << 20
-_SILENCE_S: Final = 1.0
-"""Seconds without input after which the objects that are complete so far are sent."""
+_DOCUMENT_WAIT_S: Final = 1.0
+"""Seconds after which the multi-line objects that are complete so far are sent."""
+_BYTES_PER_EXTRA_S: Final = 1 << 20
+"""A large unfinished document is read for longer, because it is parsed again after each wait."""
 _ARRAY_WAIT_S: Final = 5.0
 """Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
 _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
@@ -61,10 +63,11 @@ def begins_document(beginning: bytes) -> bool:
 
 
 def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
-    """Wait for more input and read until it ends or pauses. Return all the data and whether the input ended."""
-    data = bytearray(beginning)
+    """Wait for more input and read for a while. Return all the data and whether the input ended."""
+    data, deadline = bytearray(beginning), None
     while _read_into(data, descriptor):
-        if not has_input(descriptor, _SILENCE_S):
+        deadline = deadline or time.monotonic() + _DOCUMENT_WAIT_S + len(beginning) / _BYTES_PER_EXTRA_S
+        if not has_input(descriptor, deadline - time.monotonic()):
             return bytes(data), False
     return bytes(data), True
 

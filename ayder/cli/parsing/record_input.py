@@ -9,8 +9,8 @@ from __future__ import annotations
 import json
 import os
 import re
-import select
 import sys
+import time
 from base64 import b64encode
 from codecs import BOM_UTF8
 from collections.abc import Generator, Iterable, Iterator, Mapping
@@ -151,13 +151,13 @@ def _without_marks(lines: Iterable[bytes]) -> Iterator[bytes]:
 def batches(descriptor: int, limit: int, linger_s: float | None, beginning: bytes = b"") -> Iterator[Batch]:
     """Yield the non-empty lines (ending in LF or CRLF) of a file or pipe, in batches of at most ``limit``.
 
-    ``beginning`` is data that was already read. A partial batch is yielded after ``linger_s`` seconds without input or, if
-    that is ``None``, only at the end.
+    ``beginning`` is data that was already read. A partial batch is yielded once its first line has waited ``linger_s`` seconds
+    and no more input is available. If ``linger_s`` is ``None``, it is yielded only at the end.
     """
     waiting: list[bytes] = []
-    rest, size, number = b"", 0, 1
+    rest, size, number, began = b"", 0, 1, 0.0
     while True:
-        if linger_s is not None and waiting and not select.select([descriptor], [], [], linger_s)[0]:
+        if linger_s is not None and waiting and not has_input(descriptor, began + linger_s - time.monotonic()):
             yield Batch(waiting, number)
             number, waiting, size = number + len(waiting), [], 0
         data, beginning = beginning or os.read(descriptor, _READ_BYTES), b""
@@ -171,6 +171,8 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
             if len(waiting) == limit or (waiting and size + len(value) > MAX_BATCH_BYTES):
                 yield Batch(waiting, number)
                 number, waiting, size = number + len(waiting), [], 0
+            if not waiting:
+                began = time.monotonic()
             waiting.append(value)
             size += len(value)
         if not data:

@@ -6,12 +6,13 @@ import json
 import os
 from base64 import b64decode
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.cli.parsing import json_input
+from ayder.cli.parsing import json_input, record_input
 from ayder.cli.parsing.json_input import BrokenDocument
 from ayder.cli.parsing.record_input import Batch, MissingKey, RecordForm, batches, encode, input_batches
 from ayder.cli.requests import RECORDS
@@ -48,6 +49,32 @@ def test_a_partial_batch_is_sent_after_the_linger_time() -> None:
     os.close(write)
     assert list(found) == []
     os.close(read)
+
+
+class Trickle:
+    """A pipe on a simulated clock, to which a chunk is written every eighth of a second."""
+
+    def __init__(self, monkeypatch, chunks):
+        self.now, self._next_at, self._chunks = 1.0, 1.0, iter(chunks)
+        for module in (record_input, json_input):
+            monkeypatch.setattr(module, "os", SimpleNamespace(read=self.read))
+            monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: self.now))
+            monkeypatch.setattr(module, "has_input", self.has_input)
+
+    def read(self, _descriptor, _size):
+        self.now, self._next_at = self._next_at, self._next_at + 0.125
+        return next(self._chunks, b"")
+
+    def has_input(self, _descriptor, timeout_s=0.0):
+        self.now = min(self._next_at, self.now + max(0.0, timeout_s))
+        return self.now == self._next_at
+
+
+@pytest.mark.parametrize("record", [b"line\n", b'{\n  "a": 1\n}\n'], ids=["lines", "multi-line JSON"])
+def test_steady_input_does_not_postpone_a_partial_batch(monkeypatch, record):
+    Trickle(monkeypatch, [record] * 100)
+    sizes = [len(batch.lines) for batch in input_batches(0, 1000, 0.3)]
+    assert sum(sizes) == 100 and 1 < max(sizes) < 15, sizes
 
 
 def test_a_one_line_array_is_a_file_even_if_its_writer_is_slow_to_exit(monkeypatch):

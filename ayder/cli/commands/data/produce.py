@@ -383,6 +383,8 @@ def _linger_s(options: Options, *, has_journal: bool) -> float | None:
 
 def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iterator[Batch]:
     if options.csv:
+        if options.linger is not None:
+            say("--linger is ignored, because --csv reads the whole input to infer the columns' types")
         return csv_batches(read_bytes("-"), options.batch, options.decimal)
     if options.values:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
