@@ -157,6 +157,8 @@ class Job(BackgroundContext[W]):
         """Whether the lease was lost or the acknowledgement failed, so that another worker may process the record."""
         self.is_settled = False
         """Whether a transaction has acknowledged the job."""
+        self.awaits_transaction = False
+        """Whether an open transaction will acknowledge the job."""
         self._lease = lease
         self._retry: dict[str, object] | None = None
         self._is_released = False
@@ -269,7 +271,7 @@ class Job(BackgroundContext[W]):
             verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, _describe(error))
         elif self._retry is not None:
             verb, fields = "nack", self._retry
-        elif self._acks is not None and self._acks.add(self, self._lease):
+        elif self.awaits_transaction or (self._acks is not None and self._acks.add(self, self._lease)):
             return
         if self._acks is not None:
             yield from self._acks.flush(self.at_most(self._lease))  # partition ordering accepts receipts only in order

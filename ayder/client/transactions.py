@@ -90,7 +90,7 @@ class Transaction(Resource[W]):
             raise TypeError(f"ack() takes a Job from a queue, not {type(job).__name__}; for a consumer group, use commit()")
         self._add("ack", topic=job.record.topic, group=job.queue.group, receipts=[job.receipt])
         self._jobs.append(job)
-        job.lacks_block = False
+        job.lacks_block, job.awaits_transaction = False, True
 
     def _add(self, operation: str, **fields: object) -> None:
         if self._is_applied:
@@ -98,6 +98,7 @@ class Transaction(Resource[W]):
         self._operations.append({operation: {name: value for name, value in fields.items() if value is not None}})
 
     def _submit(self) -> Plan[None]:
+        self._stop_holding_jobs()
         for job in self._jobs:
             yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
@@ -109,7 +110,13 @@ class Transaction(Resource[W]):
 
     def _discard(self) -> None:
         """Drop the operations of a block that raised, so that another block on this object does not apply them."""
+        self._stop_holding_jobs()
         self._operations, self._jobs = [], []
+
+    def _stop_holding_jobs(self) -> None:
+        """Let the jobs' own blocks settle them, unless this transaction succeeds."""
+        for job in self._jobs:
+            job.awaits_transaction = False
 
     def _request(self) -> Call[Sequence[Mapping[str, Any]]]:
         body = as_bytes({"idempotency_key": self._idempotency_key, "operations": self._operations})

@@ -1,5 +1,7 @@
 """Transactions against a real node: either all operations are applied or none is."""
 
+import contextlib
+
 import anyio
 import pytest
 
@@ -105,3 +107,23 @@ def test_the_lease_of_a_job_is_not_renewed_after_a_transaction_acknowledged_it(a
         with pytest.raises(StopIteration):
             next(renewal)
     assert not job.lost
+
+
+def test_a_job_inside_its_transaction_leaves_the_acknowledgement_to_it(ayder):
+    ayder.topic("nested").send("v", partition=0)
+    ayder.topic("nested.results").create()
+    queue = ayder.queue("nested", "g")
+    with ayder.transaction() as changes, next(queue.jobs()) as job:
+        changes.send("nested.results", "done")
+        changes.ack(job)
+    assert [record.text for record in ayder.topic("nested.results").read()] == ["done"]
+    assert queue.info()["in_flight"] == 0
+
+
+def test_a_job_acknowledges_itself_after_its_transaction_was_abandoned(ayder):
+    ayder.topic("abandoned").send("v", partition=0)
+    queue = ayder.queue("abandoned", "g")
+    with next(queue.jobs()) as job, contextlib.suppress(KeyError), ayder.transaction() as changes:
+        changes.ack(job)
+        raise KeyError
+    assert queue.info()["in_flight"] == 0
