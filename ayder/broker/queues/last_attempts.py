@@ -6,6 +6,7 @@ The reason that a worker gives in its nack is copied into the dead letter.
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Final
 
 import attrs
 import trio
@@ -41,6 +42,8 @@ __all__ = [
     "split_by_last_attempt",
     "submit_and_wait",
 ]
+
+_NO_REASON: Final = "the worker gave no reason"
 
 Range = tuple[int, int, int, int]
 """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -119,7 +122,7 @@ async def nack(
     found, redeliver, moved = NackResult(), list[Range](), list[Range]()
     for one, was_last in list(split_by_last_attempt(broker, dispatcher.queue, ranges)):
         partition, first, count, lease = one
-        moved_count = await _dead_letter_range(broker, fetcher, dispatcher, one, reason) if was_last else 0
+        moved_count = await _dead_letter_range(broker, fetcher, dispatcher, one, reason or _NO_REASON) if was_last else 0
         found.dead += moved_count
         if moved_count:
             moved.append((partition, first, moved_count, lease))
@@ -221,7 +224,7 @@ async def plan_nack(
                 (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
                 if not is_erased:
                     held.append((letter, tried))
-            for number, record in await build_dead_letters(queue, topic, target, held, reason):
+            for number, record in await build_dead_letters(queue, topic, target, held, reason or _NO_REASON):
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)
             if header_bytes > broker.proposals.max_entry_bytes:

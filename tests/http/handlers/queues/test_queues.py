@@ -317,6 +317,15 @@ async def test_expired_leases_also_create_dead_letters(clocks: Clocks) -> None:
         assert letter["headers"]["ayder-dead-attempts"] == "1" and "without an answer" in letter["headers"]["ayder-dead-reason"]
 
 
+async def test_a_nack_without_a_reason_is_not_recorded_as_an_expired_lease() -> None:
+    async with running() as client:
+        await client.produce("t", b"0")
+        await put(client, max_attempts=1, dead_letter="t.dead")
+        await client.post(f"{QUEUE}/nack", receipts(await receive(client)))
+        (letter,) = (await client.get("/broker/topics/t.dead/0/records"))["messages"]
+        assert letter["headers"]["ayder-dead-reason"] == "the worker gave no reason"
+
+
 async def test_a_record_is_redelivered_if_the_dead_letter_topic_is_missing() -> None:
     async with running(topics__auto_create=False) as client:
         for name in ("t", "t.dead"):
