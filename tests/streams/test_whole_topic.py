@@ -214,3 +214,18 @@ def test_batches_give_the_same_result_as_single_records(keys: list[str], ops: tu
         skipped = run.decoder.omitted.known, run.without_number["n"].known
         results.append((rows_of(run.aggregates.all()), run.scanned, run.matched, skipped))
     assert results[0] == results[1]
+
+
+async def test_records_deleted_during_a_scan_are_counted(monkeypatch: pytest.MonkeyPatch) -> None:
+    scan = queries._scan
+
+    async def delete_then_scan(*arguments: Any, **options: Any) -> None:
+        await client.post("/broker/delete-before", {"topic": "t", "partition": 1, "before_offset": 200})
+        await scan(*arguments, **options)
+
+    async with running() as client:
+        await load(client)
+        assert "deleted" not in await ask(client)
+        monkeypatch.setattr(queries, "_scan", delete_then_scan)
+        found = await ask(client)
+        assert (found["deleted"], found["stats"]["scanned"]) == (200, 1300) and "200 records" in found["warnings"][-1]

@@ -279,7 +279,8 @@ async def _run_query(
     if has_more and (spec.is_grouped or text):
         tail["incomplete"] = incomplete_result(spec, run, opened.records)
     elif is_whole_topic and not opened.has_more and run.scanned < opened.records:
-        warnings.append(f"source: retention deleted {opened.records - run.scanned} records before the query had read them")
+        deleted = tail["deleted"] = opened.records - run.scanned
+        warnings.append(f"source: retention deleted {deleted} records before the query had read them")
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
