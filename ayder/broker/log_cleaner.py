@@ -197,8 +197,7 @@ class LogCleaner:
     async def _seal_oldest(self) -> None:
         ends = self._broker.segment_ends
         end = ends[0]
-        if unsealed := [info for info in self._store.segments() if info.segment_id == end.segment_id and not info.sealed]:
-            await self._note_waste(unsealed[0])
+        if self._is_unsealed(end.segment_id):
             await trio.to_thread.run_sync(self._seal, end)
         if len(ends) == 1 and end.applied_index > self._checkpoint_index:  # otherwise a newer checkpoint exists or will follow
             if self._keys is not None:
@@ -206,15 +205,6 @@ class LogCleaner:
             await trio.to_thread.run_sync(self._write_checkpoint, end)
             self.collectable_index, self._checkpoint_index = self._checkpoint_index, end.applied_index
         ends.popleft()
-
-    async def _note_waste(self, info: SegmentInfo) -> None:
-        """Schedule reclamation if a segment has enough deleted records, which can no longer be counted once it is sealed.
-
-        On a full disk, ``reclaim`` goes by the size of the file instead.
-        """
-        is_undecided = self._covered_index >= self._wanted_index and self._may_collect and not self._is_full()
-        if is_undecided and await trio.to_thread.run_sync(self._collector().waste_bytes, [info]) >= self._enough_bytes():
-            self._wanted_index = max(self._wanted_index, info.end_index)
 
     def _seal(self, end: SegmentEnd) -> None:
         """Seal a segment. Runs in a worker thread and pauses like ``_write_checkpoint``."""
@@ -229,6 +219,9 @@ class LogCleaner:
         state = end.state.encode(partial(time.sleep, _ENCODING_PAUSE_S))
         self._checkpoint_bytes = len(state)
         self._checkpoints.write(end.applied_index, state, end.keys_mark)
+
+    def _is_unsealed(self, segment_id: int) -> bool:
+        return any(info.segment_id == segment_id and not info.sealed for info in self._store.segments())
 
     async def seal_until(self, target: LogIndex) -> None:
         """Roll the open segment, and return once every entry up to ``target`` is sealed and covered by a checkpoint.

@@ -86,7 +86,7 @@ class SegmentChanges:
                 undo=partial(self._cut, path, segment.tail),
             )
             self._files.fsync_dir(self._directory)
-            sealed = SealedSegment(self._reader, segment.name, trailer, size)
+            sealed = SealedSegment(self._reader, segment.name, trailer, size, segment.forgotten_bytes)
             self._views.swap(lambda view: View((*view.sealed, sealed), view.unsealed[1:]))
             self._reader.handles.forget(segment.name, segment.generation)
             if self._reserve.reclaiming:

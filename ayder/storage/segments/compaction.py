@@ -57,7 +57,7 @@ def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
 def dead_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
     """Return the size in bytes of the segment's record runs (batches) that are no longer retained."""
     if isinstance(segment, SealedSegment):
-        return segment.run_bytes - live_bytes(segment, log_starts)
+        return segment.forgotten_bytes + segment.run_bytes - live_bytes(segment, log_starts)
     return segment.run_bytes - segment.live_runs(log_starts)[1]
 
 

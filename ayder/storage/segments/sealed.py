@@ -90,12 +90,14 @@ def _partition_ends(words: memoryview) -> list[PartitionEnd]:
 class SealedSegment:
     """A sealed segment. Worker threads may use it concurrently."""
 
-    __slots__ = ("_reader", "_run_bytes", "generation", "name", "segment_id", "size_bytes", "trailer")
+    __slots__ = ("_reader", "_run_bytes", "forgotten_bytes", "generation", "name", "segment_id", "size_bytes", "trailer")
 
-    def __init__(self, reader: SegmentReader, name: str, trailer: Trailer, size_bytes: int) -> None:
+    def __init__(self, reader: SegmentReader, name: str, trailer: Trailer, size_bytes: int, forgotten_bytes: int = 0) -> None:
         self._reader = reader
         self._run_bytes = -1
         """Cached total size in bytes of the segment's record runs, or -1 if it has not been computed."""
+        self.forgotten_bytes = forgotten_bytes
+        """Size of the deleted record runs that the file holds but its index omits. It is not stored, so a restart resets it."""
         self.generation = next(_generations)
         self.name = name
         self.trailer = trailer

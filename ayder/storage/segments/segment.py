@@ -116,8 +116,8 @@ class UnsealedSegment:
     """The number that distinguishes rewritten versions of a file. It is 0, because an unsealed file is never rewritten."""
 
     __slots__ = (
-        "blocks", "first_time_ms", "header", "last_time_ms", "name", "positions", "run_bytes", "runs", "segment_id", "start",
-        "tail", "tail_chain",
+        "blocks", "first_time_ms", "forgotten_bytes", "header", "last_time_ms", "name", "positions", "run_bytes", "runs",
+        "segment_id", "start", "tail", "tail_chain",
     )  # fmt: skip
 
     def __init__(self, header: SegmentHeader) -> None:
@@ -131,6 +131,8 @@ class UnsealedSegment:
         """Each partition's encoded offset index entries (``run_index.py``), one per record run."""
         self.run_bytes = 0
         """Total size in bytes of all record runs added with ``note_run``, including those of deleted topics."""
+        self.forgotten_bytes = 0
+        """The part of ``run_bytes`` that ``forget_runs`` has dropped from the index."""
         self.tail = SEGMENT_HEADER_BYTES
         """The end of the last synced frame."""
         self.tail_chain = header.seed
@@ -181,6 +183,7 @@ class UnsealedSegment:
             if packed:
                 table = PackedRuns(packed)
                 first = min(first_after(table, log_start), table.count - 1)
+                self.forgotten_bytes += sum(array("q", bytes(packed[: RUN_ENTRY_BYTES * first]))[LENGTH::RUN_ENTRY_WORDS])
                 self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers continue with the old buffer
 
     def live_runs(self, log_starts: Mapping[int, int]) -> tuple[int, int]:
