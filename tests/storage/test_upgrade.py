@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import base64
+import hashlib
 import shutil
 from collections.abc import Callable
 from pathlib import Path
@@ -26,6 +27,7 @@ from ayder.kv.lmdb import backend
 from ayder.model import commands, runs
 from ayder.model.entries import EntryKind
 from ayder.model.errors import CorruptLog
+from ayder.node import peer_releases
 from ayder.node.restore import restore
 from ayder.node.verify import verify
 from ayder.raft import membership
@@ -113,9 +115,21 @@ async def go_on(client: Client, expected: Any) -> None:
     await client.post("/admin/snapshot")
 
 
-def test_this_release_has_its_fixture() -> None:
-    """A release is not made without one: ``python -m tests.storage.write_fixture VERSION``."""
-    assert ayder.__version__ in RELEASES
+def test_the_highest_feature_level_has_a_fixture() -> None:
+    """A new level needs one: ``python -m tests.storage.write_fixture VERSION``."""
+    level, *_ = expected_of(RELEASES[-1])["state"]
+    assert level == handshake.NEWEST_VERSION - peer_releases._VERSION_OF_LEVEL_0
+
+
+FROZEN = {"0.1.0": "eb90bd677b52bdf0", "0.2.0": "f4f1da298a9614b2", "0.3.0": "0d444ed18cd6115f"}
+
+
+@pytest.mark.parametrize("release", sorted(set(RELEASES) - {ayder.__version__}))
+def test_the_fixture_of_an_earlier_release_is_unchanged(release: str) -> None:
+    digest = hashlib.sha256()
+    for path in sorted(path for path in (FIXTURES / release).rglob("*") if path.is_file()):
+        digest.update(path.relative_to(FIXTURES).as_posix().encode() + path.read_bytes())
+    assert digest.hexdigest()[:16] == FROZEN[release]
 
 
 @pytest.mark.usefixtures("days_of_the_fixtures")
