@@ -10,7 +10,6 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
-from functools import partial
 
 import attrs
 import trio
@@ -22,6 +21,8 @@ from ayder.model.clocks import next_wake
 from ayder.model.commands import Retention, TrimPartition, TrimPartitions
 from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.runs import Run
+from ayder.model.sizes import RunSizes
+from ayder.storage.interface import RunEntry
 
 __all__ = ["RetentionEnforcer"]
 
@@ -36,13 +37,19 @@ _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
 
 
 @attrs.frozen(slots=True, kw_only=True)
-class _Excess:
-    """A partition to trim so that it keeps only records from ``horizon_ms`` on, up to ``max_bytes`` (0 for no limit)."""
+class _Extent:
+    """The offset and byte position at which a partition ends, copied for a worker thread."""
 
     uid: int
-    log_start_offset: int
     next_offset: int
     bytes_taken: int
+
+
+@attrs.frozen(slots=True, kw_only=True)
+class _Excess(_Extent):
+    """A partition to trim so that it keeps only records from ``horizon_ms`` on, up to ``max_bytes`` (0 for no limit)."""
+
+    log_start_offset: int
     retained_bytes: int
     horizon_ms: int
     max_bytes: int
@@ -163,7 +170,7 @@ class RetentionEnforcer:
         """Return the log start offset that brings a partition within its limits, and the total record bytes before it."""
         offset, bytes_before = self._after_horizon(excess)
         if excess.max_bytes and excess.bytes_taken - bytes_before > excess.max_bytes:
-            return self._within_size(excess)
+            return self._within_size(excess) or (offset, bytes_before)
         return offset, bytes_before
 
     def _after_horizon(self, excess: _Excess) -> tuple[int, int]:
@@ -178,32 +185,47 @@ class RetentionEnforcer:
         self._oldest_run_ms[excess.uid] = (excess.log_start_offset, entry.log_time_ms)
         return excess.log_start_offset, before_start
 
-    def _within_size(self, excess: _Excess) -> tuple[int, int]:
-        """Return the offset from which the newest records fit in ``max_bytes``, and the total record bytes before it."""
+    def _within_size(self, excess: _Excess) -> tuple[int, int] | None:
+        """Return the offset and byte position of the longest suffix that fits, or ``None`` if nothing is to be deleted."""
         target = excess.bytes_taken - excess.max_bytes
-        entry = self._store.find_bytes(excess.uid, target)
-        if entry is None:
-            return excess.log_start_offset, excess.bytes_taken - excess.retained_bytes
-        if entry.bytes_before >= target:
-            return entry.base_offset, entry.bytes_before
-        run = self._run_at(excess.uid, entry.base_offset)
-        if run is None:
-            return excess.log_start_offset, excess.bytes_taken - excess.retained_bytes
-        keep_from = next(i for i in range(1, run.count + 1) if entry.bytes_before + run.bytes_until(i) >= target)
-        return entry.base_offset + keep_from, entry.bytes_before + run.bytes_until(keep_from)
+        entry = self._store.find_bytes(excess.uid, target - 1)  # the run with the last byte that does not fit
+        if entry is None or entry.base_offset + entry.count <= excess.log_start_offset:
+            return None
+        end = self._position_after(excess, entry)
+        if entry.count == 1:
+            return None if end is None else (entry.base_offset + 1, end)
+        sizes = self._sizes(excess.uid, entry, end)
+        if sizes is None:
+            return None
+        count = sizes.count_reaching(target - entry.bytes_before)
+        return entry.base_offset + count, entry.bytes_before + sizes.until(count)
 
-    def _run_at(self, uid: int, offset: int) -> Run | None:
-        """Return the run of records that begins at ``offset``, or ``None`` if it has been deleted in the meantime."""
-        reads = self._store.read_runs(uid, offset, max_records=1, max_bytes=1)
-        return Run(reads[0].data) if reads and reads[0].entry.base_offset == offset else None
+    def _position(self, extent: _Extent, offset: int) -> int | None:
+        """Return the byte position of ``offset``, or ``None`` if its record has been deleted in the meantime."""
+        if offset >= extent.next_offset:
+            return extent.bytes_taken
+        entry = self._store.find_run(extent.uid, offset)
+        if entry is None or entry.base_offset > offset:
+            return None
+        if entry.base_offset == offset:
+            return entry.bytes_before
+        sizes = self._sizes(extent.uid, entry, self._position_after(extent, entry))
+        return None if sizes is None else entry.bytes_before + sizes.until(offset - entry.base_offset)
+
+    def _position_after(self, extent: _Extent, entry: RunEntry) -> int | None:
+        return self._position(extent, entry.base_offset + entry.count)
+
+    def _sizes(self, uid: int, entry: RunEntry, end: int | None) -> RunSizes | None:
+        """Read the sizes of a run that ends at byte position ``end``. Return ``None`` if it has been deleted in the meantime."""
+        reads = self._store.read_runs(uid, entry.base_offset, max_records=1, max_bytes=1)
+        if end is None or not reads or reads[0].entry.base_offset != entry.base_offset:
+            return None
+        return RunSizes(Run(reads[0].data), end - entry.bytes_before)
 
     async def bytes_before(self, partition: Partition, offset: int) -> int:
-        """Return the total record bytes appended to the partition before ``offset``, which a trim command must include."""
-        if offset < partition.next_offset:
-            read = partial(self._store.read_runs, partition.uid, offset, max_records=1, max_bytes=1)
-            reads = await trio.to_thread.run_sync(read) if offset > partition.log_start_offset else []
-            if offset > partition.log_start_offset and reads:
-                entry = reads[0].entry
-                return entry.bytes_before + Run(reads[0].data).bytes_until(offset - entry.base_offset)
-            return partition.bytes_before_start
-        return partition.bytes_taken
+        """Return the byte position of ``offset``, which a trim command must include."""
+        position = None
+        if offset > partition.log_start_offset:
+            extent = _Extent(uid=partition.uid, next_offset=partition.next_offset, bytes_taken=partition.bytes_taken)
+            position = await trio.to_thread.run_sync(self._position, extent, offset)
+        return partition.bytes_before_start if position is None else position

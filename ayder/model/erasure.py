@@ -1,8 +1,8 @@
 """Identify erased records without storing their keys, and define what an erased record looks like.
 
 An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
-offset and timestamp, and becomes an empty record with the header ``ayder-erased``. Readers see that form as soon as the
-erasure is applied, and the files are rewritten later. Both use ``Mask``.
+offset, timestamp and size (``sizes.py``), and becomes an empty record with the header ``ayder-erased``. Readers see that form
+as soon as the erasure is applied, and the files are rewritten later. Both use ``Mask``.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ import msgspec
 
 from ayder.model.entries import LogIndex
 from ayder.model.records import Record, partition_of, topic_of
-from ayder.model.runs import KEYS, Run, encode_headers, encode_records, with_record_bytes
+from ayder.model.runs import KEYS, Run, encode_headers, encode_records, with_erased_sizes, with_record_bytes
 
 __all__ = [
     "DIGEST_BYTES",
@@ -135,17 +135,20 @@ class Mask:
 def emptied(run: Run, erased: set[int]) -> bytes:
     """Return ``run`` with the records at the ``erased`` indexes emptied, for a log entry that will be replayed.
 
-    The run keeps its idempotency key, so that a later retry is still detected, and its original ``record_bytes``.
+    The run keeps its idempotency key, so that a later retry is still detected.
     """
-    return with_record_bytes(_without(run, erased, run.producer), run.record_bytes)
+    return _without(run, erased, run.producer)
 
 
 def _without(run: Run, erased: set[int], producer: bytes = b"") -> bytes:
     count = run.count
     times: Sequence[int | None] = run.timestamps(0, count) or [None] * count
     columns = zip(run.values(0, count), run.keys(0, count), run.headers(0, count), times, strict=True)
-    records = []
+    records, sizes = [], run.erased_sizes()
     for index, (value, key, headers, time_ms) in enumerate(columns):
         own_ms = None if time_ms == -1 else time_ms
+        if index in erased:
+            sizes.setdefault(index, len(key) + len(value))
         records.append(Record(b"", b"", ERASED_HEADERS, own_ms) if index in erased else Record(value, key, headers, own_ms))
-    return encode_records(topic_of(run.uid), partition_of(run.uid), records, producer=producer)
+    data = encode_records(topic_of(run.uid), partition_of(run.uid), records, producer=producer)
+    return with_record_bytes(with_erased_sizes(data, sizes), run.record_bytes)

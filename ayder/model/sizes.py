@@ -1,0 +1,51 @@
+"""The size of a record, as retention and every reported size count it.
+
+A record's *size* is the length of its key plus the length of its value, as it was written. It never changes, not even when the
+record is erased. A record's *byte position* is the total size of all earlier records of its partition. The offset index stores
+the position of each run, and ``RunSizes`` gives the positions within a run.
+
+Releases before 0.4.0 did not store the sizes of the records that they erased, so only the total of such a run is known. The
+missing bytes count towards the first of those records, and the others have size 0. This is exact for a run with one erased
+record. With several, no suffix of the partition counts as larger than it was written, so retention keeps every record that fits.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from itertools import accumulate
+
+from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.runs import Run
+
+__all__ = ["RunSizes"]
+
+
+class RunSizes:
+    """The sizes of a stored run's records. ``total`` is the distance from the run's byte position to that of the next run."""
+
+    __slots__ = ("_erased", "_erased_until", "_run")
+
+    def __init__(self, run: Run, total: int) -> None:
+        sizes = run.erased_sizes()
+        if (missing := total - run.bytes_until(run.count) - sum(sizes.values())) > 0:
+            first = _first_without_size(run, sizes)
+            sizes[first] = sizes.get(first, 0) + missing
+        self._run = run
+        self._erased = sorted(sizes)
+        self._erased_until = [0, *accumulate(sizes[index] for index in self._erased)]
+
+    def until(self, count: int) -> int:
+        """Return the total size of the first ``count`` records."""
+        return self._run.bytes_until(count) + self._erased_until[bisect_left(self._erased, count)]
+
+    def count_reaching(self, size: int) -> int:
+        """Return the smallest number of leading records whose total size is at least ``size``, or else the number of records."""
+        return bisect_left(range(self._run.count), size, key=self.until)
+
+
+def _first_without_size(run: Run, sizes: dict[int, int]) -> int:
+    """Return the index of the first erased record that is not in ``sizes``, or 0 if there is none."""
+    for index, headers in enumerate(run.headers(0, run.count)):
+        if headers == ERASED_HEADERS and index not in sizes and run.bytes_until(index + 1) == run.bytes_until(index):
+            return index
+    return 0
