@@ -76,12 +76,14 @@ class Eraser:
         """The newest erasure that all other nodes had completed the last time that this node had no partial snapshot."""
         self._next_parts_check = 0.0
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Complete pending erasures until cancelled."""
+    async def load(self) -> None:
+        """Read how far erasures had got before the node was restarted. Call this once, before ``run``."""
         if self._directory:
             self._broker.erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
             self._broker.erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
-        task_status.started()
+
+    async def run(self) -> None:
+        """Complete pending erasures until cancelled."""
         noop_entries_left = _ENTRIES_FOR_FOLLOWERS
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))

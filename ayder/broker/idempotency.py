@@ -11,6 +11,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 from typing import Final
 
@@ -30,6 +31,7 @@ from ayder.kv.idempotency import HEADS, Window, can_forget, encode_forget, held_
 from ayder.model.clocks import next_wake
 from ayder.model.commands import IDEMPOTENCY_LEVEL, KV_CLOCK_TICK, KV_FORGET, SetIdempotencyPolicy
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.supervision import Policy, Task
 
 __all__ = ["MINIMUM_S", "IdempotencyKeeper", "configured_policy"]
 
@@ -151,11 +153,12 @@ class IdempotencyKeeper:
         supply("ayder_feature_level", lambda: state.level)
 
     # -- after a burst --------------------------------------------------------------------------------------------
-    async def run(self) -> None:
-        """Free expired keys whenever this node is the leader, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._repeat, self._release_partition_keys)
-            nursery.start_soon(self._repeat, self._release_kv_keys)
+    def tasks(self) -> list[Task]:
+        """Return the tasks that free expired keys whenever this node is the leader."""
+        return [
+            Task("topic_idempotency", Policy.RESTART, partial(self._repeat, self._release_partition_keys)),
+            Task("kv_idempotency", Policy.RESTART, partial(self._repeat, self._release_kv_keys)),
+        ]
 
     async def _repeat(self, step: Callable[[], Awaitable[bool]]) -> None:
         """Run ``step`` every second, and again at once while it reports progress."""

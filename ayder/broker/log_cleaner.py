@@ -39,6 +39,7 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.storage.capabilities import erases_records, frees_space
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull
 from ayder.storage.reserve import reserve_of, segment_limit
+from ayder.supervision import Policy, Supervisor, Task, fatal_on_error
 
 __all__ = ["LogCleaner", "LogDependent"]
 
@@ -119,6 +120,7 @@ class LogCleaner:
         checkpoints: CheckpointStore,
         collectable_index: LogIndex,
         clock_ms: Callable[[], int],
+        supervisor: Supervisor,
         keys: LogDependent | None = None,
         scrub_sources: Sequence[Callable[[], list[Scrub]]] = (),
     ) -> None:
@@ -126,6 +128,7 @@ class LogCleaner:
         self._store: LogStore = broker.store
         self._checkpoints = checkpoints
         self._keys = keys
+        self._supervisor = supervisor
         self._collecting = trio.Lock()
         self._sealing = trio.Lock()
         self.collectable_index = collectable_index
@@ -162,13 +165,14 @@ class LogCleaner:
         """Return whether the disk has more urgent work than scrubbing."""
         return self._broker.proposals.queued_blocks > 1 or self._sealing.locked() or self._collecting.locked()
 
-    async def run(self) -> None:
-        """Run all background loops until cancelled. A failure to seal or checkpoint stops the node."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._seal_loop, name="seal loop")
-            nursery.start_soon(self.retention.run, name="retention loop")
-            nursery.start_soon(self._collect_loop, name="collect loop")
-            nursery.start_soon(self.scrubber.run, name="scrub loop")
+    def tasks(self) -> list[Task]:
+        """Return the background tasks. A failure to seal or checkpoint stops the node, whichever task it happens in."""
+        return [
+            Task("seal", Policy.FATAL, self._seal_loop),
+            Task("retention", Policy.RESTART, self.retention.run),
+            Task("log_collection", Policy.RESTART, self._collect_loop),
+            Task("scrub", Policy.RESTART, self.scrubber.run),
+        ]
 
     # -- seal -----------------------------------------------------------------------------------------------------
     async def _seal_loop(self) -> None:
@@ -187,8 +191,9 @@ class LogCleaner:
         """
         async with self._sealing:
             try:
-                while self._broker.segment_ends:
-                    await self._seal_oldest()
+                with fatal_on_error(StorageFull):
+                    while self._broker.segment_ends:
+                        await self._seal_oldest()
             except StorageFull as full:
                 logger.warning("not enough disk space to seal a segment; will retry", extra={"reason": str(full)})
                 return False

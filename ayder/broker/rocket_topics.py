@@ -32,6 +32,7 @@ from ayder.model.commands import CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of, partition_uid, topic_of
 from ayder.raft.consensus import Role
+from ayder.supervision import Policy, Task
 
 __all__ = ["ROCKET", "RocketTopics"]
 
@@ -198,11 +199,12 @@ class RocketTopics:
             self._release()
 
     # -- retention and the end of epochs --------------------------------------------------------------------------
-    async def run(self) -> None:
-        """Sweep periodically and release held responses, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._sweep_loop)
-            nursery.start_soon(self._release_loop)
+    def tasks(self) -> list[Task]:
+        """Return the tasks that sweep periodically and release held responses."""
+        return [
+            Task("rocket_sweep", Policy.RESTART, self._sweep_loop),
+            Task("rocket_release", Policy.RESTART, self._release_loop),
+        ]
 
     async def _sweep_loop(self) -> None:
         interval_s = self._broker.config.topics.retention_check_ms / 1000

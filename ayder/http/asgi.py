@@ -58,6 +58,7 @@ from ayder.runtime.gc_freeze import freeze_survivors
 from ayder.runtime.poller import Poller
 from ayder.runtime.process import is_reserved, raise_limit, share_heaps
 from ayder.runtime.tls import TlsSocket, TlsStream
+from ayder.supervision import Policy, Task
 
 __all__ = ["AsgiLaunch", "GuardedServer", "RunningNode", "app", "install"]
 
@@ -482,7 +483,7 @@ async def _open_real_node() -> AsyncIterator[tuple[RunningNode, HttpConfig]]:
         served = ServedNode(node)
         served.application.forwarder.own_certificate = app.certificate or config.http.tls_certificate
         nursery.start_soon(served.run)  # hypercorn manages the HTTPS certificate, so it is not reloaded here
-        nursery.start_soon(freeze_survivors)
+        node.supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))
         yield served, config.http
         nursery.cancel_scope.cancel()
 

@@ -38,6 +38,7 @@ from ayder.node.node import Node, open_node
 from ayder.runtime.gc_freeze import freeze_survivors
 from ayder.runtime.process import tune_process
 from ayder.schemas.value_check import SchemaCheck
+from ayder.supervision import Policy, Task
 
 __all__ = ["ServedNode", "run_node"]
 
@@ -97,12 +98,18 @@ class ServedNode:
         )  # fmt: skip
         return HttpApplication(context, table)
 
+    def tasks(self) -> list[Task]:
+        """Return the application's background tasks."""
+        return [
+            Task("credential_reload", Policy.RESTART, self.reloader.run),
+            Task("forwarding", Policy.RESTART, self.application.forwarder.run),
+            Task("webhooks", Policy.RESTART, self.webhooks.run),
+        ]
+
     async def run(self) -> None:
         """Run the application's background tasks until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.reloader.run)
-            nursery.start_soon(self.application.forwarder.run)
-            nursery.start_soon(self.webhooks.run)
+            self._node.supervisor.start_soon(nursery, *self.tasks())
 
     def _leader_changed(self) -> None:
         leader_id = self._node.driver.consensus.leader_id
@@ -145,20 +152,21 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
     had_terminal = has_terminal()
     with trio.open_signal_receiver(signal.SIGTERM, signal.SIGINT) as signals, sighup_receiver() as sighups:
         async with open_node(config) as node, trio.open_nursery() as nursery:
-            served = ServedNode(node)
+            served, supervisor = ServedNode(node), node.supervisor
             server = HttpServer(served.application, config.http, served.poller)
             if config.http.tls_certificate:
                 served.reloader.add(ClientCertificate(config.http, server, node.metrics))
             nursery.start_soon(served.run)
             if sighups is not None:
-                nursery.start_soon(partial(handle_sighup, sighups, had_terminal=had_terminal, reload=served.reloader.poke))
-            await nursery.start(server.serve)
+                reload = partial(handle_sighup, sighups, had_terminal=had_terminal, reload=served.reloader.poke)
+                supervisor.start_soon(nursery, Task("sighup", Policy.RESTART, reload))
+            await supervisor.start(nursery, Task("http_server", Policy.FATAL, server.serve))
             served.add_server(server.state)
             if config.http.workers and not config.http.tls_certificate:
                 server.state.frontends = frontends = FrontendPool(server.state, config.http.workers)
-                nursery.start_soon(frontends.run)
+                supervisor.start_soon(nursery, Task("frontends", Policy.RESTART, frontends.run))
             await served.wait_ready()
-            nursery.start_soon(freeze_survivors)
+            supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))
             task_status.started(server.urls)
             async for number in signals:
                 logger.info("stopping", extra={"signal": signal.Signals(number).name})

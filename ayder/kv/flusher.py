@@ -35,6 +35,7 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import SegmentInfo, StorageFull
 from ayder.storage.writer_thread import WriterThread
+from ayder.supervision import Policy, Task, fatal_on_error
 
 __all__ = ["KvFlusher"]
 
@@ -100,16 +101,20 @@ class KvFlusher:
         """Backends that were replaced and are still open."""
         self.repair = None if exports is None else RepairLoop(log, exports, self)
 
-    async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run the loops until cancelled, then flush the remaining changes. Propagates the error of a failed batch."""
+    def tasks(self) -> list[Task]:
+        """Return the background tasks, which must run inside ``writing``."""
+        tasks = [Task("kv_flush", Policy.FATAL, self._flush_loop)]
+        if self.repair is not None:
+            tasks.append(Task("kv_export", Policy.RESTART, self._replace_damaged_export_loop))
+            tasks.append(Task("kv_repair", Policy.FATAL, self.repair.run))
+        return tasks
+
+    @asynccontextmanager
+    async def writing(self) -> AsyncIterator[None]:
+        """Run the writer thread for the duration of the context, then flush the remaining changes."""
         self._writer = WriterThread("ayder-kv-writer")
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(self._flush_loop, name="kv flush loop")
-                nursery.start_soon(self._replace_damaged_export_loop, name="kv export loop")
-                if self.repair is not None:
-                    nursery.start_soon(self.repair.run, name="kv repair loop")
-                task_status.started()
+            yield
         finally:
             with trio.move_on_after(_FINAL_FLUSH_S, shield=True):
                 await self._try_flush()
@@ -210,8 +215,9 @@ class KvFlusher:
             await self._try_flush()
 
     async def _in_writer(self, call: Callable[[], None]) -> None:
-        assert self._writer is not None, "run() has not started"
-        await self._writer.run(call)
+        assert self._writer is not None, "called outside writing()"
+        with fatal_on_error(StorageFull, KvDamaged):
+            await self._writer.run(call)
 
     def _wait_for_batch(self) -> None:
         """Block the event loop until the current batch is written, because changes are arriving faster than they are flushed.

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 from typing import Any
 
-__all__ = ["AyderError", "CorruptLog", "ErrorCode", "LostBytes", "NewerFormat", "Outcome", "StoragePoisoned"]
+__all__ = ["AyderError", "CorruptLog", "ErrorCode", "FatalError", "LostBytes", "NewerFormat", "Outcome", "StoragePoisoned"]
 
 
 class Outcome(enum.Enum):
@@ -113,7 +113,11 @@ class AyderError(Exception):
         return f"AyderError({self.code.wire}, {self.message!r}, {self.details})"
 
 
-class StoragePoisoned(Exception):
+class FatalError(Exception):
+    """The node's disk or replicated state cannot be trusted any more. No supervisor contains this, so the node exits."""
+
+
+class StoragePoisoned(FatalError):
     """A write or sync failed, so the disk's contents are unknown. The store accepts no more writes, and the node must exit."""
 
 
@@ -125,5 +129,5 @@ class NewerFormat(CorruptLog):
     """The data was written by a newer release. It is intact, so it must not be skipped or replaced by an older copy."""
 
 
-class LostBytes(CorruptLog):
+class LostBytes(CorruptLog, FatalError):
     """Data that had been synced is missing. A cluster member truncates its log there and fetches the rest from its peers."""

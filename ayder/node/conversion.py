@@ -32,6 +32,7 @@ from ayder.storage.interface import MemberLogStore, StorageFull
 from ayder.storage.member_file import MemberFile, OtherMember, save_member
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
+from ayder.supervision import Policy, Supervisor, Task
 
 __all__ = ["ClusterConversion"]
 
@@ -55,7 +56,9 @@ class ClusterConversion:
         snapshots: NodeSnapshots | None,
         kept: MemberFile | None,
         connected: Sequence[Callable[[PeerNetwork], None]],
+        supervisor: Supervisor,
     ) -> None:
+        self._supervisor = supervisor
         self._broker = broker
         self._directory = directory
         self._snapshots = snapshots
@@ -86,19 +89,22 @@ class ClusterConversion:
         """
         self._nursery, self._files = nursery, files
         if self._directory.network is not None:
-            nursery.start_soon(ClusterIdLearner(self._broker, self._directory).run)
-            await nursery.start(self._directory.network.run)
+            learner = ClusterIdLearner(self._broker, self._directory)
+            self._supervisor.start_soon(nursery, Task("cluster_id", Policy.FATAL, learner.run))
+            await self._supervisor.start(nursery, Task("peer_network", Policy.FATAL, self._directory.network.run))
             self._start_tasks(nursery)
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:
-        nursery.start_soon(self._directory.run)
         log = self._broker.store
         assert serves_member(log), log
-        nursery.start_soon(_stop_on_corruption, log)
+        self._supervisor.start_soon(
+            nursery,
+            Task("member_directory", Policy.RESTART, self._directory.run),
+            Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, log)),
+        )
         if self._kept is not None:
             self._broker.driver.membership_listeners.append(self._members_changed)
-            self._members_changed()
-            nursery.start_soon(self._maintain_member_file)
+            self._supervisor.start_soon(nursery, Task("member_file", Policy.RESTART, self._maintain_member_file))
 
     # -- becoming a member ------------------------------------------------------------------------------------------
     async def begin(self, endpoint: PeerEndpoint, address: MemberAddress) -> None:
@@ -144,7 +150,7 @@ class ClusterConversion:
         except (OSError, ProtocolError) as error:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"this node's certificate files cannot be used: {error}") from error
         try:
-            await self._nursery.start(network.run)
+            await self._supervisor.start(self._nursery, Task("peer_network", Policy.FATAL, network.run))
         except OSError as error:
             reason = f"this node cannot listen on {host}:{port} for the other members: {error.strerror or error}"
             raise AyderError(ErrorCode.INVALID_REQUEST, reason) from error
@@ -190,7 +196,7 @@ class ClusterConversion:
             self._files.callback(starts.close)
         driver.consensus.begin_reports(record)
         driver.connect(network, has_polled_peers=network.is_polled, starts=starts)
-        nursery.start_soon(self._snapshots.exchange(network, incoming).run)
+        self._supervisor.start_soon(nursery, Task("snapshots", Policy.FATAL, self._snapshots.exchange(network, incoming).run))
         self._directory.connected(endpoint, network)
         for callback in self._connected:
             callback(network)
@@ -213,6 +219,7 @@ class ClusterConversion:
         """
         consensus, store = self._broker.driver.consensus, self._broker.store
         assert self._kept is not None and can_join_cluster(store)
+        self._members_changed()
         while True:
             await self._changed.wait()
             self._changed = trio.Event()

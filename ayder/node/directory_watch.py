@@ -10,6 +10,7 @@ import os
 import trio
 
 from ayder.model.clocks import next_wake
+from ayder.model.errors import FatalError
 from ayder.storage.directory_lock import LOCK_FILE
 
 __all__ = ["DirectoryGone", "watch_directory"]
@@ -17,7 +18,7 @@ __all__ = ["DirectoryGone", "watch_directory"]
 INTERVAL_S = 5.0
 
 
-class DirectoryGone(Exception):
+class DirectoryGone(FatalError):
     """The data directory was removed or replaced while the node was running."""
 
 

@@ -1,8 +1,8 @@
 """Assembles a node's components and runs their tasks in nested nurseries.
 
-Shutdown proceeds from the inside out: HTTP stops first, then the log cleaner, then Raft, and then the files are closed. An
-exception in any of the log's tasks propagates through ``open_node`` and terminates the process, because a node that cannot
-keep its guarantees must not keep serving requests (ADR 0006).
+Shutdown proceeds from the inside out: HTTP stops first, then the background tasks, then Raft, and then the files are closed.
+Each task has a policy for unexpected exceptions (``ayder.supervision``). A fatal one propagates through ``open_node`` and
+terminates the process, because a node that cannot keep its guarantees must not keep serving requests (ADR 0006).
 """
 
 from __future__ import annotations
@@ -60,6 +60,7 @@ from ayder.schemas.registry import SchemaRegistry
 from ayder.storage.capabilities import serves_member
 from ayder.storage.clock_file import load_clock
 from ayder.streams.continuous.supervisor import StreamSupervisor
+from ayder.supervision import Policy, Supervisor, Task
 
 __all__ = ["Node", "open_node", "wall_clock_ms"]
 
@@ -73,6 +74,8 @@ class Node:
     """The components of a running node, as used by the HTTP layer."""
 
     config: Config
+    supervisor: Supervisor
+    """Runs the tasks. ``supervisor.tasks`` lists all that were started, including those of Raft and the HTTP layer."""
     broker: Broker
     driver: Driver
     cleaner: LogCleaner
@@ -103,6 +106,28 @@ class Node:
     """Callbacks to run when the term, the role or the leader changes."""
     warning_sources: list[Callable[[], Iterable[str]]] = attrs.field(factory=list)
     """Functions that return the current warnings of one component each."""
+
+    def tasks(self) -> list[Task]:
+        """Return the background tasks that run on top of Raft."""
+        tasks = [
+            *self.kv_flusher.tasks(),
+            *self.cleaner.tasks(),
+            *self.idempotency.tasks(),
+            *self.rocket.tasks(),
+            *self.queues.tasks(),
+            Task("peer_releases", Policy.RESTART, self.releases.run),
+            Task("clocks", Policy.RESTART, self.clocks.run),
+            Task("idle_groups", Policy.RESTART, self.idle_groups.run),
+            Task("kv_expiry", Policy.RESTART, self.kv_expiry.run),
+            Task("erasure", Policy.RESTART, self.eraser.run),
+            Task("continuous_queries", Policy.RESTART, self.streams.run),
+            Task("traffic_history", Policy.RESTART, self.traffic.run),
+        ]
+        if self.broker.store.survives_restart:
+            tasks.append(Task("directory_watch", Policy.FATAL, partial(watch_directory, self.config.storage.data_dir)))
+        if self.archive is not None:
+            tasks.append(Task("archive", Policy.RESTART, self.archive.run))
+        return tasks
 
     @property
     def warnings(self) -> list[str]:
@@ -256,25 +281,11 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
                 extra={"log_store": config.storage.log},
             )
         async with trio.open_nursery() as raft_nursery:
-            await raft_nursery.start(node.driver.run)
+            await node.supervisor.start(raft_nursery, Task("raft", Policy.FATAL, node.driver.run))
             await node.growth.start(raft_nursery, files)
-            async with trio.open_nursery() as cleaner_nursery:
-                await cleaner_nursery.start(node.kv_flusher.run)
-                cleaner_nursery.start_soon(node.releases.run)
-                cleaner_nursery.start_soon(node.clocks.run)
-                cleaner_nursery.start_soon(node.idempotency.run)
-                cleaner_nursery.start_soon(node.idle_groups.run)
-                cleaner_nursery.start_soon(node.kv_expiry.run)
-                cleaner_nursery.start_soon(node.cleaner.run)
-                await cleaner_nursery.start(node.eraser.run)
-                cleaner_nursery.start_soon(node.rocket.run)
-                cleaner_nursery.start_soon(node.queues.run)
-                cleaner_nursery.start_soon(node.streams.run)
-                cleaner_nursery.start_soon(node.traffic.run)
-                if directory:
-                    cleaner_nursery.start_soon(watch_directory, directory)
-                if node.archive is not None:
-                    cleaner_nursery.start_soon(node.archive.run)
+            await node.eraser.load()
+            async with node.kv_flusher.writing(), trio.open_nursery() as background_nursery:
+                node.supervisor.start_soon(background_nursery, *node.tasks())
                 try:
                     yield node
                     node.begin_stop()
@@ -282,7 +293,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
                         await node.driver.quiesce()
                 finally:
                     node.begin_stop()
-                    cleaner_nursery.cancel_scope.cancel()
+                    background_nursery.cancel_scope.cancel()
             raft_nursery.cancel_scope.cancel()
         logger.info("stopped", extra={"applied_index": broker.applied_index})
 
@@ -290,7 +301,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
 # -- assembly ---------------------------------------------------------------------------------------------------------
 def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None) -> Node:
     """Create the components of a node whose state has been restored, without starting any task."""
-    config, metrics = broker.config, Metrics()
+    config, metrics, supervisor = broker.config, Metrics(), Supervisor()
     consensus = _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics)
@@ -305,20 +316,14 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     driver.entry_received = clocks.entry_received
     driver.membership_listeners.append(directory.renew)
     flusher = KvFlusher(broker, data.exports)
-    cleaner = LogCleaner(
-        broker=broker,
-        checkpoints=data.checkpoints,
-        collectable_index=start.collectable_index,
-        clock_ms=clock.now_ms,
-        keys=flusher,
-        scrub_sources=() if data.exports is None else (data.exports.scrubs,),
-    )
+    cleaner = _cleaner(broker, data, start, clock, flusher, supervisor)
     snapshots = _snapshots(broker, data, start, cleaner, flusher, directory.network)
     fetcher, kv = Fetcher(broker), KvApi(broker)
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
     kept = data.kept if start.endpoint else None
     return Node(
         config=config,
+        supervisor=supervisor,
         broker=broker,
         driver=driver,
         cleaner=cleaner,
@@ -333,7 +338,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
         directory=directory,
-        growth=ClusterConversion(broker, directory, snapshots, kept, connected=(clocks.connected, releases.connected)),
+        growth=ClusterConversion(broker, directory, snapshots, kept, (clocks.connected, releases.connected), supervisor),
         eraser=Eraser(broker, cleaner, levels, directory.erased_by_peers, new_salt=_new_salt, directory=kept_in),
         clocks=clocks,
         releases=releases,
@@ -343,10 +348,24 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,
-        queues=QueueCoordinator(broker, fetcher, levels),
+        queues=QueueCoordinator(broker, fetcher, levels, supervisor),
         schemas=schemas,
         snapshots=snapshots,
         backups=Backups(broker, cleaner, flusher, snapshots, wall_clock_ms),
+    )
+
+
+def _cleaner(
+    broker: Broker, data: DataDirectory, start: StartingPoint, clock: LogClock, flusher: KvFlusher, supervisor: Supervisor
+) -> LogCleaner:
+    return LogCleaner(
+        broker=broker,
+        checkpoints=data.checkpoints,
+        collectable_index=start.collectable_index,
+        clock_ms=clock.now_ms,
+        supervisor=supervisor,
+        keys=flusher,
+        scrub_sources=() if data.exports is None else (data.exports.scrubs,),
     )
 
 
@@ -360,7 +379,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
-    node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
+    node.warning_sources += [node.supervisor.warnings, cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
     node.warning_sources.append(node.streams.health.warnings)
     node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended

@@ -10,6 +10,7 @@ from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
+from ayder.supervision import Supervisor
 
 
 def noop(index: int, term: int) -> LogEntry:
@@ -28,7 +29,11 @@ def begin(path: Path) -> tuple[AofLogStore, Broker, LogCleaner]:
     newest = checkpoints.newest()
     if newest is not None:
         broker.state.restore(newest[1])
-    return store, broker, LogCleaner(broker=broker, checkpoints=checkpoints, collectable_index=0, clock_ms=lambda: 0)
+    return (
+        store,
+        broker,
+        LogCleaner(broker=broker, checkpoints=checkpoints, collectable_index=0, supervisor=Supervisor(), clock_ms=lambda: 0),
+    )
 
 
 def apply(store: AofLogStore, broker: Broker, *indexes: int) -> None:

@@ -28,6 +28,7 @@ from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
+from ayder.supervision import Supervisor
 from tests.broker.segmented_node import live, living
 from tests.storage.model import make_entry
 from tests.support.in_process import Client
@@ -50,7 +51,9 @@ class Member:
         store = AofLogStore.open(directory / "log", AofOptions(), monotonic_ns=time.monotonic_ns, node_id="f")
         broker = Broker(config=config, store=store)
         checkpoints = FileCheckpointStore(directory / "checkpoints")
-        cleaner = LogCleaner(broker=broker, checkpoints=checkpoints, collectable_index=0, clock_ms=lambda: 0)
+        cleaner = LogCleaner(
+            broker=broker, checkpoints=checkpoints, collectable_index=0, supervisor=Supervisor(), clock_ms=lambda: 0
+        )
         snapshots = NodeSnapshots(
             broker=broker, cleaner=cleaner, store=store, checkpoints=checkpoints, data_directory=str(directory),
             founders=("a", "f"),

@@ -37,6 +37,7 @@ from ayder.broker.state.topics import Topic
 from ayder.model.commands import QUEUES_LEVEL, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind
+from ayder.supervision import Policy, Supervisor, Task
 
 __all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
 
@@ -56,8 +57,9 @@ _SHORT_READ_BYTES: Final = 256 << 10
 class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels) -> None:
+    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels, supervisor: Supervisor) -> None:
         self.monitor = QueueMonitor(broker)
+        self._supervisor = supervisor
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
@@ -73,11 +75,12 @@ class QueueCoordinator:
         for dispatcher in self._dispatchers.values():
             dispatcher.forget_records()
 
-    async def run(self) -> None:
-        """Run the prefetcher and the monitor until cancelled."""
-        async with trio.open_nursery() as nursery:
-            nursery.start_soon(self.monitor.run)
-            nursery.start_soon(self._prefetcher.run)
+    def tasks(self) -> list[Task]:
+        """Return the background tasks."""
+        return [
+            Task("queue_monitor", Policy.RESTART, self.monitor.run),
+            Task("queue_prefetch", Policy.RESTART, self._prefetcher.run),
+        ]
 
     def leadership_changed(self) -> None:
         """Discard all dispatchers, because the term, this node's role or the leader has changed."""

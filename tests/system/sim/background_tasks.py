@@ -29,6 +29,7 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.node.snapshots import stream_snapshots
 from ayder.raft.messages import Message, Outbound
 from ayder.raft.snapshot_stream import SnapshotStreams
+from ayder.supervision import Supervisor
 from tests.system.sim.data_directory_disk import DataDirectoryDisk
 from tests.system.sim.erasure_clients import SALT
 from tests.system.sim.simulated_trio import Task, Writer
@@ -87,7 +88,7 @@ class BackgroundTasks:
         broker, world = node.broker, node.world
         self.cleaner = LogCleaner(
             broker=broker, checkpoints=disk.checkpoints, collectable_index=disk.collectable_index, clock_ms=self.clock.now_ms,
-            keys=self.flusher,
+            supervisor=Supervisor(), keys=self.flusher,
         )  # fmt: skip
         disk.captured = lambda index, state: world.oracle.captured(node, index, state)
         network: Any = None if broker.driver.alone else self
@@ -103,12 +104,16 @@ class BackgroundTasks:
                 directory=disk.directory,
             )  # fmt: skip
             self.eraser.done_listeners.append(lambda: world.erasing_clients.done(node))
-            loops.append(self.eraser.run())
+            loops.append(self._erase())
         self.streams = broker.driver.snapshots
         if self.streams is not None:
             disk.installer = self.streams.install
             loops += [self.streams.sender.run(), self.streams.receiver.run()]
         return loops
+
+    async def _erase(self) -> None:
+        await self.eraser.load()
+        await self.eraser.run()
 
     def _erased_elsewhere(self) -> dict[NodeId, LogIndex]:
         """Return the erasure progress of every running node, without simulating the requests that would fetch it."""

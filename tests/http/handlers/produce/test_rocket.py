@@ -439,7 +439,8 @@ async def test_rk4_a_busy_log_delays_large_groups_of_responses_but_not_small_one
     busy = False
     monkeypatch.setattr(Proposals, "queued_blocks", property(lambda _: int(busy)))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(rocket.run)
+        for task in rocket.tasks():
+            nursery.start_soon(task.run)
         nursery.start_soon(poller.run)
         for busy, calls in ((False, 50), (True, 5), (True, 50)):
             began = trio.current_time()
