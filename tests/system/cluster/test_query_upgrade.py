@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.releases import old_code, released_source
 from tests.system.cluster.local import Cluster, wait_for
-from tests.system.cluster.test_upgrade_from_0_2 import levels, replace
+from tests.system.cluster.upgrades import levels, replace
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
 MEASURES = [{"op": "distinct", "field": "id", "as": "ids"}, {"op": "p50", "field": "n", "as": "median"}]

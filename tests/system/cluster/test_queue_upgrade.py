@@ -12,7 +12,7 @@ from tests.support.lives import living
 from tests.support.releases import old_code, released_source
 from tests.support.soak import in_soak
 from tests.system.cluster.local import Cluster, wait_for
-from tests.system.cluster.test_upgrade_from_0_2 import levels, replace, states
+from tests.system.cluster.upgrades import levels, replace, states
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 QUEUE = "/broker/queue/jobs/workers"

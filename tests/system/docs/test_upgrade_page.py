@@ -54,7 +54,7 @@ def test_the_page_and_the_changelog_name_this_version():
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.2.0", "0.1.0"])
+@pytest.mark.parametrize("release", ["0.3.0", "0.2.0", "0.1.0"])
 def test_a_rolling_upgrade_installs_the_new_release_and_loses_no_write(release, tmp_path):
     (tmp_path / "source").mkdir()
     old = build_wheel(released_source(release, tmp_path / "source", paths=()), tmp_path)
@@ -81,4 +81,5 @@ def test_a_rolling_upgrade_installs_the_new_release_and_loses_no_write(release, 
             assert sent and [record.value for record in client.topic("orders").read()] == sent
         for name in NODES:
             log = (machines.machines / name / "log").read_text()
-            assert 0 <= log.index("ayder 0.1.0 listens") < log.index(f"ayder {ayder.__version__} listens")
+            reported = "0.1.0" if release == "0.2.0" else release
+            assert 0 <= log.index(f"ayder {reported} listens") < log.index(f"ayder {ayder.__version__} listens")

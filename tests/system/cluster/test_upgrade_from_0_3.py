@@ -1,0 +1,124 @@
+"""A cluster is upgraded from release 0.3.0 and rolled back under continuous writes, and loses and duplicates nothing.
+
+In between, this release uses the features that change stored data. Release 0.3.0 must then open its data directories, and
+restore its backup and its archive.
+"""
+
+import subprocess
+import sys
+
+import pytest
+
+pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
+
+from ayder import __version__
+from ayder.client import Client
+from tests.support.releases import old_code, released_source
+from tests.support.server import Server
+from tests.system.cluster.local import Cluster, wait_for
+from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace
+
+pytestmark = [pytest.mark.chaos, pytest.mark.slow]
+
+
+def releases(cluster):
+    return {cluster.client(name).get("/admin/checkup")["release"] for name in cluster.names}
+
+
+def roll(cluster, load, code):
+    """Restart each node with ``code``. It leads after its restart, so that each release gets to follow the other."""
+    for name in cluster.names:
+        replace(cluster, name, code)
+        cluster.hand_lead(name, 30)
+        load.wait_for_progress()
+        cluster.wait_near(50)
+
+
+def records(client, topic):
+    return [(record.offset, record.key or None, record.value) for record in client.topic(topic).read()]
+
+
+def use_features(cluster, client):
+    """Use retention by size and by time, an erasure and a queue, and then write checkpoints and collect segments."""
+    limited, people = client.topic("limited"), client.topic("people")
+    limited.create(1, retention={"max_bytes": 100})
+    client.topic("brief").create(1, retention={"ttl_ms": 1})
+    client.topic("brief").send("expired")
+    for number in range(10):
+        limited.send(f"{number:017}", key="ann" if number % 2 else "bob")
+    wait_for(lambda: (len(records(client, "limited")) == 5 and not records(client, "brief")) or None, "nothing was trimmed", 30)
+    people.create(1)
+    for key in ("ann", "bob", "eve"):
+        people.send(f"about {key}", key=key)
+    client.kv("people").put("ann", "about ann")
+    client.erase("ann", topics=["limited", "people"], stored={"people": "ann"}).wait(60)
+    queue = "/broker/queue/people/readers"
+    client.api("PUT", queue, {"max_attempts": 1, "dead_letter": "people.dead"})
+    bob, eve = client.api("POST", f"{queue}/receive?limit=2").json()["messages"]
+    client.api("POST", f"{queue}/nack", {"receipts": [bob["receipt"]]})
+    client.api("POST", f"{queue}/release", {"receipts": [eve["receipt"]]})
+    wait_for(lambda: records(client, "people.dead") or None, "no dead letter was written", 30)
+    for name in cluster.names:
+        for path in ("/admin/snapshot", "/admin/compact"):
+            assert cluster.client(name).request("POST", path).status == 200
+
+
+def contents(client):
+    """Return what ``use_features`` left behind."""
+    found = {topic: records(client, topic) for topic in ("limited", "brief", "people", "people.dead")}
+    group = client.api("GET", "/broker/groups/readers").json()
+    return found | {"committed": [one["committed_offset"] for one in group["partitions"]], "kv": client.kv("people").get("ann")}
+
+
+def wait_archived(cluster):
+    """Wait until the archive has every entry that is applied now."""
+    leader = cluster.wait_leader()
+    wanted = cluster.standing(leader).applied_index
+
+    def is_archived():
+        applied = cluster.standing(leader).applied_index
+        return applied - cluster.client(leader).metric("ayder_archive_lag_entries") >= wanted or None
+
+    wait_for(is_archived, "the archive does not catch up", 30)
+
+
+def restored_contents(source, copy, directory):
+    """Restore a backup or an archive with the release in ``source``, and return the contents that this release serves."""
+    with Server(directory) as server:
+        command = [sys.executable, "-m", "ayder", "restore", copy, "--data", server.data, "--new-cluster"]
+        command += ["--set", f"raft.node_id={server.node_id}"]
+        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+        assert done.returncode == 0, done.stderr
+        with Client(server.start(command=[sys.executable, "-c", old_code(source)]), token="dev") as client:
+            assert client.api("GET", "/admin/checkup").json()["release"] == "0.3.0"
+            return contents(client)
+
+
+def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
+    source, archive, backup = tmp_path / "old", tmp_path / "archive", tmp_path / "backup.tar"
+    source.mkdir()
+    archive.mkdir()
+    old = old_code(released_source("0.3.0", source))
+    with Cluster(tmp_path, archive__url=f"file://{archive}", archive__interval_ms=200) as cluster, client_of(cluster) as client:
+        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.start()
+        cluster.wait_founded()
+        assert releases(cluster) == {"0.3.0"}
+        with Load(cluster) as load:
+            load.wait_for_progress()
+            roll(cluster, load, EAGER)
+            assert releases(cluster) == {__version__}
+            use_features(cluster, client)
+            expected = contents(client)
+            assert [value for _, key, value in expected["people"] if key] == [b"about bob", b"about eve"]
+            assert levels(cluster, cluster.names) == {2}
+
+            backup.write_bytes(cluster.insist("GET", "/admin/backup").body)
+            assert restored_contents(source, backup, tmp_path / "from-backup") == expected
+            wait_archived(cluster)
+            assert restored_contents(source, f"file://{archive}", tmp_path / "from-archive") == expected
+
+            roll(cluster, load, old)
+            assert releases(cluster) == {"0.3.0"}
+        load.check()
+        assert contents(client) == expected

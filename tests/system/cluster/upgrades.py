@@ -1,0 +1,128 @@
+"""Helpers for the tests that replace the release of a running cluster: a continuous write load, and its checks."""
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+
+from ayder.client import AyderError, Client
+from tests.system.cluster.local import wait_for
+
+EAGER = "import ayder.broker.idempotency as keys\nkeys.WRITES_BEFORE_LEVEL_2 = 0\n"
+"""Start-up code for this release that tries to raise the feature level to 2 from the first write on."""
+
+
+def produce(client, number):
+    assert client.topic("jobs").send(str(number), partition=0).offset == number
+
+
+def count_in_kv(client, number):
+    store = client.kv("app")
+    store.put("count", str(number), cas=store.get("count").cas if number else 0)
+
+
+def move_a_job(client, number):
+    """Append to one topic and count in the KV store atomically; the condition fails if it is applied twice."""
+    with client.transaction() as transaction:
+        transaction.send("moved", str(number), partition=0)
+        transaction.put("app", f"moved-{number}", "x", cas=0)
+
+
+class Load:
+    """One thread per kind of write, running inside the context.
+
+    Each uses the Python client, which retries with the same idempotency key.
+    """
+
+    def __init__(self, cluster):
+        self._cluster = cluster
+        self._counts, self._acknowledged = {}, set()
+        self._stop, self._pool = threading.Event(), ThreadPoolExecutor(4)
+        self._futures = {}
+
+    def __enter__(self):
+        for topic in (b"jobs", b"moved"):
+            self._cluster.insist("POST", "/broker/topics", b'{"name":"%b","partitions":1}' % topic)
+        self._futures = {step: self._pool.submit(self._repeat, step) for step in (produce, count_in_kv, move_a_job, self._work)}
+        return self
+
+    def __exit__(self, kind, error, trace):
+        self._stop.set()
+        self._pool.shutdown()
+        if kind is None:
+            for future in self._futures.values():
+                future.result()
+
+    def _repeat(self, step):
+        with client_of(self._cluster) as client:
+            for number in itertools.count():
+                step(client, number)
+                self._counts[step] = number + 1
+                if self._stop.wait(0.02):
+                    return
+
+    def _work(self, client, _number):
+        """Receive and acknowledge jobs. A lease whose response was lost expires, so that job is delivered again."""
+        queue = "/broker/queue/jobs/workers"
+        for message in client.api("POST", f"{queue}/receive?limit=5&lease_ms=2000", repeatable=True).json()["messages"]:
+            assert int(message["value"]) not in self._acknowledged, "delivered again after its acknowledgement"
+            try:
+                client.api("POST", f"{queue}/ack", {"receipts": [message["receipt"]]}, repeatable=True)
+            except AyderError as error:
+                assert error.code == "lease_lost"
+                if error.details["refused"][0]["reason"] != "finished":
+                    continue
+            self._acknowledged.add(int(message["value"]))
+
+    def wait_for_progress(self):
+        before = dict(self._counts)
+
+        def progressed():
+            for future in self._futures.values():
+                if future.done():
+                    future.result()
+            return all(self._counts.get(step, 0) > before.get(step, 0) + 2 for step in self._futures) or None
+
+        wait_for(progressed, lambda: f"writes have stopped: {self._counts}", 60)
+
+    def check(self):
+        """Assert that no write was lost or duplicated and that the nodes agree. Call this after the context has exited."""
+        cluster, produced = self._cluster, self._counts[produce]
+        assert values(cluster, "jobs") == list(range(produced))
+        assert values(cluster, "moved") == list(range(self._counts[move_a_job]))
+        with client_of(cluster) as client:
+            assert int(client.kv("app").get("count").value) == self._counts[count_in_kv] - 1
+
+            def is_drained():
+                self._work(client, 0)
+                (partition,) = cluster.insist("GET", "/broker/groups/workers").json["partitions"]
+                return partition["committed_offset"] == produced - 1 or None
+
+            wait_for(is_drained, "jobs are left in the queue", 30)
+        assert self._acknowledged == set(range(produced))
+        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+        for gauge in ("ayder_kv_keys", "ayder_kv_live_bytes", "ayder_kv_revision"):
+            assert len({cluster.client(name).metric(gauge) for name in cluster.names}) == 1, gauge
+
+
+def client_of(cluster):
+    return Client([f"http://127.0.0.1:{port}" for port in cluster.client_ports.values()], token="dev", timeout=60)
+
+
+def states(cluster):
+    found = [cluster.client(name).get("/ha/membership")["membership"] for name in cluster.running]
+    return {(one["applied_index"], one["state_hash"]) for one in found}
+
+
+def levels(cluster, names):
+    return {cluster.client(name).metric("ayder_feature_level") for name in names}
+
+
+def values(cluster, topic):
+    page = cluster.insist("GET", f"/broker/topics/{topic}/0/records?offset=-1&limit=10000").json
+    return [int(message["value"]) for message in page["messages"]]
+
+
+def replace(cluster, name, code):
+    cluster.stop(name)
+    cluster.mistakes[name] = code
+    cluster.start(name)
