@@ -1,7 +1,7 @@
 """Segment garbage collection: deletes, rewrites and merges log segments to free disk space and limit their number.
 
 This module decides which segments are worth collecting, and orders them so that the least free space is needed.
-``log_cleaner.py`` decides when to collect and which segments are eligible. Everything here runs in worker threads.
+``log_cleaner.py`` decides when to collect. Everything here runs in worker threads.
 
 Each operation is crash-safe on its own. One that runs out of disk space leaves the old segment for the next round.
 """
@@ -19,7 +19,7 @@ from ayder.model.records import partition_uid
 from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import LogStore, SegmentInfo, StorageFull
 
-__all__ = ["LogStarts", "SegmentCollector", "neighbours_to_join"]
+__all__ = ["LogStarts", "SegmentCollector", "by_uid", "neighbours_to_join"]
 
 logger = logging.getLogger("ayder.log_cleaner")
 
@@ -28,6 +28,11 @@ _JOIN_RATIO = 2
 
 LogStarts = dict[int, tuple[int, ...]]
 """The log start offsets of each topic's partitions, by topic id."""
+
+
+def by_uid(starts: LogStarts) -> dict[int, int]:
+    """Return the log start offset of each partition, by uid."""
+    return {partition_uid(topic_id, number): start for topic_id, topic in starts.items() for number, start in enumerate(topic)}
 
 
 @attrs.frozen(slots=False)
@@ -45,11 +50,7 @@ class SegmentCollector:
     @cached_property
     def log_starts(self) -> Mapping[int, int]:
         """The log start offset of each partition, by uid."""
-        return {
-            partition_uid(topic_id, number): start
-            for topic_id, starts in self.starts.items()
-            for number, start in enumerate(starts)
-        }
+        return by_uid(self.starts)
 
     def _weigh(self, info: SegmentInfo) -> tuple[int, int]:
         """Estimate, in bytes, a segment's size after garbage collection and the size of the deleted records in it.

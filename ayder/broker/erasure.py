@@ -1,7 +1,7 @@
 """The background task that removes erased records from this node's files, after they have been hidden from readers.
 
 Each node does this independently. Members report their progress so that the leader can tell which of them are not finished.
-``log_cleaner.py`` decides which segments may be rewritten.
+``cleaning/erasing.py`` rewrites the files.
 """
 
 from __future__ import annotations

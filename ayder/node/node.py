@@ -384,7 +384,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
-        node.archive, cleaner.archived_index = archive, archive.reach
+        node.archive, cleaner.eligibility.archived_index = archive, archive.reach
         node.warning_sources.append(archive.warnings)
     if flusher.repair is not None:
         flusher.repair.hand_over = node.hand_over

@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from ayder.broker import erasure
-from ayder.broker.log_cleaner import LogCleaner
+from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.state import erasure as erasure_state
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.http.fan_out.records import PartitionHub
@@ -158,12 +158,12 @@ async def test_segments_are_rechecked_if_the_log_is_replaced_during_erasure(
 ) -> None:
     """The new segments reuse the ids of old ones, which were known to precede the checkpoints."""
     done: list[str] = []
-    released, holds_erased, erase_records = LogCleaner._released, AofLogStore.holds_erased, AofLogStore.erase_records
+    released, holds_erased, erase_records = Eligibility.released, AofLogStore.holds_erased, AofLogStore.erase_records
 
-    async def replacing(cleaner: LogCleaner, segments: list[SegmentInfo]) -> list[SegmentInfo]:
-        found = await released(cleaner, segments)
+    async def replacing(eligibility: Eligibility, segments: list[SegmentInfo]) -> list[SegmentInfo]:
+        found = await released(eligibility, segments)
         if "looked at" in done and "replaced" not in done:
-            cleaner._broker.erased.reach(0)  # as the installation of a snapshot does
+            eligibility._broker.erased.reach(0)  # as the installation of a snapshot does
             done.append("replaced")
         return found
 
@@ -177,7 +177,7 @@ async def test_segments_are_rechecked_if_the_log_is_replaced_during_erasure(
 
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
-        monkeypatch.setattr(LogCleaner, "_released", replacing)
+        monkeypatch.setattr(Eligibility, "released", replacing)
         monkeypatch.setattr(AofLogStore, "holds_erased", looking)
         monkeypatch.setattr(AofLogStore, "erase_records", writing)
         begun = await client.post("/broker/erase", {"keys": [KEY.decode()], "topics": ["t"]})

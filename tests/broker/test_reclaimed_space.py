@@ -9,6 +9,7 @@ import pytest
 import trio
 
 from ayder.broker import log_cleaner
+from ayder.broker.cleaning import sealing
 from tests.support.in_process import Client, running
 from tests.support.three_nodes import three_nodes, until
 
@@ -110,11 +111,11 @@ async def test_writes_resume_before_the_next_reclamation_once_the_disk_has_space
 async def test_a_follower_waiting_to_reclaim_space_soon_accepts_entries_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_cleaner, "_FOLLOWER_RECLAIM_S", 0.01)
+    monkeypatch.setattr(sealing, "_FOLLOWER_COVER_S", 0.01)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         cleaner = cluster.followers[0].node.cleaner
-        monkeypatch.setattr(cleaner, "_cover_wanted", trio.sleep_forever)
-        cleaner._wanted_index = cleaner._covered_index + 1
+        monkeypatch.setattr(cleaner.sealer, "_write_wanted_checkpoints", trio.sleep_forever)
+        cleaner.sealer.want_covered(cleaner.sealer.covered_index + 1)
         with trio.fail_after(30):
             await cleaner.reclaim()
 
@@ -125,7 +126,7 @@ async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_recla
     monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 1e6)
     async with three_nodes(tmp_path, storage__preallocate_bytes=0) as cluster:
         leader = cluster.leader
-        cleaner, seal_until = leader.node.cleaner, leader.node.cleaner.seal_until
+        cleaner, seal_until = leader.node.cleaner, leader.node.cleaner.sealer.seal_until
 
         async def append_then_seal(target: int) -> None:
             assert await cleaner.append_entry()
@@ -133,7 +134,7 @@ async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_recla
 
         await fill(leader)
         await delete_records(leader)
-        monkeypatch.setattr(cleaner, "seal_until", append_then_seal)
+        monkeypatch.setattr(cleaner.sealer, "seal_until", append_then_seal)
         await cleaner.reclaim()
         assert log_bytes(leader) < 3 * RECORD_BYTES
 

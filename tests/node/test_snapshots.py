@@ -253,15 +253,15 @@ async def test_a_cluster_member_keeps_the_newest_log_bytes(tmp_path: Path, kept:
         await live(client, 5, 150)
         await sealed(client)
         sizes = {info.last_index: info.size_bytes for info in broker.store.segments()}
-        alone = cleaner._collection_limit()
+        alone = cleaner.eligibility.limit()
         assert alone == cleaner.collectable_index > 0
         as_member(broker, snapshots, kept)
-        limit = cleaner._collection_limit()
+        limit = cleaner.eligibility.limit()
         assert limit <= alone
         stays = sum(size for last, size in sizes.items() if last > limit)
         assert stays >= min(kept, sum(sizes.values()))
         broker.driver.snapshots.sender.pinned_index = limit - 1  # type: ignore[union-attr, misc]
-        assert cleaner._collection_limit() == max(limit - 1, 0) if limit else True
+        assert cleaner.eligibility.limit() == max(limit - 1, 0) if limit else True
 
 
 async def test_the_previous_checkpoint_makes_a_snapshot_if_the_newest_is_corrupt(tmp_path: Path) -> None:

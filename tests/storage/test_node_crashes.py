@@ -16,7 +16,7 @@ from typing import Any
 import lmdb
 import pytest
 
-from ayder.broker.log_cleaner import LogCleaner
+from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.kv.flusher import KvFlusher
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.storage import files
@@ -146,7 +146,7 @@ async def test_removing_a_segment_before_the_checkpoint_is_durable_is_noticed(
     """The checkpoint is written, but its directory entry is not yet durable."""
     real = files.replace_file
     monkeypatch.setattr(checkpoints, "replace_file", lambda _, *rest: real(Deaf("fsync_dir"), *rest))
-    monkeypatch.setattr(LogCleaner, "_collection_limit", lambda self: self._store.last_index)
+    monkeypatch.setattr(Eligibility, "limit", lambda self: self._store.last_index)
     await assert_node_red(disk, place)
 
 

@@ -264,7 +264,7 @@ async def test_records_of_new_partitions_are_kept_while_a_backup_holds_the_old_l
         cleaner = client.node.cleaner
         with cleaner.keeping_records():
             await grow(client)
-            assert cleaner._log_starts()[1] == (0, 0, 0, 0, 0)
+            assert cleaner.eligibility.log_starts()[1] == (0, 0, 0, 0, 0)
 
 
 class Unseen(dict[int, trio.Event]):

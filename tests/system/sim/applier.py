@@ -105,7 +105,7 @@ class Applying:
         world.act(node, self._seal_oldest, world.rng.randrange(12) if dies else -1)
 
     def _seal_oldest(self, kill_after: int) -> None:
-        """Seal the oldest segment. As in ``LogCleaner._seal_oldest``, skip the checkpoint if a newer one is pending."""
+        """Seal the oldest segment. As in ``Sealer._seal_oldest``, skip the checkpoint if a newer one is pending."""
         node = self._node
         assert isinstance(node.disk, AofDisk)
         ends = node.broker.segment_ends

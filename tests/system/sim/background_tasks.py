@@ -95,7 +95,7 @@ class BackgroundTasks:
         holder = stream_snapshots(broker, self.cleaner, disk.checkpoints, network, node.founders)
         assert holder is not None
         holder.companions.append(KvSnapshots(broker.config.kv, f"{disk.directory}/kv", disk.exports, self.flusher, disk.index))
-        loops = [self.cleaner._seal_loop(), self.flusher._replace_damaged_export_loop()]
+        loops = [self.cleaner.sealer.run(), self.flusher._replace_damaged_export_loop()]
         if world.knobs.collect:
             loops.append(self.cleaner._collect_loop())
         if world.knobs.erasures:

@@ -13,6 +13,9 @@ from types import SimpleNamespace
 from typing import Any
 
 import ayder.broker.broker as broker
+import ayder.broker.cleaning.erasing as erasing
+import ayder.broker.cleaning.full_disk as full_disk
+import ayder.broker.cleaning.sealing as sealing
 import ayder.broker.erasure as eraser
 import ayder.broker.log_cleaner as log_cleaner
 import ayder.kv.command_waiter as command_waiter
@@ -96,7 +99,8 @@ def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[t
         (module, "trio", trio)
         for module in (broker, command_waiter, eraser, expiry_loop, kv_flusher, log_cleaner, snapshot_stream, house)
     )
-    yield from ((module, "time", no_time) for module in (kv_flusher, log_cleaner))
+    yield from ((module, "trio", trio) for module in (erasing, full_disk, sealing))
+    yield from ((module, "time", no_time) for module in (kv_flusher, sealing))
     # Shorten all intervals and timeouts, so that every kind of maintenance occurs within a short run.
     yield snapshot_stream, "CHUNK_BYTES", chunk_bytes
     yield snapshot_stream, "CHUNK_TIMEOUT_S", 0.12
@@ -105,10 +109,11 @@ def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[t
     yield snapshot_stream, "_PIN_RETRY_S", 0.1
     yield log_cleaner, "_COLLECT_INTERVAL_S", 0.15
     yield log_cleaner, "_PAUSE_FACTOR", 0
-    yield log_cleaner, "_FULL_RETRY_S", 0.1
-    yield log_cleaner, "_FULL_S", 0.5
-    yield log_cleaner, "_RECLAIM_S", 1.0
-    yield log_cleaner, "_ENTRY_POLL_S", 0.02
+    yield sealing, "_FULL_RETRY_S", 0.1
+    yield full_disk, "_FULL_S", 0.5
+    yield sealing, "_COVER_S", 1.0
+    yield sealing, "_ENTRY_POLL_S", 0.02
+    yield erasing, "_FOLLOWER_POLL_S", 0.02
     yield log_cleaner, "_MIN_WASTE_BYTES", 1
     yield expiry_loop, "_TICK_MS", 60
     yield kv_flusher, "_IDLE_POLL_S", 0.08

@@ -1,0 +1,1 @@
+"""The parts of the log cleaner. ``broker/log_cleaner.py`` assembles them and explains how they work together."""

@@ -1,0 +1,127 @@
+"""Decides which segments the log cleaner may change, and which records they must keep.
+
+Rewriting or deleting a segment destroys its log entries. A segment is therefore *eligible* only if it is covered by both
+checkpoints (``sealing.py``) and no one else needs those entries: the archive, a lagging follower, or a follower that is
+installing a snapshot. The KV store is asked last, in ``released``, because it may have to write an export file.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from ayder.broker.broker import Broker
+from ayder.broker.cleaning.dependent import LogDependent
+from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.broker.cleaning.sealing import Sealer
+from ayder.broker.collection import LogStarts
+from ayder.model.entries import LogIndex
+from ayder.storage.interface import SegmentInfo
+
+__all__ = ["Eligibility"]
+
+_MIN_LAG_BYTES = 1 << 20
+"""A follower that lags by at most this many bytes is assumed to catch up faster from the log than from a snapshot."""
+_LOG_OVERHEAD = 2
+"""Ratio of a small record's size in the log to the size of its data."""
+
+
+class Eligibility:
+    """The limits on cleaning one node's log."""
+
+    def __init__(self, broker: Broker, sealer: Sealer, disk: DiskSpace, kv: LogDependent | None) -> None:
+        self._broker = broker
+        self._store = broker.store
+        self._sealer = sealer
+        self._disk = disk
+        self._kv = kv
+        self.archived_index: Callable[[], LogIndex | None] = lambda: None
+        """Returns the index of the last archived entry, or ``None`` if this node is not writing an archive."""
+        self._kept_starts: LogStarts = {}
+        """Log start offsets from which records must stay on disk while ``keeping_records`` is active."""
+
+    # -- records --------------------------------------------------------------------------------------------------
+    def log_starts(self) -> LogStarts:
+        """Return the offsets from which each partition's records must stay on disk."""
+        present = self._broker.state.catalogue.log_starts()
+        for topic_id, kept in self._kept_starts.items():
+            present[topic_id] = (*kept, *present.get(topic_id, ())[len(kept) :])  # partitions may have been added since
+        return present
+
+    @contextmanager
+    def keeping_records(self) -> Iterator[None]:
+        """Keep ``log_starts`` from advancing until the context exits."""
+        self._kept_starts = self.log_starts()
+        try:
+            yield
+        finally:
+            self._kept_starts = {}
+
+    # -- segments -------------------------------------------------------------------------------------------------
+    @property
+    def may_collect(self) -> bool:
+        """Whether garbage collection is allowed: not if a follower may need old entries and snapshots are unavailable."""
+        return self._broker.driver.alone or self._broker.driver.snapshots is not None
+
+    def segments(self) -> list[SegmentInfo]:
+        """Return the eligible segments, oldest first."""
+        limit = self.limit()
+        return [info for info in self._store.segments() if info.sealed and info.end_index <= limit]
+
+    async def released(self, segments: Sequence[SegmentInfo]) -> list[SegmentInfo]:
+        """Return the ``segments`` that the KV store no longer needs, in the same order."""
+        if self._kv is None or not segments:
+            return list(segments)
+        oldest_first = sorted(segments, key=lambda info: info.segment_id)
+        released = {info.segment_id for info in await self._kv.release(oldest_first, self._sealer.collectable_index)}
+        return [info for info in segments if info.segment_id in released]
+
+    def limit(self) -> LogIndex:
+        """Return the log index at or before which a segment must end to be eligible."""
+        if self._broker.driver.alone:
+            return self.erasure_limit()
+        return min(self.erasure_limit(), self._follower_limit())
+
+    def erasure_limit(self) -> LogIndex:
+        """Return the ``limit`` for an erasure, which does not keep entries for lagging followers."""
+        snapshots = self._broker.driver.snapshots
+        limit = min(self._sealer.covered_index, self._archive_limit())
+        if snapshots is not None and snapshots.sender.pinned_index is not None:
+            return min(limit, snapshots.sender.pinned_index)
+        return limit
+
+    def _follower_limit(self) -> LogIndex:
+        """Return the index that leaves ``storage.follower_lag_bytes`` of log to followers, or less if a snapshot is smaller."""
+        kept_bytes, snapshot_bytes = 0, self._snapshot_bytes()
+        for info in reversed(self._store.segments()):
+            has_enough = kept_bytes >= self._broker.config.storage.follower_lag_bytes
+            if has_enough or kept_bytes + info.size_bytes > snapshot_bytes:
+                return info.end_index
+            kept_bytes += info.size_bytes
+        return 0
+
+    def _snapshot_bytes(self) -> int:
+        """Estimate how many bytes of log are as expensive to send to a follower as a snapshot. Return 0 on a full disk."""
+        if self._disk.is_full():
+            return 0
+        state = self._broker.state
+        retained = state.kv.live_bytes + sum(partition.retained_bytes for _, partition in state.catalogue.partitions())
+        return max(_MIN_LAG_BYTES, _LOG_OVERHEAD * retained)
+
+    def _archive_limit(self) -> LogIndex:
+        """Return the index after which entries are kept until they are archived.
+
+        None are kept if the disk is full or the backlog exceeds ``archive.max_lag_bytes``.
+        """
+        archived, last = self.archived_index(), self._store.last_index
+        if archived is None or self._disk.is_full():
+            return last
+        waiting = sum(info.size_bytes for info in self._store.segments() if info.end_index > archived)
+        return archived if waiting <= self._broker.config.archive.max_lag_bytes else last
+
+    def held_for_archive(self) -> int:
+        """Return the number of segments that are kept only because they are not archived yet."""
+        limit, covered_index = self._archive_limit(), self._sealer.covered_index
+        if limit >= covered_index:
+            return 0
+        return sum(limit < info.end_index <= covered_index for info in self._store.segments())

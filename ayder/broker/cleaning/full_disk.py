@@ -1,0 +1,67 @@
+"""Tells the log cleaner whether the disk is full, and lends it the log store's reserved space while it is.
+
+The disk counts as *full* from a rejected write until ``_FULL_S`` after the last one. The cleaner then frees space at any cost:
+it rewrites segments for a small gain, and keeps nothing for lagging followers or the archive. Client writes are rejected
+while it uses the reserve, so that they cannot take the space that it needs.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.storage.capabilities import frees_space
+from ayder.storage.reserve import reserve_of
+
+__all__ = ["DiskSpace"]
+
+_FULL_S = 60.0
+"""The disk is treated as full for this many seconds after the last rejected write."""
+
+
+class DiskSpace:
+    """The state of the disk that holds one node's log."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._store = broker.store
+        self._full_at = -_FULL_S
+
+    def is_full(self) -> bool:
+        """Return whether the disk has been full recently."""
+        reserve = reserve_of(self._store)
+        if self._broker.driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
+            self._full_at = trio.current_time()
+        return trio.current_time() < self._full_at + _FULL_S
+
+    async def resume_writes(self) -> bool:
+        """Resume writes on a cluster member that is rejecting them, if there is disk space again. Return whether they resumed."""
+        store, driver = self._store, self._broker.driver
+        if driver.alone or not driver.refuse_until_ns:
+            return False
+        if frees_space(store) and not await trio.to_thread.run_sync(store.has_room):
+            return False
+        driver.space_recovered()
+        return True
+
+    async def resize_reserve(self) -> None:
+        """Adjust the reserved space to the size of the largest segment."""
+        if frees_space(self._store):
+            await trio.to_thread.run_sync(self._store.has_room)
+
+    @asynccontextmanager
+    async def using_reserve(self) -> AsyncIterator[None]:
+        """On a full disk, let the enclosed code use the reserved space, and keep clients from using any space meanwhile."""
+        store = self._store
+        if not frees_space(store) or not self.is_full():
+            yield
+            return
+        await trio.to_thread.run_sync(store.lend_reserve)
+        try:
+            yield
+        finally:
+            store.take_reserve()
+        await self.resize_reserve()  # releases what the reserve has kept beyond its normal size

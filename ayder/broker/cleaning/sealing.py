@@ -1,0 +1,213 @@
+"""Seals full segments and writes checkpoints at their ends.
+
+A node keeps its two newest checkpoints, and a segment is *covered* once it precedes both: no restart needs its entries, even
+if one checkpoint is damaged. Only covered segments are collected or erased.
+
+To cover a recent entry, ``Sealer.cover_wanted`` rolls the open segment (closes it and starts a new one) early, as often as it
+takes. A checkpoint needs a segment that is not empty, so a leader appends a no-op entry, and a follower waits for one.
+
+Invariant: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
+entries from which to rebuild it.
+"""
+
+from __future__ import annotations
+
+import logging
+import time
+from functools import partial
+
+import trio
+
+from ayder.broker.broker import Broker, SegmentEnd
+from ayder.broker.cleaning.dependent import LogDependent
+from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.model.commands import TrimPartitions
+from ayder.model.entries import LogIndex
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.storage.capabilities import frees_space
+from ayder.storage.interface import CheckpointStore, StorageFull
+from ayder.supervision import fatal_on_error
+
+__all__ = ["Sealer"]
+
+logger = logging.getLogger("ayder.log_cleaner")
+
+_FULL_RETRY_S = 1.0
+_ENCODING_PAUSE_S = 0.001
+_SEALED_POLL_S = 0.02
+_COVER_S = 60.0
+"""Maximum time, in seconds, that one call of ``cover_wanted`` spends on checkpoints. The next call continues."""
+_FOLLOWER_COVER_S = 5.0
+"""The shorter ``_COVER_S`` of a follower that reclaims space: on a full disk, it cannot help to commit entries meanwhile."""
+_ENTRY_POLL_S, _ENTRY_POLLS = 0.1, 30
+"""Interval and number of checks while a follower waits for the entry that it needs for its next checkpoint."""
+
+
+class Sealer:
+    """Seals one node's segments and writes its checkpoints."""
+
+    def __init__(
+        self, broker: Broker, checkpoints: CheckpointStore, kv: LogDependent | None, disk: DiskSpace, collectable_index: LogIndex
+    ) -> None:
+        self._broker = broker
+        self._store = broker.store
+        self._checkpoints = checkpoints
+        self._kv = kv
+        self._disk = disk
+        self.lock = trio.Lock()
+        """Held while a segment is sealed or a checkpoint is written."""
+        self.collectable_index = collectable_index
+        """The log index that both checkpoints have reached."""
+        self._checkpoint_index = collectable_index
+        self.checkpoint_bytes = 0
+        """The size of the newest checkpoint."""
+        self._wanted_index: LogIndex = 0
+        """The log index that must be covered before space can be freed or records erased."""
+
+    def log_replaced(self, checkpoint_index: LogIndex) -> None:
+        """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
+        self.collectable_index, self._checkpoint_index, self._wanted_index = 0, checkpoint_index, 0
+
+    # -- full segments --------------------------------------------------------------------------------------------
+    async def run(self) -> None:
+        """Seal segments as they fill up, until cancelled. Any failure other than a full disk must stop the node."""
+        while True:
+            await self._broker.segment_ended.wait()
+            self._broker.segment_ended = trio.Event()
+            if not await self.seal_ended():
+                await trio.sleep(_FULL_RETRY_S)
+                self._broker.segment_ended.set()
+
+    async def seal_ended(self) -> bool:
+        """Seal every fully applied segment, then write a checkpoint at the end of the newest one.
+
+        Returns False if the disk is full. That does not stop the node (guarantee S-9): unsealed segments stay queued, and a
+        restart replays more of the log until they are sealed.
+        """
+        async with self.lock:
+            try:
+                with fatal_on_error(StorageFull):
+                    while self._broker.segment_ends:
+                        await self._seal_oldest()
+            except StorageFull as full:
+                logger.warning("not enough disk space to seal a segment; will retry", extra={"reason": str(full)})
+                return False
+            return True
+
+    async def _seal_oldest(self) -> None:
+        ends = self._broker.segment_ends
+        end = ends[0]
+        if self._is_unsealed(end.segment_id):
+            await trio.to_thread.run_sync(self._seal, end)
+        is_newest = len(ends) == 1 and end.applied_index > self._checkpoint_index
+        if is_newest:
+            if self._kv is not None:
+                await self._kv.flush_until(end.applied_index)
+            await trio.to_thread.run_sync(self._write_checkpoint, end)
+            self.collectable_index, self._checkpoint_index = self._checkpoint_index, end.applied_index
+        ends.popleft()
+
+    def _seal(self, end: SegmentEnd) -> None:
+        """Seal a segment. Runs in a worker thread and pauses like ``_write_checkpoint``."""
+        end.state.collect(partial(time.sleep, _ENCODING_PAUSE_S))
+        end_offsets, log_starts = end.state.offsets()
+        if frees_space(self._store):
+            self._store.forget_runs(end.segment_id, log_starts)
+        self._store.seal(end.segment_id, end_offsets)
+
+    def _write_checkpoint(self, end: SegmentEnd) -> None:
+        """Write a checkpoint in a worker thread, pausing between chunks so that the event loop can take the GIL."""
+        state = end.state.encode(partial(time.sleep, _ENCODING_PAUSE_S))
+        self.checkpoint_bytes = len(state)
+        self._checkpoints.write(end.applied_index, state, end.keys_mark)
+
+    def _is_unsealed(self, segment_id: int) -> bool:
+        return any(info.segment_id == segment_id and not info.sealed for info in self._store.segments())
+
+    # -- early checkpoints ----------------------------------------------------------------------------------------
+    async def seal_until(self, target: LogIndex) -> None:
+        """Roll the open segment, and return once every entry up to ``target`` is sealed and included in a checkpoint.
+
+        This waits for the entries to be applied, so the caller must set a timeout. Raises ``StorageFull`` or ``AyderError``
+        (shutting_down).
+        """
+        broker, store = self._broker, self._store
+        self._roll()
+        while True:
+            broker.segment_rolled()
+            if not await self.seal_ended():
+                raise StorageFull("not enough disk space to seal a segment")
+            if all(info.sealed for info in store.segments() if info.last_index and info.first_index <= target):
+                return
+            if broker.shutting_down:
+                raise AyderError(ErrorCode.SHUTTING_DOWN, "the node is stopping")
+            await trio.sleep(_SEALED_POLL_S)
+            if store.segments()[-1].first_index <= target:
+                self._roll()  # retry, since the disk had no space for a new segment
+
+    def _roll(self) -> None:
+        self._store.end_segment()
+        self._broker.driver.request_maintenance()
+
+    @property
+    def covered_index(self) -> LogIndex:
+        """The highest log index at which a covered segment may end."""
+        if self._broker.driver.alone:
+            return self.collectable_index
+        # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
+        return max(0, self.collectable_index - 1)
+
+    @property
+    def awaits_checkpoints(self) -> bool:
+        """Whether an index passed to ``want_covered`` is not covered yet."""
+        return self.covered_index < self._wanted_index
+
+    def want_covered(self, index: LogIndex) -> None:
+        """Note that the log up to ``index`` should be covered. ``cover_wanted`` does the work."""
+        self._wanted_index = max(self._wanted_index, index)
+
+    async def cover_wanted(self, *, briefly: bool = False) -> None:
+        """Write checkpoints until the wanted index is covered, or time, log entries or disk space run out."""
+        async with self._disk.using_reserve():
+            with trio.move_on_after(_FOLLOWER_COVER_S if briefly else _COVER_S):
+                await self._write_wanted_checkpoints()
+
+    async def _write_wanted_checkpoints(self) -> None:
+        try:
+            while self.awaits_checkpoints and await self._has_open_entry():
+                # A segment is collected as a whole, and entries may have joined it before it was rolled.
+                self.want_covered(self.end_of_segment(self._wanted_index))
+                await self.seal_until(self._store.last_index)
+        except StorageFull as full:
+            logger.warning(
+                "not enough disk space to write the checkpoints needed to reclaim space; will retry", extra={"reason": str(full)}
+            )
+        except AyderError:
+            pass  # the node is stopping
+
+    def end_of_segment(self, index: LogIndex) -> LogIndex:
+        """Return the index of the last entry in the segment that contains ``index``."""
+        return max((info.end_index for info in self._store.segments() if info.first_index <= index), default=0)
+
+    async def _has_open_entry(self) -> bool:
+        """Try to get an entry into the open segment so that it can be rolled, and return whether it has one.
+
+        A leader appends an entry, and a follower waits for one.
+        """
+        store = self._store
+        if not store.segments()[-1].last_index:
+            if self._broker.driver.ready:
+                return await self.append_entry()
+            for _ in range(_ENTRY_POLLS):
+                await trio.sleep(_ENTRY_POLL_S)
+                if store.segments()[-1].last_index:
+                    break
+        return store.segments()[-1].last_index > 0
+
+    async def append_entry(self) -> bool:
+        """Append a no-op entry, of a kind that is accepted on a full disk, and return whether that succeeded."""
+        try:
+            await self._broker.execute(TrimPartitions(()))
+        except AyderError:
+            return False
+        return True
