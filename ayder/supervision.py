@@ -25,14 +25,16 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, Final
 
 import attrs
 import trio
 
+from ayder.model.callbacks import CallbackGuard
 from ayder.model.errors import FatalError
 
-__all__ = ["FIRST_DELAY_S", "MAX_DELAY_S", "RECOVERY_S", "Policy", "Supervisor", "Task", "fatal_on_error"]
+__all__ = ["FIRST_DELAY_S", "MAX_DELAY_S", "RECOVERY_S", "Policy", "Supervisor", "Task", "fatal_on_error", "mark_fatal"]
 
 logger = logging.getLogger("ayder.supervision")
 
@@ -41,6 +43,8 @@ MAX_DELAY_S: Final = 30.0
 RECOVERY_S: Final = 120.0
 _LOG_INTERVAL_S: Final = 60.0
 _FATAL_NOTE: Final = "The node cannot safely continue after this error."
+_CALLBACKS: Final = "callbacks"
+"""The name under which failures of callbacks are reported, as if they were a task."""
 _WHOLE_TASK: Final = ""
 """The subject of a failure that ended the task itself."""
 
@@ -80,9 +84,14 @@ def fatal_on_error(*expected: type[Exception]) -> Iterator[None]:
     except expected:
         raise
     except Exception as error:
-        if not _is_fatal(error):
-            error.add_note(_FATAL_NOTE)
+        mark_fatal(error)
         raise
+
+
+def mark_fatal(error: BaseException) -> None:
+    """Keep supervisors from containing this exception. Its type is unchanged, because that decides the exit status."""
+    if not _is_fatal(error):
+        error.add_note(_FATAL_NOTE)
 
 
 def _is_fatal(error: BaseException) -> bool:
@@ -119,6 +128,8 @@ class Supervisor:
         self._totals: Counter[str] = Counter()
         self.tasks: dict[str, Task] = {}
         """Every task that has been started, by name."""
+        self.callbacks = CallbackGuard(partial(self.report, _CALLBACKS, _WHOLE_TASK))
+        """Contains the failures of response callbacks and listeners."""
 
     # -- tasks ----------------------------------------------------------------------------------------------------
     def start_soon(self, nursery: trio.Nursery, *tasks: Task) -> None:
@@ -140,8 +151,11 @@ class Supervisor:
             await task.run()
             return
         while True:
+            is_finished = False
             with self.contain(task.name, _WHOLE_TASK):
                 await task.run()
+                is_finished = True
+            if is_finished:
                 return
             await trio.sleep(self.retry_delay(task.name, _WHOLE_TASK))
 
@@ -205,11 +219,11 @@ class Supervisor:
         """Return the number of contained failures since the node started, by task."""
         with self._lock:
             restartable = {name: 0 for name, task in self.tasks.items() if task.policy is Policy.RESTART}
-            return {**restartable, **self._totals}
+            return {**restartable, _CALLBACKS: 0, **self._totals}
 
     def warnings(self) -> list[str]:
         """Return one message per failing task. Subjects and exception messages may be confidential, so only the log has them."""
         return [
-            f"the background task {task} failed recently ({error_type}); see the log"
+            f"background work failed recently: {task} raised {error_type}; see the log"
             for task, error_type in sorted(self.failing().items())
         ]

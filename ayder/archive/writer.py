@@ -1,13 +1,15 @@
 """Keeps the archive up to date while this node leads: uploads the log every few seconds, and snapshots when they are due.
 
 Blocking calls run in worker threads, and every wait is bounded. Clients never wait for the archive: a bucket error is logged
-once and retried, and only the archive's lag grows.
+once and retried, and only the archive's lag grows. An unexpected exception in a snapshot upload, an erasure pass or pruning
+does not interrupt the log's upload.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Final, TypeVar
 
 import trio
@@ -21,6 +23,7 @@ from ayder.archive.log_writer import LogWriter
 from ayder.archive.uploader import SnapshotUploader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
+from ayder.supervision import Supervisor
 
 __all__ = ["ArchiveWriter"]
 
@@ -28,6 +31,7 @@ logger = logging.getLogger("ayder.archive")
 
 _Result = TypeVar("_Result")
 
+_TASK: Final = "archive"
 _PAUSE_DIVISOR: Final = 4
 """While catching up, pause after each object for a quarter of the time that it took, to leave CPU time for clients."""
 _MAX_RETRY_S: Final = 10.0
@@ -39,8 +43,15 @@ class ArchiveWriter:
     """Uploads a node's new log entries every ``interval_s`` seconds."""
 
     def __init__(
-        self, node: ArchivedNode, log: LogWriter, eraser: ArchiveEraser, uploader: SnapshotUploader, interval_s: float
+        self,
+        node: ArchivedNode,
+        log: LogWriter,
+        eraser: ArchiveEraser,
+        uploader: SnapshotUploader,
+        interval_s: float,
+        supervisor: Supervisor,
     ) -> None:
+        self._supervisor = supervisor
         self._node = node
         self._log = log
         self._eraser = eraser
@@ -100,7 +111,8 @@ class ArchiveWriter:
         return [f"{what}: {problem}" for what, problem in problems if problem]
 
     async def run(self) -> None:
-        """Archive until cancelled. Archive errors never stop the node."""
+        """Archive until cancelled."""
+        self._log.cursor = None  # if this task failed before, the cursor may not match the archive
         async with trio.open_nursery() as nursery:
             while True:
                 if self._node.leads:
@@ -162,15 +174,21 @@ class ArchiveWriter:
 
     def _start_background_work(self, nursery: trio.Nursery, cursor: ArchiveCursor) -> None:
         """Start one background task. A due snapshot upload takes priority over an erasure pass, and both over pruning."""
+        is_due = partial(self._supervisor.is_due, _TASK)
+        self._eraser.should_yield &= is_due("snapshot")
         if self._eraser.should_yield:
             self._uploader.busy = True
-            nursery.start_soon(self._uploader.upload, cursor)
-        elif self._eraser.is_due(cursor):
+            nursery.start_soon(self._contained, "snapshot", self._uploader.upload, cursor)
+        elif self._eraser.is_due(cursor) and is_due("erasure"):
             self._eraser.busy = True
-            nursery.start_soon(self._eraser.run, cursor)
+            nursery.start_soon(self._contained, "erasure", self._eraser.run, cursor)
         elif self._uploader.prune_is_due():
             self._uploader.busy = True
-            nursery.start_soon(self._uploader.prune, cursor)
+            nursery.start_soon(self._contained, "pruning", self._uploader.prune, cursor)
+
+    async def _contained(self, subject: str, work: Callable[[ArchiveCursor], Awaitable[None]], cursor: ArchiveCursor) -> None:
+        with self._supervisor.contain(_TASK, subject):
+            await work(cursor)
 
     def _failed(self, error: Exception) -> None:
         self._failures += 1

@@ -105,6 +105,7 @@ class LogCleaner:
             clock_ms=clock_ms,
             busy=self._is_busy,
             sources=[self._scrubs, *scrub_sources],
+            supervisor=supervisor,
         )
 
     def _scrubs(self) -> list[Scrub]:

@@ -27,6 +27,7 @@ from ayder.broker.rocket_memory import RocketMemory
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.topics import Topic
+from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
@@ -58,7 +59,9 @@ class RocketTopics:
         call_at_end: Callable[[Callable[[], None]], None],
         clock_ms: Callable[[], int],
         new_epoch: Callable[[], str],
+        callbacks: CallbackGuard = UNGUARDED,
     ) -> None:
+        self._callbacks = callbacks
         self._call_at_end = call_at_end
         self._broker = broker
         self._clock_ms = clock_ms
@@ -189,9 +192,13 @@ class RocketTopics:
     def _release(self) -> None:
         held, self._held_responses = self._held_responses, []
         for callback, response in held:
-            callback(response)
+            try:
+                callback(response)
+            except Exception as error:
+                self._callbacks.report(error)
 
     async def _release_loop(self) -> None:
+        self._release()  # after a restart of this task, responses may still be held
         while True:
             await self._delay_responses.wait()
             self._delay_responses = trio.Event()

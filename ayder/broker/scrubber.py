@@ -17,6 +17,7 @@ import trio
 
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import Scrub
+from ayder.supervision import Supervisor
 
 __all__ = ["Scrubber"]
 
@@ -46,7 +47,9 @@ class Scrubber:
         clock_ms: Callable[[], int],
         busy: Callable[[], bool],
         sources: Sequence[Callable[[], list[Scrub]]],
+        supervisor: Supervisor,
     ) -> None:
+        self._supervisor = supervisor
         self._interval_s = interval_s
         self._bytes_per_second = bytes_per_second
         self._clock_ms = clock_ms
@@ -99,7 +102,11 @@ class Scrubber:
             del self.damages[name]
 
     async def _read(self, file: Scrub) -> None:
-        """Read one file and note whether it is damaged."""
+        """Read one file and note whether it is damaged. After an unexpected error, the next pass reads it again."""
+        with self._supervisor.contain("scrub", file.name):
+            await self._verify(file)
+
+    async def _verify(self, file: Scrub) -> None:
         steps = file.steps()
         try:
             while (read := await trio.to_thread.run_sync(_step, steps)) != _ENDED:

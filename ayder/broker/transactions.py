@@ -25,6 +25,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
 from ayder.kv.idempotency import Use
 from ayder.kv.transactions import encode_transaction, first_outcome
+from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.commands import BLOCK_HEADER_BYTES, KV_TRANSACTION, RUN, CommitOffsets, ResultWaiter, encode_command
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of
@@ -117,7 +118,8 @@ Decided = tuple[list[tuple[int, bytes]], ResultWaiter]
 class TransactionQueue:
     """Transactions that are waiting to be evaluated, in arrival order."""
 
-    def __init__(self) -> None:
+    def __init__(self, callbacks: CallbackGuard = UNGUARDED) -> None:
+        self._callbacks = callbacks
         self._waiting: deque[Transaction] = deque()
         self.size_bytes = 0
 
@@ -147,20 +149,23 @@ class TransactionQueue:
                 outcome = _evaluate(transaction, view)
             except KvDamaged as damage:
                 state.kv.report(damage)
-                _fail(
+                self._fail(
                     transaction,
                     AyderError(
                         ErrorCode.KEYS_DAMAGED, f"the KV store is damaged and is being restored; nothing happened: {damage}"
                     ),
                 )
                 outcome = None
+            except Exception as error:  # evaluation changes nothing, so only this transaction is affected
+                transaction.waiter.done, outcome = True, None
+                self._callbacks.raised(error, transaction.waiter.failed)
             if outcome is not None:
                 commands = transaction.commands(outcome)
                 size_bytes = block_bytes + encoded_size(commands)
                 if decided and size_bytes > max_block_bytes:
                     break  # it is evaluated again for the next block
                 if size_bytes > max_entry_bytes:
-                    _fail(transaction, EntryTooLarge(size_bytes, max_entry_bytes))
+                    self._fail(transaction, EntryTooLarge(size_bytes, max_entry_bytes))
                 else:
                     transaction.take_effect(view, outcome)
                     decided.append((commands, transaction.waiter))
@@ -171,7 +176,7 @@ class TransactionQueue:
     def fail(self, error: AyderError) -> None:
         """Fail all waiting transactions. None of them has taken effect."""
         while self._waiting:
-            _fail(self._next(), error)
+            self._fail(self._next(), error)
 
     def expire(self, now_ns: int) -> None:
         """Fail the transactions whose deadline has passed."""
@@ -181,14 +186,15 @@ class TransactionQueue:
         self._waiting = deque(one for one in self._waiting if one.waiter.deadline_ns > now_ns)
         self.size_bytes = sum(one.size_bytes for one in self._waiting)
         for one in late:
-            _fail(one, AyderError(ErrorCode.NO_QUORUM, "timed out waiting for earlier writes to be committed; nothing happened"))
+            self._fail(
+                one, AyderError(ErrorCode.NO_QUORUM, "timed out waiting for earlier writes to be committed; nothing happened")
+            )
 
-
-def _fail(transaction: Transaction, error: AyderError) -> None:
-    waiter = transaction.waiter
-    if not waiter.done:
-        waiter.done = True
-        waiter.failed(error)
+    def _fail(self, transaction: Transaction, error: AyderError) -> None:
+        waiter = transaction.waiter
+        if not waiter.done:
+            waiter.done = True
+            self._callbacks.fail(waiter.failed, error)
 
 
 def _evaluate(transaction: Transaction, view: TransactionView) -> Outcome | None:
@@ -196,14 +202,14 @@ def _evaluate(transaction: Transaction, view: TransactionView) -> Outcome | None
     known = first_outcome(view.state.kv, transaction.use, view.now_ms)
     if known is not None:
         first, result = known
+        transaction.waiter.done = True
         if first.digest == transaction.use.digest:
-            transaction.waiter.done = True
             transaction.waiter.applied(result, first.log_index)
         else:
             text = (
                 "this idempotency key was already used with a different transaction; nothing happened, and the original "
                 "result is unchanged"
             )
-            _fail(transaction, AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
+            transaction.waiter.failed(AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
         return None
     return transaction.evaluate(view)

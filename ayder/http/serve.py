@@ -55,7 +55,7 @@ class ServedNode:
         self._fan_out = FanOut()
         node.broker.erased.holders.append(self._fan_out.forget)
         self._servers: list[ServerState] = []
-        self.reloader = CredentialReloader(node.metrics)
+        self.reloader = CredentialReloader(node.metrics, node.supervisor)
         self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)

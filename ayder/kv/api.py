@@ -16,6 +16,7 @@ from ayder.kv.items import ChangeKind
 from ayder.kv.log_interface import Log
 from ayder.kv.state_machine import KvEntry, KvStateMachine, prefix_end
 from ayder.kv.watches import Watch, Watches
+from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.commands import KV_DELETE, KV_ONCE, KV_PUT, ResultWaiter
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
@@ -79,10 +80,10 @@ class KvChanges(NamedTuple):
 class KvApi:
     """The KV store operations of one node. ``log.state.kv`` holds the applied state."""
 
-    def __init__(self, log: Log) -> None:
+    def __init__(self, log: Log, callbacks: CallbackGuard = UNGUARDED) -> None:
         self._log = log
         self._store: KvStateMachine = log.state.kv
-        self._watches = Watches()
+        self._watches = Watches(callbacks)
         self._store.on_change, self._store.on_begin = self._watches.tell, self._watches.end_all
         self._config = log.config.kv
         self._capacity_checked_at: LogIndex = -1

@@ -14,6 +14,7 @@ from typing import Final
 import trio
 
 from ayder.kv.items import ChangeRun
+from ayder.model.callbacks import UNGUARDED, CallbackGuard
 
 __all__ = ["Watch", "Watches"]
 
@@ -46,7 +47,8 @@ class Watch:
 class Watches:
     """All active watches of one store."""
 
-    def __init__(self) -> None:
+    def __init__(self, callbacks: CallbackGuard = UNGUARDED) -> None:
+        self._callbacks = callbacks
         self._of_keys: dict[bytes, Watch] = {}
         self._of_prefixes: dict[bytes, Watch] = {}
         self._lengths: dict[int, int] = {}
@@ -86,15 +88,22 @@ class Watches:
         """Fire the watches that match these changes."""
         if not self._lengths and not self._of_keys:
             return
+        try:
+            self._fire(run)
+        except Exception as error:
+            self._callbacks.report(error)
+            self.end_all()  # each watcher then looks for its changes in the history
+
+    def _fire(self, run: ChangeRun) -> None:
         for revision, (_, key, _) in enumerate(run.changes, run.first_revision):
             found = [self._of_prefixes.get(key[:length]) for length in self._lengths]
             for watch in (self._of_keys.get(key), *found):
                 if watch is not None and not watch.changed.is_set():
-                    self._forget(watch)
                     watch.end(revision)
+                    self._forget(watch)
 
     def end_all(self) -> None:
         """Fire all watches, because the store was replaced or the node is stopping."""
-        for watch in (*self._of_keys.values(), *self._of_prefixes.values()):
-            self._forget(watch)
-            watch.end()
+        watches = (*self._of_keys.values(), *self._of_prefixes.values())
+        self._of_keys, self._of_prefixes, self._lengths = {}, {}, {}
+        self._callbacks.call_each(watch.end for watch in watches)

@@ -27,6 +27,7 @@ from ayder.model.entries import LogIndex
 from ayder.node.backup import Backups
 from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
+from ayder.supervision import Supervisor
 
 __all__ = ["node_archive", "open_archive"]
 
@@ -102,7 +103,9 @@ def open_archive(url: str, config: ArchiveConfig) -> ArchiveCatalog:
         raise ConfigError([f"archive: {_MISSING.format(missing.name)}"]) from missing
 
 
-def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Callable[[], int]) -> ArchiveWriter | None:
+def node_archive(
+    broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Callable[[], int], supervisor: Supervisor
+) -> ArchiveWriter | None:
     """Return the node's archive writer, or ``None`` if no archive is configured. ``clock_ms`` is the wall clock.
 
     Raises ``ConfigError`` in the same cases as ``open_archive``, and if the log store does not support snapshots.
@@ -126,4 +129,5 @@ def node_archive(broker: Broker, backups: Backups, eraser: Eraser, clock_ms: Cal
         ArchiveEraser(node, archived, log.erasures, new_nonce),
         SnapshotUploader(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
         config.interval_ms / 1000,
+        supervisor,
     )

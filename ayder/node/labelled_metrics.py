@@ -20,6 +20,7 @@ class LabelledMetric(NamedTuple):
 
 
 LABELLED: Final = {
+    "ayder_background_failures": LabelledMetric("Unexpected exceptions in background work that the node survived", ("task",)),
     "ayder_webhook_events": LabelledMetric("Events accepted by inbound webhooks", ("hook", "result")),
     "ayder_webhook_rejections": LabelledMetric("Requests to inbound webhooks that got an error", ("hook", "reason")),
     "ayder_webhook_deliveries": LabelledMetric("Requests of outbound webhooks", ("topic", "group", "result")),

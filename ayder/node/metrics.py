@@ -172,6 +172,7 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_raft_damaged": "1 while this node has lost data and cannot vote until it is repaired",
     "ayder_raft_snapshots_installing": "1 while this node is receiving or installing a snapshot",
     "ayder_raft_snapshots_pinned_index": "Log index of the snapshot pinned for followers; 0 if there is none",
+    "ayder_background_tasks_failing": "Background tasks that raised an unexpected exception in the last two minutes",
     "ayder_renewals_failing": "Token and certificate files that failed to reload; the previous ones remain in use",
     "ayder_http_certificate_expires_seconds": "Unix time at which the HTTP certificate expires",
     "ayder_peer_certificate_expires_seconds": "Unix time at which the peer certificate expires",

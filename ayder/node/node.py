@@ -174,6 +174,10 @@ class Node:
         for part in (self.kv, self.streams, self.schemas, self.clocks):
             part.supply_gauges(supply)
         self.idempotency.supply_gauges(supply, self.rocket.partitions)
+        supply("ayder_background_tasks_failing", lambda: len(self.supervisor.failing()))
+        self.metrics.supply_series(
+            "ayder_background_failures", lambda: {(task,): count for task, count in self.supervisor.totals().items()}
+        )
         if (archive := self.archive) is not None:
             supply("ayder_archive_lag_entries", lambda: archive.lag_entries)
             supply("ayder_archive_lag_seconds", lambda: archive.lag_seconds)
@@ -214,10 +218,7 @@ class Node:
 
     def standing_changed(self) -> None:
         """Handle a change of term, role or leader: discard leader-only state, then call the listeners."""
-        self.rocket.role_changed()
-        self.queues.leadership_changed()
-        for tell in self.standing_listeners:
-            tell()
+        self.supervisor.callbacks.call_each((self.rocket.role_changed, self.queues.leadership_changed, *self.standing_listeners))
 
     async def hand_over(self) -> None:
         """Transfer leadership before this node stops, so that clients find a new leader immediately.
@@ -259,12 +260,13 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
     started = time.perf_counter()
     with ExitStack() as files:
         data = await trio.to_thread.run_sync(open_data_directory, config, files)
-        broker = Broker(config=config, store=data.log, kv=data.keys)
+        supervisor = Supervisor()
+        broker = Broker(config=config, store=data.log, kv=data.keys, callbacks=supervisor.callbacks)
         versions = await trio.to_thread.run_sync(versions_at_start, config, data)
         start = await trio.to_thread.run_sync(restore_state, config, data, broker.state)
         directory = config.storage.data_dir if data.log.survives_restart else ""
         saved = await trio.to_thread.run_sync(load_clock, directory) if directory else None
-        node = _assemble(broker, data, start, saved)
+        node = _assemble(broker, data, start, saved, supervisor)
         _connect_components(node, versions)
         logger.info(
             "opened",
@@ -299,12 +301,14 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
 
 
 # -- assembly ---------------------------------------------------------------------------------------------------------
-def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None) -> Node:
+def _assemble(
+    broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None, supervisor: Supervisor
+) -> Node:
     """Create the components of a node whose state has been restored, without starting any task."""
-    config, metrics, supervisor = broker.config, Metrics(), Supervisor()
+    config, metrics = broker.config, Metrics()
     consensus = _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
-    driver = _driver(broker, data, consensus, clock, metrics)
+    driver = _driver(broker, data, consensus, clock, metrics, supervisor)
     broker.attach(driver)
     directory = MemberDirectory(broker, start.endpoint, members.saved_addresses(data.kept))
     if directory.network is not None:
@@ -318,7 +322,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
     flusher = KvFlusher(broker, data.exports)
     cleaner = _cleaner(broker, data, start, clock, flusher, supervisor)
     snapshots = _snapshots(broker, data, start, cleaner, flusher, directory.network)
-    fetcher, kv = Fetcher(broker), KvApi(broker)
+    fetcher, kv = Fetcher(broker), KvApi(broker, supervisor.callbacks)
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
     kept = data.kept if start.endpoint else None
     return Node(
@@ -334,6 +338,7 @@ def _assemble(broker: Broker, data: DataDirectory, start: StartingPoint, saved: 
             call_at_end=driver.poller.call_at_end,
             clock_ms=clock.now_ms,
             new_epoch=partial(secrets.token_hex, 8),
+            callbacks=supervisor.callbacks,
         ),
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
@@ -383,7 +388,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.warning_sources.append(node.streams.health.warnings)
     node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended
-    if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms)) is not None:
+    if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)) is not None:
         node.archive, cleaner.eligibility.archived_index = archive, archive.reach
         node.warning_sources.append(archive.warnings)
     if flusher.repair is not None:
@@ -438,7 +443,9 @@ def _consensus(broker: Broker, data: DataDirectory, start: StartingPoint) -> Con
     return consensus
 
 
-def _driver(broker: Broker, data: DataDirectory, consensus: Consensus, clock: LogClock, metrics: Metrics) -> Driver:
+def _driver(
+    broker: Broker, data: DataDirectory, consensus: Consensus, clock: LogClock, metrics: Metrics, supervisor: Supervisor
+) -> Driver:
     election_ticks, heartbeat_ticks = _ticks(broker.config)
     return Driver(
         consensus=consensus,
@@ -451,4 +458,5 @@ def _driver(broker: Broker, data: DataDirectory, consensus: Consensus, clock: Lo
         heartbeat_ticks=heartbeat_ticks,
         observe_append=metrics.observe_append,
         starts=data.start_file,
+        callbacks=supervisor.callbacks,
     )

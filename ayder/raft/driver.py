@@ -10,7 +10,7 @@ Invariants:
 * Nothing is applied, and therefore nothing is acknowledged, before its append has returned.
 * The applied entries are exactly those up to ``min(commit_index, persisted_index)``, in order.
 * A message that depends on a write is sent only after that append has returned.
-* An exception in any of these tasks stops the node.
+* An exception in any of these tasks stops the node, unless a listener or a response callback raised it.
 
 References: thesis 3.8, 6.4, 10.2.1; guarantees R-6, D-1.
 """
@@ -25,6 +25,7 @@ from functools import partial
 
 import trio
 
+from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.entries import EntryKind, LogEntry, NodeId, Placement, Term
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.batch_writer import BatchWriter
@@ -40,6 +41,7 @@ from ayder.raft.wakeups import MaintenanceTimer, ReplicationTimer, Ticks, peers_
 from ayder.runtime.poller import Poller
 from ayder.storage.interface import StorageFull
 from ayder.storage.start_record import StartFile
+from ayder.supervision import mark_fatal
 
 __all__ = ["Applier", "BlockSource", "Driver", "DriverLog", "Network"]
 
@@ -127,7 +129,9 @@ class Driver:
         heartbeat_ticks: int = 1,
         observe_append: Callable[[float, int], None] | None = None,
         starts: StartFile | None = None,
+        callbacks: CallbackGuard = UNGUARDED,
     ) -> None:
+        self._callbacks = callbacks
         self.consensus = consensus
         self.network = None
         self.snapshots = None
@@ -153,6 +157,7 @@ class Driver:
         self._replication = ReplicationTimer()
         self._writer = BatchWriter(log, self, self._maintenance)
         self.poller = self._writer.poller
+        self.poller.report = callbacks.report
         self._probing_for_space = False
         """Whether the latest batch exists only to test if the disk has free space again."""
         self._next_transfer_ns = 0
@@ -515,16 +520,19 @@ class Driver:
     def advance(self) -> None:
         """Handle a change of consensus state: notify listeners, send messages, release reads and apply committed entries."""
         consensus = self.consensus
-        self._notify_role_change()
-        if consensus.membership is not self._membership:
-            self._membership = consensus.membership
-            for listener in self.membership_listeners:
-                listener()
-        if self.network is not None:
-            self._send(consensus.take_messages())
-            self._reads.release()
-        self.apply_committed()
-        self._source.progressed()
+        try:
+            self._notify_role_change()
+            if consensus.membership is not self._membership:
+                self._membership = consensus.membership
+                self._callbacks.call_each(self.membership_listeners)
+            if self.network is not None:
+                self._send(consensus.take_messages())
+                self._reads.release()
+            self.apply_committed()
+            self._source.progressed()
+        except Exception as failure:  # maintenance tasks call this method too
+            mark_fatal(failure)
+            raise
         self._changed.notify()
 
     def _send(self, messages: Iterable[Outbound]) -> None:
@@ -547,8 +555,7 @@ class Driver:
         self._tick_sleep.deadline = trio.current_time()  # ticks that were to be skipped may matter now
         if not self.alone:
             logger.info("the term, role or leader changed", extra={"term": state[0], "role": state[1].value, "leader": state[2]})
-        for listener in self.role_listeners:
-            listener()
+        self._callbacks.call_each(self.role_listeners)
         self._wake_streams()
         if before[1] is Role.LEADER and (state[0] != before[0] or state[1] is not Role.LEADER):
             self.ready = False
@@ -585,8 +592,7 @@ class Driver:
 
     def became_answerable(self) -> None:
         """Notify the listeners that waiting requests can now be handled here or redirected."""
-        for listener in self.answerable_listeners:
-            listener()
+        self._callbacks.call_each(self.answerable_listeners)
 
     async def _apply_loop(self) -> None:
         """Read and apply, in chunks, committed entries that are not in memory.

@@ -16,6 +16,7 @@ from __future__ import annotations
 import select
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from functools import partial
 from typing import Final
 
 import trio
@@ -34,12 +35,20 @@ def _nothing() -> None:
     """Do nothing. This is the default for ``iteration_ended``."""
 
 
+def _raise(error: Exception) -> None:
+    raise error
+
+
 class Poller:
-    """Runs a callback for each readable descriptor while ``run`` is active. Exceptions from callbacks propagate from ``run``."""
+    """Runs a callback for each readable descriptor while ``run`` is active.
+
+    An exception in a callback propagates from ``run``, except where a method says that it is passed to ``report``.
+    """
 
     def __init__(self) -> None:
         self.iteration_ended: Callable[[], None] = _nothing
         """Called at the end of an iteration if ``end_iteration`` was called during or before it."""
+        self.report: Callable[[Exception], None] = _raise
         self._poll_set = platform.open_poll_set()
         self._descriptors = (self._poll_set.fileno(),)
         self._wait_s = 0.0
@@ -76,6 +85,23 @@ class Poller:
             self._poll_set.register(descriptor, platform.READABLE)
             self._callbacks[descriptor] = read
 
+    def watch_or_close(self, descriptor: int, read: Callable[[], None], close: Callable[[], None]) -> None:
+        """Like ``watch``, but an exception in ``read`` is passed to ``report``. ``close`` must then unregister the descriptor."""
+        self.watch(descriptor, partial(self._read_or_close, read, close))
+
+    def _read_or_close(self, read: Callable[[], None], close: Callable[[], None]) -> None:
+        try:
+            read()
+        except Exception as error:
+            self.report(error)
+            self._call(close)
+
+    def _call(self, callback: Callable[[], None]) -> None:
+        try:
+            callback()
+        except Exception as error:
+            self.report(error)
+
     def forget(self, descriptor: int) -> None:
         """Unregister a descriptor. Call this before closing it."""
         if not self._poll_set.closed:
@@ -89,7 +115,10 @@ class Poller:
             self._end_requested.unpark_all()
 
     def call_at_end(self, callback: Callable[[], None]) -> None:
-        """Run ``callback`` once at the end of the current or next iteration, before ``iteration_ended``."""
+        """Run ``callback`` once at the end of the current or next iteration, before ``iteration_ended``.
+
+        An exception in it is passed to ``report``.
+        """
         self._end_callbacks.append(callback)
         self.end_iteration()
 
@@ -135,7 +164,7 @@ class Poller:
                 self._is_end_wanted = False
                 end_callbacks, self._end_callbacks = self._end_callbacks, []
                 for call in end_callbacks:
-                    call()
+                    self._call(call)
                 self.iteration_ended()
         finally:
             self._is_serving = False

@@ -133,7 +133,7 @@ async def test_an_ack_all_waiter_is_notified_exactly_once() -> None:
     told: list[tuple[str, bool]] = []
     waiting = AckAllWaiters()
     for index, deadline in ((5, 100), (3, 50), (4, 200), (9, 300)):
-        waiting.add(index, deadline, lambda reached, index=index: told.append((str(index), reached)))  # type: ignore[misc]
+        waiting.add(index, deadline, lambda reached, index=index: told.append((str(index), reached)), pytest.fail)  # type: ignore[misc]
     waiting.release(2)
     assert told == []
     waiting.release(3)

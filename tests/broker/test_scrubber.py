@@ -14,6 +14,7 @@ from ayder.broker import scrubber
 from ayder.broker.scrubber import Scrubber
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import Scrub
+from ayder.supervision import Supervisor
 
 MIB = 1 << 20
 
@@ -45,6 +46,7 @@ class Disk:
 def a_scrubber(disk: Disk, *, hours: float = 24.0, rate: int = 8 * MIB, busy: Any = lambda: False) -> Scrubber:
     clock = trio.lowlevel.current_clock()
     return Scrubber(
+        supervisor=Supervisor(),
         interval_s=hours * 3600, bytes_per_second=rate, clock_ms=lambda: int(clock.current_time() * 1000), busy=busy,
         sources=[disk.scrubs],
     )  # fmt: skip

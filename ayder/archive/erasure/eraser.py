@@ -85,6 +85,9 @@ class ArchiveEraser:
         except (CorruptLog, LookupError, OSError) as error:
             self._active = None
             self._pause(str(error), _DAMAGE_RETRY_S)
+        except BaseException:
+            self._active = None  # steps that have raised would appear to be complete
+            raise
         finally:
             self.busy = False
 

@@ -58,7 +58,7 @@ class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels, supervisor: Supervisor) -> None:
-        self.monitor = QueueMonitor(broker)
+        self.monitor = QueueMonitor(broker, supervisor)
         self._supervisor = supervisor
         self._broker = broker
         self._fetcher = fetcher
@@ -84,10 +84,10 @@ class QueueCoordinator:
 
     def leadership_changed(self) -> None:
         """Discard all dispatchers, because the term, this node's role or the leader has changed."""
-        for dispatcher in self._dispatchers.values():
-            dispatcher.close()
+        dispatchers = list(self._dispatchers.values())
         self._dispatchers.clear()
         self._active.clear()
+        self._supervisor.callbacks.call_each(dispatcher.close for dispatcher in dispatchers)
 
     def find(self, topic: Topic, group: str) -> Queue | None:
         """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""

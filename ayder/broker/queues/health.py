@@ -19,6 +19,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
+from ayder.supervision import Supervisor
 
 __all__ = ["KINDS", "Problem", "QueueMonitor", "problems_of"]
 
@@ -101,7 +102,8 @@ def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
 class QueueMonitor:
     """Examines all queues in rotation, and counts those that have problems. It runs on every node."""
 
-    def __init__(self, broker: Broker) -> None:
+    def __init__(self, broker: Broker, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._broker = broker
         self._affected: dict[str, set[int]] = {kind: set() for kind in KINDS}
         """The ids of the queues that have each kind of problem."""
@@ -148,7 +150,10 @@ class QueueMonitor:
             return 1
         queue_id = self._pending.pop()
         queue = queues.get(queue_id)
-        kinds = set() if queue is None else {problem.kind for problem in problems_of(self._broker, queue)}
+        kinds, subject = set[str](), f"queue {queue_id}"
+        if queue is not None and self._supervisor.is_due("queue_monitor", subject):
+            with self._supervisor.contain("queue_monitor", subject):
+                kinds = {problem.kind for problem in problems_of(self._broker, queue)}
         for kind, affected in self._affected.items():
             if kind in kinds:
                 affected.add(queue_id)

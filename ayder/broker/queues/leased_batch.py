@@ -87,7 +87,8 @@ class LeasedBatch:
 
     def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0) -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
-        self._on_resolved = on_resolved
+        self._on_resolved: Callable[[LeasedBatch, bool], None] | None = on_resolved
+        """``None`` once it has returned."""
         self._pages: dict[int, Page] = {}
         """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
         self.ops: list[QueueOp] = []
@@ -132,19 +133,24 @@ class LeasedBatch:
                 self.leased.append(LeasedRange(page, lease))
             else:
                 self.stopped_early(Incomplete.SCAN)
-        self._on_resolved(self, 0 not in outcomes)
-        self._notify(None)
+        self._notify(None, all_succeeded=0 not in outcomes)
 
     def failed(self, error: AyderError) -> None:
         self.stopped_early(Incomplete.SCAN)
-        self._on_resolved(self, False)
-        self._notify(error)
+        self.leased.clear()  # any that were granted expire
+        self._notify(error, all_succeeded=False)
 
-    def _notify(self, error: AyderError | None) -> None:
-        """Call ``on_done`` and clear it. The callback refers back to this batch, so keeping it would leave a reference cycle."""
-        on_done, self.on_done = self.on_done, None
-        if on_done is not None:
-            on_done(error)
+    def _notify(self, error: AyderError | None, *, all_succeeded: bool) -> None:
+        """Call both callbacks, and clear each one that returns. If one raises, ``failed`` calls it again.
+
+        ``on_done`` refers back to this batch, so keeping it would also leave a reference cycle.
+        """
+        if self._on_resolved is not None:
+            self._on_resolved(self, all_succeeded)
+            self._on_resolved = None
+        if self.on_done is not None:
+            self.on_done(error)
+            self.on_done = None
 
 
 class Settlement(OpWaiter, Protocol):

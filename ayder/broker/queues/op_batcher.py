@@ -14,6 +14,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.pending_block import PendingBlock
 from ayder.broker.state.in_flight import Refused
 from ayder.broker.state.queues import OpsApplied
+from ayder.model.callbacks import CallbackGuard
 from ayder.model.commands import QUEUE_OPS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import OP_BYTES, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op, set_op_count
@@ -33,7 +34,7 @@ class OpWaiter(Protocol):
         ...
 
     def failed(self, error: AyderError, /) -> None:
-        """Called when no operation was applied or the outcome is unknown. The error code says which."""
+        """Called when no operation was applied or the outcome is unknown (the error code says which), or ``applied`` raised."""
         ...
 
 
@@ -83,9 +84,10 @@ class _MergedOp:
 class _Command:
     """A command under construction or awaiting its result. Implements ``ResultWaiter`` and distributes the outcomes."""
 
-    __slots__ = ("acks", "body", "count", "deadline_ns", "done", "finished", "leases", "open_ops", "waiters")
+    __slots__ = ("acks", "body", "callbacks", "count", "deadline_ns", "done", "finished", "leases", "open_ops", "waiters")
 
-    def __init__(self, queue_id: int, deadline_ns: int, finished: Callable[[_Command], None]) -> None:
+    def __init__(self, queue_id: int, deadline_ns: int, finished: Callable[[_Command], None], callbacks: CallbackGuard) -> None:
+        self.callbacks = callbacks
         self.finished = finished
         self.body = bytearray(QUEUE_HEAD.pack(queue_id))
         self.deadline_ns = deadline_ns
@@ -111,22 +113,31 @@ class _Command:
             refused = outcomes[merged.number]
             reasons = dict(refused) if refused else {}  # type: ignore[arg-type]
             for offset, single in enumerate(merged.waiters, merged.first):
-                single.acknowledged(reasons.get(offset, "") if reasons else "", log_index)
+                try:
+                    single.acknowledged(reasons.get(offset, "") if reasons else "", log_index)
+                except Exception as error:
+                    self.callbacks.raised(error, single.failed)
         for waiter, first, end in self.waiters:
-            waiter.applied(outcomes[first:end], log_index)
+            try:
+                waiter.applied(outcomes[first:end], log_index)
+            except Exception as error:
+                self.callbacks.raised(error, waiter.failed)
         for merged in self.leases:
             lease = outcomes[merged.number]
             assert isinstance(lease, int), lease
             for number, single in enumerate(merged.waiters, lease):
-                single.leased(number if lease else 0)
+                try:
+                    single.leased(number if lease else 0)
+                except Exception as error:
+                    self.callbacks.raised(error, single.failed)
 
     def failed(self, error: AyderError) -> None:
         self.finished(self)
         for merged in self.acks + self.leases:
             for single in merged.waiters:
-                single.failed(error)
+                self.callbacks.fail(single.failed, error)
         for waiter, _, _ in self.waiters:
-            waiter.failed(error)
+            self.callbacks.fail(waiter.failed, error)
 
 
 class OpBatcher:
@@ -190,7 +201,7 @@ class OpBatcher:
             broker.proposals.grew(block, len(more))
             return True
         deadline_ns = broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000
-        self._open = _Command(self._queue_id, deadline_ns, self._release)
+        self._open = _Command(self._queue_id, deadline_ns, self._release, block.callbacks)
         self._open.body += more
         self._block = broker.submit_open(QUEUE_OPS, self._open.body, self._open)
         return False

@@ -35,7 +35,7 @@ class FrontendChannel:
         """Packets that did not fit into the socket."""
         self._has_backlog = trio.Event()
         """Set while packets are queued."""
-        server.poller.watch(sock.fileno(), self._receive)
+        server.poller.watch_or_close(sock.fileno(), self._receive, self.end)
 
     def send(self, packet: bytes) -> None:
         """Send a packet, or queue it if the socket is full or earlier packets are queued."""

@@ -82,7 +82,7 @@ class WriteAck(Deferred):
             return
         broker = self.context.broker
         if self.level == "all" and broker.driver.consensus.everywhere_index < log_index:
-            broker.proposals.ack_all.add(log_index, self.deadline_ns, partial(self._copies_known, body, log_index))
+            broker.proposals.ack_all.add(log_index, self.deadline_ns, partial(self._copies_known, body, log_index), self.failed)
         else:
             self._copies_known(body, log_index, True)
 

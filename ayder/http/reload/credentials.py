@@ -25,6 +25,7 @@ from ayder.model.entries import NodeId
 from ayder.node.metrics import Metrics
 from ayder.raft.peers.network import PeerNetwork
 from ayder.runtime.clocks import wall_clock_ms
+from ayder.supervision import Supervisor
 
 __all__ = ["ClientCertificate", "Credential", "CredentialReloader", "PeerCertificate", "Tokens"]
 
@@ -90,8 +91,9 @@ class Credential(ABC):
                 self.error = reason
                 logger.warning("credential reload failed", extra={"what": self._source, "reason": reason})
             return
+        has_changed = apply()
         self._seen, self.error = present, ""
-        if apply():
+        if has_changed:
             logger.info("credential reloaded", extra={"what": self.name})
 
 
@@ -111,7 +113,8 @@ def _fingerprint(path: str) -> object:
 class CredentialReloader:
     """Polls and reloads all credentials of a node."""
 
-    def __init__(self, metrics: Metrics) -> None:
+    def __init__(self, metrics: Metrics, supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._parts: list[Credential] = []
         self._poked = trio.Event()
         self._reads_all = False
@@ -137,7 +140,8 @@ class CredentialReloader:
         for part in list(self._parts):
             if reads_all:
                 part.invalidate()
-            await part.check()
+            with self._supervisor.contain("credential_reload", part.name):
+                await part.check()
 
     async def run(self) -> None:
         """Check the credentials periodically until cancelled."""

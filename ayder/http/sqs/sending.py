@@ -227,7 +227,7 @@ class _PendingSend(Deferred):
         broker = self.call.context.broker
         write_mode = self.queue.topic.write_mode or broker.config.cluster.write_mode
         if write_mode == "sync-all" and broker.driver.consensus.everywhere_index < broker.applied_index:
-            broker.proposals.ack_all.add(broker.applied_index, deadline_ns, self._replicated)
+            broker.proposals.ack_all.add(broker.applied_index, deadline_ns, self._replicated, self.failed)
         else:
             self._replicated(True)
 

@@ -167,7 +167,7 @@ class Connection:
     def watch(self) -> None:
         """Read the socket whenever it is readable. An idle connection is also read, to notice when the server closes it."""
         if not self._is_watched:
-            self._poller.watch(self._fd, self._read)
+            self._poller.watch_or_close(self._fd, self._read, self.close)
             self._is_watched = True
 
     def _forget(self) -> None:

@@ -25,6 +25,7 @@ from ayder.http.serve import ServedNode
 from ayder.node.metrics import Metrics, Sample
 from ayder.node.node import open_node
 from ayder.raft.peers.tls import PeerTls
+from ayder.supervision import Supervisor
 from tests.http.event_collector import EVENT_STREAM
 from tests.http.handlers.consume.test_tail import Subscriber
 from tests.http.sockets import connect, read_some, serving
@@ -188,7 +189,7 @@ async def test_new_connections_get_the_new_certificate_and_open_ones_continue(tm
         await trio.aclose_forcefully(stream)
         return name
 
-    renewals = CredentialReloader(metrics)
+    renewals = CredentialReloader(metrics, Supervisor())
     async with serving(Toy(), tls_certificate=str(certificate), tls_key=str(key)) as server:
         renewals.add(ClientCertificate(server.config, server, metrics))
         await renewals.check()
@@ -235,7 +236,7 @@ def peer_files(folder: Path, name: str, authority: trustme.CA, *trusted: trustme
 async def test_the_peer_ca_is_rotated_without_losing_a_connection(tmp_path: Path, nursery: trio.Nursery) -> None:
     """Follows the manual: trust both CAs on every node, install the new certificates, then trust only the new CA."""
     old, new = trustme.CA(), trustme.CA()
-    metrics, renewals = Metrics(), CredentialReloader(Metrics())
+    metrics, renewals = Metrics(), CredentialReloader(Metrics(), Supervisor())
     nodes = [Peer(name, tls=peer_files(tmp_path / name, name, old)) for name in ("a", "b")]
     await start(nursery, *nodes)
     for node in nodes:
@@ -255,7 +256,7 @@ async def test_the_peer_ca_is_rotated_without_losing_a_connection(tmp_path: Path
 async def test_a_certificate_that_peers_would_reject_is_not_used(tmp_path: Path, nursery: trio.Nursery) -> None:
     authority = trustme.CA()
     node = Peer("a", tls=peer_files(tmp_path / "a", "a", authority))
-    renewals = CredentialReloader(Metrics())
+    renewals = CredentialReloader(Metrics(), Supervisor())
     renewals.add(PeerCertificate(lambda: node.network, "a", Metrics()))
     await renewals.check()
     contexts = node.network._contexts

@@ -82,28 +82,31 @@ class _SingleReceive(Deferred):
     error: AyderError | None = None
     is_ack_only: bool = False
     """Whether the request only acknowledges a record, without leasing another."""
+    is_lease_resolved: bool = False
 
     def acknowledged(self, refused: str, _log_index: int) -> None:
-        self.is_acknowledged = True
         self.extra = b',"acked":1,"refused":[]'
         if refused and self.receipt is not None:
             partition, offset, _, lease = self.receipt
             self.extra = b',"acked":0,"refused":%b' % msgspec.json.encode([refusal(partition, lease, offset, refused)])
         if self.is_ack_only:
             self._respond(0)
+        self.is_acknowledged = True
 
     def leased(self, lease: int) -> None:
         self.dispatcher.lease_resolved(granted=lease > 0)
+        self.is_lease_resolved = True
         if lease and self.abandoned:
             self.context.queues.release_nowait(self.dispatcher.queue, self.topic, [(self.partition, self.offset, 1, lease)])
         self._respond(lease)
 
     def failed(self, error: AyderError) -> None:
         """Handle a failed operation. A successful acknowledgement is reported even if the lease fails."""
-        if not self.is_acknowledged or self.receipt is None:
+        if not self.is_acknowledged or self.receipt is None or self.is_lease_resolved:  # the last: responding raised
             self.error = error
-        if self.is_acknowledged:
+        if self.is_acknowledged and not self.is_lease_resolved:
             self.dispatcher.lease_resolved(granted=False)
+            self.is_lease_resolved = True
         if self.is_acknowledged or self.is_ack_only:
             self._respond(0)
         self.is_acknowledged = True

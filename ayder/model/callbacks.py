@@ -1,0 +1,54 @@
+"""Keeps a bug in a response callback or a listener from stopping the apply loop that calls it (ADR 0043).
+
+These callbacks run after the replicated state has changed, and do not change it themselves, so the node can carry on without
+one. Loops on the hot path use their own ``try`` statement, which costs nothing, and call ``raised`` from its handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+from ayder.model.errors import AyderError, ErrorCode
+
+__all__ = ["UNGUARDED", "CallbackGuard"]
+
+
+class CallbackGuard:
+    """Passes each exception of a callback to ``report``, which raises it again if it must not be contained."""
+
+    __slots__ = ("report",)
+
+    def __init__(self, report: Callable[[Exception], None]) -> None:
+        self.report = report
+
+    def call_each(self, listeners: Iterable[Callable[[], None]]) -> None:
+        """Call every listener, even if some of them raise."""
+        for listener in listeners:
+            try:
+                listener()
+            except Exception as error:
+                self.report(error)
+
+    def raised(self, error: Exception, failed: Callable[[AyderError], None]) -> None:
+        """Report a waiter's exception, and call its ``failed`` method so that its client gets a 500 instead of no response."""
+        self.report(error)
+        try:
+            failed(AyderError(ErrorCode.INTERNAL, "an internal error occurred; the operation may have taken effect"))
+        except Exception as again:
+            self.report(again)
+
+    def fail(self, failed: Callable[[AyderError], None], error: AyderError) -> None:
+        """Call a waiter's ``failed`` method with ``error``."""
+        try:
+            failed(error)
+        except Exception as raised:
+            self.raised(raised, failed)
+
+
+def _raise(error: Exception) -> None:
+    raise error
+
+
+UNGUARDED: Final = CallbackGuard(_raise)
+"""Lets exceptions propagate. For components that are used outside a running node."""
