@@ -97,7 +97,7 @@ class LogCleaner:
         self._eraser = SegmentEraser(
             broker, keys, sealer=self.sealer, eligibility=self.eligibility, disk=self._disk, collecting=self._collecting
         )
-        self.retention = RetentionEnforcer(broker, clock_ms)
+        self.retention = RetentionEnforcer(broker, clock_ms, supervisor)
         storage = broker.config.storage
         self.scrubber = Scrubber(
             interval_s=storage.scrub_interval_hours * 3600,

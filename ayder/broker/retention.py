@@ -2,7 +2,7 @@
 
 The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
 same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
-disk space afterwards.
+disk space afterwards. ``model/sizes.py`` defines the sizes and byte positions of records.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import time
 from collections.abc import Callable
+from contextlib import suppress
 
 import attrs
 import trio
@@ -20,14 +21,17 @@ from ayder.broker.state.topics import merge_retention
 from ayder.model.clocks import next_wake
 from ayder.model.commands import Retention, TrimPartition, TrimPartitions
 from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import Run
 from ayder.model.sizes import RunSizes
 from ayder.storage.interface import RunEntry
+from ayder.supervision import Supervisor
 
 __all__ = ["RetentionEnforcer"]
 
 logger = logging.getLogger("ayder.log_cleaner")
 
+_TASK = "retention"
 _MAX_TRIMS = 250
 """Maximum number of partitions that one command trims."""
 _CHECKS_PER_YIELD = 1000
@@ -49,6 +53,8 @@ class _Extent:
 class _Excess(_Extent):
     """A partition to trim so that it keeps only records from ``horizon_ms`` on, up to ``max_bytes`` (0 for no limit)."""
 
+    name: str
+    """The topic's name and the partition's number, for the log."""
     log_start_offset: int
     retained_bytes: int
     horizon_ms: int
@@ -56,9 +62,10 @@ class _Excess(_Extent):
 
 
 class RetentionEnforcer:
-    """Checks partitions against their retention policies and proposes trims. ``clock_ms`` returns Unix time in ms."""
+    """Checks partitions against their retention policies and proposes trims. ``clock_ms`` returns log time."""
 
-    def __init__(self, broker: Broker, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, clock_ms: Callable[[], int], supervisor: Supervisor) -> None:
+        self._supervisor = supervisor
         self._broker = broker
         self._store = broker.store
         self._clock_ms = clock_ms
@@ -71,11 +78,14 @@ class RetentionEnforcer:
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
         interval_s = self._broker.config.topics.retention_check_ms / 1000
-        await self._broker.driver.wait_ready()
+        measured_term = 0
         while True:
             with trio.move_on_at(next_wake(trio.current_time(), interval_s)):
                 await self._broker.retention_due.wait()
             self._broker.retention_due = trio.Event()
+            if self._broker.state.applied_term != measured_term:  # the previous leader may have run an earlier release
+                measured_term = self._broker.state.applied_term
+                await self._measure_log_starts()
             if not self._broker.driver.ready:
                 continue  # only the leader enforces retention
             try:
@@ -83,6 +93,19 @@ class RetentionEnforcer:
             except AyderError as error:  # rejected or timed out; the next check retries
                 logger.warning("could not enforce retention; will retry", extra={"reason": error.message})
                 await trio.sleep(interval_s)
+
+    async def _measure_log_starts(self) -> None:
+        """Set ``Partition.measured_start`` wherever the last trim may have ended in a run with erased records."""
+        state, found = self._broker.state, dict[int, Partition]()
+        for erasure in state.erasures.known:
+            for uid, end in erasure.ends.items():
+                if (partition := state.catalogue.partition(uid)) is not None and 0 < partition.log_start_offset <= end:
+                    found[uid] = partition
+            await trio.lowlevel.checkpoint()
+        for partition in found.values():
+            with self._supervisor.contain(_TASK, self._name(partition)), suppress(CorruptLog):  # the scrubber reports damage
+                position = await self._read_position(partition, partition.log_start_offset)
+                partition.measured_start = position or partition.measured_start
 
     async def enforce(self) -> None:
         """Trim every partition that is over a limit. Raises ``AyderError``."""
@@ -118,6 +141,7 @@ class RetentionEnforcer:
                 due.append(
                     _Excess(
                         uid=partition.uid,
+                        name=self._name(partition),
                         log_start_offset=partition.log_start_offset,
                         next_offset=partition.next_offset,
                         bytes_taken=partition.bytes_taken,
@@ -127,6 +151,10 @@ class RetentionEnforcer:
                     )
                 )
         return due
+
+    def _name(self, partition: Partition) -> str:
+        topic = self._broker.state.catalogue.by_id.get(topic_of(partition.uid))
+        return f"{topic_of(partition.uid) if topic is None else topic.name}/{partition_of(partition.uid)}"
 
     def _refresh_policies(self) -> None:
         catalogue = self._broker.state.catalogue
@@ -154,17 +182,21 @@ class RetentionEnforcer:
         for number, excess in enumerate(due, 1):
             if number % _PLANNED_BEFORE_PAUSE == 0:
                 time.sleep(_PAUSE_S)
-            try:
-                offset, bytes_before = self._new_log_start(excess)
-            except CorruptLog as damage:  # reads of those records fail, but other partitions are still trimmed
-                logger.error(
-                    "cannot enforce retention on a damaged partition; skipping it",
-                    extra={"uid": excess.uid, "damage": str(damage)},
-                )
-                continue
-            if offset > excess.log_start_offset:
-                trims.append(TrimPartition(excess.uid, offset, bytes_before))
+            if self._supervisor.is_due(_TASK, excess.name):
+                with self._supervisor.contain(_TASK, excess.name):
+                    trims += self._trims(excess)
         return trims
+
+    def _trims(self, excess: _Excess) -> list[TrimPartition]:
+        """Return the trim that one partition needs, if any."""
+        try:
+            offset, bytes_before = self._new_log_start(excess)
+        except CorruptLog as damage:  # reads of those records fail, but other partitions are still trimmed
+            logger.error(
+                "cannot enforce retention on a damaged partition; skipping it", extra={"uid": excess.uid, "damage": str(damage)}
+            )
+            return []
+        return [TrimPartition(excess.uid, offset, bytes_before)] if offset > excess.log_start_offset else []
 
     def _new_log_start(self, excess: _Excess) -> tuple[int, int]:
         """Return the log start offset that brings a partition within its limits, and the total record bytes before it."""
@@ -224,8 +256,9 @@ class RetentionEnforcer:
 
     async def bytes_before(self, partition: Partition, offset: int) -> int:
         """Return the byte position of ``offset``, which a trim command must include."""
-        position = None
-        if offset > partition.log_start_offset:
-            extent = _Extent(uid=partition.uid, next_offset=partition.next_offset, bytes_taken=partition.bytes_taken)
-            position = await trio.to_thread.run_sync(self._position, extent, offset)
+        position = await self._read_position(partition, offset) if offset > partition.log_start_offset else None
         return partition.bytes_before_start if position is None else position
+
+    async def _read_position(self, partition: Partition, offset: int) -> int | None:
+        extent = _Extent(uid=partition.uid, next_offset=partition.next_offset, bytes_taken=partition.bytes_taken)
+        return await trio.to_thread.run_sync(self._position, extent, offset)
