@@ -178,15 +178,24 @@ class Eraser:
             raise AyderError(ErrorCode.NOT_SUPPORTED, "this node's log store cannot erase records")
         self._broker.proposals.put_first(self._levels.require(ERASE_LEVEL))
 
-    async def begin(self, keys: Sequence[bytes], topic_ids: Sequence[int], *, deleted: Mapping[bytes, LogIndex]) -> Erasure:
+    async def begin(
+        self,
+        keys: Sequence[bytes],
+        topic_ids: Sequence[int],
+        *,
+        deleted: Mapping[bytes, LogIndex],
+        with_downstream: Callable[[Sequence[int]], Sequence[int]] = tuple,
+    ) -> Erasure:
         """Erase the records with these keys from these topics. They are invisible on return. Raises ``AyderError``.
 
-        ``deleted`` maps KV keys to the log index of the entry that deleted them.
+        ``deleted`` maps KV keys to the log index of the entry that deleted them. ``with_downstream`` adds the topics that
+        hold copies. It is called at the last moment, because a dead-letter topic can be created and written at any time.
         """
         known = self._broker.state.erasures.known
         salt = known[-1].salt if known else self._new_salt()  # sharing one salt lets a reader hash each key only once
         digests = [digest_of(salt, key) for key in keys] + [digest_of_stored(salt, key, at) for key, at in deleted.items()]
         async with self.suspend_queries():
+            topic_ids = with_downstream(topic_ids)
             has_deleted = bool(deleted) or have_read(self._broker.state, topic_ids)
             command = Erase(tuple(topic_ids), salt, tuple(digests), has_deleted, min(self.reached().values()))
             result, _ = await self._broker.execute(command)

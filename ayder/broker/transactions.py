@@ -14,12 +14,13 @@ waits for the next block; only partition end offsets are tracked within a block.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 import attrs
 import msgspec
 
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
+from ayder.broker.erased_copies import Copy, without_erased
 from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle, TransactionView
 from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
@@ -27,6 +28,7 @@ from ayder.kv.idempotency import Use
 from ayder.kv.transactions import encode_transaction, first_outcome
 from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.commands import BLOCK_HEADER_BYTES, KV_TRANSACTION, RUN, CommitOffsets, ResultWaiter, encode_command
+from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of
 
@@ -66,6 +68,8 @@ class Transaction:
     waiter: ResultWaiter
     size_bytes: int
     """Estimated size, for admission control."""
+    copies: Mapping[int, Sequence[Copy]] = attrs.field(factory=dict)
+    """The dead letters in ``runs``, by partition uid."""
 
     def must_wait(self, view: TransactionView) -> bool:
         """Return whether this transaction reads state that an earlier transaction in the same log entry changes."""
@@ -86,13 +90,13 @@ class Transaction:
         appends = [one for one in self.operations if isinstance(one, Append)]
         return Outcome(tuple((partition_of(one.uid), view.end(one.uid) + one.place) for one in appends))
 
-    def commands(self, outcome: Outcome) -> list[tuple[int, bytes]]:
+    def commands(self, outcome: Outcome, erasures: Sequence[Erasure]) -> list[tuple[int, bytes]]:
         """Return the encoded commands that implement the outcome. The first command's result goes to the waiter."""
         counts = () if outcome.refusal else self.operations
         changes = [(one.tag, one.body) for one in counts if isinstance(one, KeyChange)]
         commands = [(KV_TRANSACTION, encode_transaction(self.use, _encode_outcome(outcome), changes))]
         if not outcome.refusal:
-            commands += [(RUN, run) for _, _, run in self.runs]
+            commands += [(RUN, without_erased(run, self.copies.get(uid, ()), erasures)) for uid, _, run in self.runs]
         commands += [one.command for one in counts if isinstance(one, Settle)]
         commits = tuple(command for one in counts if isinstance(one, Commit | CommitAll) for command in one.commands)
         if commits:
@@ -160,7 +164,7 @@ class TransactionQueue:
                 transaction.waiter.done, outcome = True, None
                 self._callbacks.raised(error, transaction.waiter.failed)
             if outcome is not None:
-                commands = transaction.commands(outcome)
+                commands = transaction.commands(outcome, state.erasures.known)
                 size_bytes = block_bytes + encoded_size(commands)
                 if decided and size_bytes > max_block_bytes:
                     break  # it is evaluated again for the next block

@@ -30,7 +30,8 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
 __all__ = [
     "DIGEST_BYTES", "HEADS", "TRANSACTION", "InternalItems", "Remembered", "Use", "Window", "apply_forget", "apply_once",
-    "can_forget", "encode_forget", "encode_once", "find", "held_keys", "is_remembered", "mismatch", "once_with", "remember",
+    "can_forget", "encode_forget", "encode_once", "find", "held_keys", "is_remembered", "mismatch", "namespace_of_once",
+    "oldest_index", "once_with", "remember", "repeated_result",
 ]  # fmt: skip
 
 DIGEST_BYTES: Final = 16
@@ -154,6 +155,13 @@ def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, bod
     return b"%b%b%b" % (_ONCE.pack(digest.digest(), window_ms, entries, len(identity), tag, minimum_s), identity, body)
 
 
+def namespace_of_once(body: bytes | bytearray) -> bytes:
+    """Return the namespace, as its key prefix, of a KV_ONCE body that ``encode_once`` returned."""
+    space = _NAMESPACE.match(body, _ONCE.size)
+    assert space is not None
+    return space[0]
+
+
 def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
     """Apply ``change`` to the command inside a KV_ONCE body. The digest is preserved, so that retries still match."""
     inner = _decode(body, 0, len(body))
@@ -182,6 +190,14 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
     use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
     remember(store, use, _encode_result(result), once.identity, entry)
     return result
+
+
+def repeated_result(store: InternalItems, body: bytes, log_time_ms: int) -> KvResult | None:
+    """Return the result of a KV_ONCE command if its idempotency key has been used, or else ``None``. Raises ``KvDamaged``."""
+    digest, window_ms, _, identity_length, _, _ = _ONCE.unpack_from(body)
+    identity = body[_ONCE.size : _ONCE.size + identity_length]
+    first = find(store, identity, window_ms, log_time_ms)
+    return None if first is None else first.answer(identity, digest)
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
@@ -262,6 +278,20 @@ def held_keys(store: InternalItems, namespace: bytes) -> int:
     """Return how many idempotency keys are remembered for ``namespace``, given as its key prefix. Raises ``KvDamaged``."""
     first, place = _ends(store, namespace)
     return place - first
+
+
+def oldest_index(store: InternalItems, namespace: bytes) -> int | None:
+    """Return a lower bound for the log index of a namespace's idempotency keys, or ``None`` if it has none.
+
+    Raises ``KvDamaged``.
+    """
+    first, _ = _ends(store, namespace)
+    key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
+    if key is None:
+        return None
+    kept = store.recall(_SPACE + b"k" + key)
+    oldest = None if kept is None else _decode_seen(kept)
+    return oldest.log_index if oldest is not None and oldest.place == first else 0  # otherwise it expired and was reused
 
 
 def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: int) -> bool:

@@ -21,6 +21,7 @@ from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.runs import RUN_HEADER_BYTES
 
 __all__ = [
+    "BATCH_HEAD",
     "BLOCK_HEADER_BYTES",
     "CLOCK_LEVEL",
     "COMMAND_HEADER_BYTES",
@@ -76,6 +77,7 @@ __all__ = [
     "TrimPartition",
     "TrimPartitions",
     "decode_block",
+    "decode_command",
     "encode_block",
     "encode_command",
 ]
@@ -398,13 +400,14 @@ ERASE_LEVEL: Final = 1
 IDEMPOTENCY_LEVEL: Final = 2
 """Feature level required for ``SetIdempotencyPolicy``, ``KV_FORGET`` and KV idempotency keys with a minimum lifetime."""
 
+BATCH_HEAD: Final = 7
 _TAGS: Final[dict[type[Command], int]] = {
     CreateTopic: 2,
     DeleteTopic: 3,
     CommitOffsets: 4,
     SetRetention: 5,
     TrimPartitions: 6,
-    BatchHead: 7,
+    BatchHead: BATCH_HEAD,
     PutStream: 12,
     DeleteStream: 13,
     SetStreamState: 14,
@@ -466,10 +469,11 @@ def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None
             raise CorruptLog(f"command tag {tag} version {command_version} of {length} bytes cannot be read by this release")
         if length < RUN_HEADER_BYTES and tag == RUN:
             raise CorruptLog(f"a record run of {length} bytes is too short to contain its header")
-        yield tag, start, length, None if tag in _RAW else _decode(tag, payload[start:end])
+        yield tag, start, length, None if tag in _RAW else decode_command(tag, payload[start:end])
 
 
-def _decode(tag: int, body: bytes) -> Command:
+def decode_command(tag: int, body: bytes) -> Command:
+    """Decode the body of a control command. Raises ``CorruptLog``."""
     decoder = _DECODERS.get(tag)
     if decoder is None:
         raise CorruptLog(f"command tag {tag} is unknown to this release: run the release that wrote this log, or a later one")

@@ -29,7 +29,7 @@ def broker_by_hand(**settings_: int) -> Broker:
     flags = {"storage.log": "memory", **{f"raft.{name}": str(value) for name, value in settings_.items()}}
     store = MemoryLogStore(MemoryDisk(), MemoryOptions())
     broker = Broker(config=load_config(flags, {}, None), store=store)
-    driver = SimpleNamespace(ready=True, alone=True, refuse_until_ns=0, poke=lambda: None)
+    driver = SimpleNamespace(ready=True, alone=True, refuse_until_ns=0, poke=lambda: None, clock_ms=lambda: 0)
     broker.attach(cast(Driver, driver))
     broker.proposals.admit(100).add_command(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9), Waiter())
     write(broker)

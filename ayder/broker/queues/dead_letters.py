@@ -14,6 +14,7 @@ import attrs
 
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
+from ayder.broker.erased_copies import Copy
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page
 from ayder.broker.rocket_topics import ROCKET
@@ -23,7 +24,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
-from ayder.model.records import Record, partition_of
+from ayder.model.records import Record, partition_of, partition_uid
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 
 __all__ = [
@@ -241,15 +242,19 @@ async def _move_atomically(
     ranges = tuple(_ranges(held))
     ops = [QueueOp(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
     by_partition: dict[int, list[Record]] = {}
-    for number, record in records:
-        by_partition.setdefault(number, []).append(record)
+    copies: dict[int, list[Copy]] = {}
+    for (number, record), original in zip(records, held, strict=True):
+        place = len(by_partition.setdefault(number, []))
+        by_partition[number].append(record)
+        copies.setdefault(number, []).append(Copy(place, partition_uid(queue.topic_id, original.partition), original.offset))
     runs = [(RUN, encode_records(target.topic_id, number, of_one)) for number, of_one in by_partition.items()]
     conditions: tuple[Condition, ...] = (
         LeasesHeld(queue.queue_id, ranges),
         *(EndsAt(target.partitions[number].uid) for number in by_partition),
     )
     body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
-    verdict = await broker.execute_guarded(Guard(conditions, 1 + len(runs)), [(QUEUE_OPS, body), *runs])
+    guard, commands = Guard(conditions, 1 + len(runs)), [(QUEUE_OPS, body), *runs]
+    verdict = await broker.execute_guarded(guard, commands, copies=dict(enumerate(copies.values(), 1)))
     if verdict.failed:
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
     return verdict.failed is None

@@ -190,6 +190,8 @@ class NackPlan:
     """Records on their last attempt that have been erased. They are acknowledged instead."""
     records: list[tuple[int, Record]] = attrs.field(factory=list)
     """The dead letter for each record in ``exhausted``, with the uid of its target partition."""
+    originals: list[tuple[int, int]] = attrs.field(factory=list)
+    """The partition uid and offset from which each of ``records`` was copied."""
 
 
 async def plan_nack(
@@ -224,6 +226,7 @@ async def plan_nack(
                 (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
                 if not is_erased:
                     held.append((letter, tried))
+            found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
             for number, record in await build_dead_letters(queue, topic, target, held, reason or _NO_REASON):
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)

@@ -97,6 +97,12 @@ class IdempotencyWindow:
         while self._count and self.oldest_use().log_time_ms < horizon:
             self.forget_oldest()
 
+    def oldest_index(self) -> int | None:
+        """Return the log index of the oldest key held, or ``None`` if there is none."""
+        if self._oldest_keys:
+            return self._oldest[self._oldest_keys[-1]].log_index
+        return next((one.log_index for generation in (*self._settled, self._newest) for one in generation.values()), None)
+
     def oldest_use(self) -> Seen:
         """Return the first use of the oldest key."""
         if not self._oldest_keys:

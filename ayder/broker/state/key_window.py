@@ -135,6 +135,13 @@ class CompactWindow:
             at = bucket.rfind(fingerprint, 0, at + 3)
         return None if self.older is None else self.older.find(key, now_ms)
 
+    def oldest_index(self) -> int | None:
+        """Return the log index of the oldest key held, or ``None`` if there is none."""
+        if self.older:
+            return self.older.oldest_index()
+        index: int | None = _RECORD.unpack_from(self._chunks[0] if self._chunks else self._open)[3] if self._count else None
+        return index
+
     def _remembers(self, rank: int, time_ms: int, now_ms: int) -> bool:
         """Return whether the ``rank``-th newest key, first used at ``time_ms``, is still in the window."""
         age_ms = now_ms - time_ms

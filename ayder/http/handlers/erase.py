@@ -8,7 +8,9 @@ from __future__ import annotations
 from binascii import Error as Base64Error
 from binascii import a2b_base64
 from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -70,7 +72,9 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
     async def run() -> Response:
         deleted = {context.kv.stored_key(*one): await _delete(context, *one) for one in stored}
-        return json_response(_erasure_status(context, await context.node.eraser.begin(keys, topic_ids, deleted=deleted)))
+        downstream = partial(_with_downstream_topics, context)
+        erasure = await context.node.eraser.begin(keys, topic_ids, deleted=deleted, with_downstream=downstream)
+        return json_response(_erasure_status(context, erasure))
 
     return Work(run)
 
@@ -80,6 +84,7 @@ async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
     broker = context.broker
     waiter = CommandWaiter(broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000)
     context.kv.delete(namespace, key, waiter)
+    broker.proposals.fence()
     result, index = await waiter.result()
     if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
         stored = context.kv.stored_key(namespace, key)
@@ -118,7 +123,7 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
     return _with_downstream_topics(context, [topic.topic_id for topic in topics])
 
 
-def _with_downstream_topics(context: Context, topic_ids: list[int]) -> list[int]:
+def _with_downstream_topics(context: Context, topic_ids: Sequence[int]) -> list[int]:
     """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
     state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
     feeds = defaultdict[int, list[str]](list)

@@ -8,6 +8,7 @@ from typing import Annotated
 import attrs
 import msgspec
 
+from ayder.broker.erased_copies import Copy
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, KeyChange, Operation, Settle
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
@@ -128,6 +129,8 @@ class Plan:
     operations: list[Operation] = attrs.field(factory=list)
     records: dict[int, list[Record]] = attrs.field(factory=dict)
     """The records to append, by partition uid."""
+    copies: dict[int, list[Copy]] = attrs.field(factory=dict)
+    """The dead letters among ``records``, by partition uid."""
     values: dict[str, tuple[Topic, list[int], list[bytes]]] = attrs.field(factory=dict)
     """For each topic name: the topic, the indexes of its produce operations, and their values for schema validation."""
     ttls_ms: list[int] = attrs.field(factory=list)
@@ -330,7 +333,8 @@ class Plan:
             self.operations[number] = attrs.evolve(
                 nack, ranges=found.redeliver, buried=found.exhausted, into=into, erased=found.erased
             )
-            for uid, record in found.records:
+            for (uid, record), original in zip(found.records, found.originals, strict=True):
+                self.copies.setdefault(uid, []).append(Copy(len(self.records.get(uid, ())), *original))
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)
                 remaining_bytes -= len(record.value) + len(record.key)

@@ -194,7 +194,7 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
     ack = with_warning(ack_options(Query(request.query)), plan.warning)
     acknowledgement = _Acknowledgement.start(context, ack, None, summary)
-    context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size))
+    context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size, plan.copies))
     return acknowledgement
 
 

@@ -159,7 +159,8 @@ class StreamSupervisor:
     def _reconcile(self, nursery: trio.Nursery) -> None:
         """Cancel the tasks that should no longer run, and start the missing ones."""
         driver, state = self.broker.driver, self.broker.state
-        serving = driver.ready and not self.broker.shutting_down and not self._suspensions
+        is_suspended = self._suspensions or self.broker.proposals.has_fence  # an erasure that timed out may still be applied
+        serving = driver.ready and not self.broker.shutting_down and not is_suspended
         term = driver.consensus.current_term
         wanted = {one.incarnation: one for one in state.streams.by_name.values() if self._has_work(one)} if serving else {}
         for incarnation, task in list(self._tasks.items()):

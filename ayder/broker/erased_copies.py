@@ -1,0 +1,44 @@
+"""Keeps a dead letter or a redrive from restoring a record that was erased after it was read.
+
+An erasure covers only the records that precede it in the log, and a copy that was in progress would follow it. So the leader
+checks each copy's original just before proposing it, when every earlier erasure is applied (``Proposals.fence``). The copy of an
+erased record is written as an erased record, just as if the erasure had come after it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from ayder.model.erasure import Erasure, digest_of, emptied
+from ayder.model.runs import KEYS, Run
+
+__all__ = ["Copy", "without_erased"]
+
+
+class Copy(NamedTuple):
+    """Says that the record at position ``place`` of a new run is a copy of the record at ``offset`` in partition ``uid``."""
+
+    place: int
+    uid: int
+    offset: int
+
+
+def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasure]) -> bytes:
+    """Return an encoded run in which the copies of erased records are emptied."""
+    if not copies or not erasures or not (run := Run(data)).flags & KEYS:
+        return data
+    keys, erased = run.keys(0, run.count), set[int]()
+    uids = {copy.uid for copy in copies}
+    by_salt: dict[bytes, dict[bytes, list[Copy]]] = {}
+    for erasure in erasures:
+        if erasure.ends.keys().isdisjoint(uids):
+            continue
+        if (by_digest := by_salt.get(erasure.salt)) is None:
+            by_digest = by_salt[erasure.salt] = {}
+            for copy in copies:
+                if keys[copy.place]:
+                    by_digest.setdefault(digest_of(erasure.salt, keys[copy.place]), []).append(copy)
+        for digest in by_digest.keys() & erasure.digests:
+            erased.update(copy.place for copy in by_digest[digest] if copy.offset < erasure.ends.get(copy.uid, 0))
+    return emptied(run, erased) if erased else data
