@@ -349,7 +349,7 @@ def _assemble(
         releases=releases,
         levels=levels,
         idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
-        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit()),
+        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit(), supervisor),
         idle_groups=IdleGroups(broker, clock.now_ms),
         kv=kv,
         fetcher=fetcher,

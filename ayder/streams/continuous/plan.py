@@ -12,8 +12,10 @@ import msgspec
 from ayder.broker.broker import Broker
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
+from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import whole_topic
 from ayder.schemas.codecs import build_codec
 from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.join import ContinuousJoin
@@ -24,7 +26,7 @@ from ayder.streams.read_options import read_options
 from ayder.streams.rules import FIRST
 from ayder.streams.spec import Source
 
-__all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of"]
+__all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of", "stored_inputs"]
 
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _CACHED_SPECS: Final = 128
@@ -76,6 +78,19 @@ def inputs_of(broker: Broker, spec: StreamQuery | StreamJoin) -> list[Input]:
             start = max(_start(broker, source, number, partition), partition.log_start_offset)
             found.append(Input(source_number, number, partition, source_number << _SOURCE_SHIFT | partition.uid, start))
     return found
+
+
+def stored_inputs(broker: Broker, stream: Stream) -> list[Input]:
+    """Return a query's input partitions, each positioned where the query continues after its last step.
+
+    Partitions that were added since then start at 0. Raises like ``decode_spec`` and ``inputs_of``.
+    """
+    inputs = inputs_of(broker, decode_spec(stream.spec))
+    topics_read = {whole_topic(place) for place in stream.next_offsets}
+    for one in inputs:
+        if whole_topic(one.place) in topics_read:
+            one.next_offset = stream.next_offsets.get(one.place, 0)
+    return inputs
 
 
 def output_of(broker: Broker, spec: StreamQuery | StreamJoin) -> Topic | None:

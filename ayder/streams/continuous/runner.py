@@ -35,7 +35,8 @@ from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.erasure import StateEraser, StepRejected, state_pages
 from ayder.streams.continuous.group_state import GroupTooLarge
-from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of
+from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE
+from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of, stored_inputs
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.spec import IntoKv, StreamJoin, StreamQuery, table_of
 from ayder.streams.continuous.steps import (
@@ -55,13 +56,10 @@ from ayder.streams.partition_reader import PartitionReader
 from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
 
-__all__ = ["SKIP_LOST", "SKIP_LOST_ADVICE", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
+__all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
 
 logger = logging.getLogger("ayder.stream_runner")
 
-SKIP_LOST: Final = "records that retention took are skipped"
-"""The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
-SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"
 STEP_S: Final = 0.1
 STEP_RECORDS: Final = 20_000
 _STEP_TIMEOUT_MS: Final = 10_000
@@ -141,7 +139,7 @@ class StreamRunner:
     on_step: Callable[[int], None]
     """Called after each applied step with the number of records that the step consumed."""
     trouble: str = ""
-    """Why the current step is blocked, or an empty string if it is not."""
+    """Why the current step is blocked or, until the first round is complete, why the previous task ended. Otherwise empty."""
     _machine: ContinuousMachine | None = None
     _seq: int = 0
     """Sequence number of the last applied step."""
@@ -199,9 +197,9 @@ class StreamRunner:
         limits = attrs.evolve(self.limits, allows_chunks=self.broker.state.level >= STREAMS_LEVEL)
         machine = self._machine = await build_machine(spec, self.schemas, limits)
         self._seq = seq = stream.seq
-        parts = _Parts(spec, machine, inputs_of(self.broker, spec), output_of(self.broker, spec), table_of(spec))
+        parts = _Parts(spec, machine, stored_inputs(self.broker, stream), output_of(self.broker, spec), table_of(spec))
         if stream.facts:
-            self._restore_offsets(parts.inputs)
+            self._require_same_topics(parts.inputs)
             await self._load(machine)
             self._records_before = machine.counters.records_in
             if stream.seq != seq:  # a step with an unknown outcome was applied in the meantime
@@ -229,14 +227,10 @@ class StreamRunner:
             raise
         return await self._begin()
 
-    def _restore_offsets(self, inputs: list[Input]) -> None:
-        """Position the inputs at the offsets of the last step. Partitions added since then start at 0."""
-        read = self.stream.next_offsets
-        known = {whole_topic(place) for place in read}
-        for one in inputs:
-            if whole_topic(one.place) not in known:
-                raise StreamFailed("an input topic was deleted and recreated")
-            one.next_offset = read.get(one.place, 0)
+    def _require_same_topics(self, inputs: list[Input]) -> None:
+        topics_read = {whole_topic(place) for place in self.stream.next_offsets}
+        if any(whole_topic(one.place) not in topics_read for one in inputs):
+            raise StreamFailed("an input topic was deleted and recreated")
 
     def _take_new_partitions(self, parts: _Parts) -> None:
         """Start reading newly added partitions from offset 0, unless the query lists its partitions explicitly."""
@@ -267,26 +261,41 @@ class StreamRunner:
         """Read records and commit a step if anything changed; otherwise wait for records."""
         if pending_erasures(self.broker.state, self.stream, self.broker.erased.done_index):
             raise StreamInterrupted("the query is restarting to remove erased records from its state")
+        if self.stream.seq != self._seq:
+            raise StreamInterrupted("the query is restarting after skipping lost records")
         self._check_topics(parts)
         self._take_new_partitions(parts)
         began = trio.current_time()
-        machine, inputs = parts.machine, parts.inputs
-        before = [one.next_offset for one in inputs]
-        done = await read_round(machine, self.fetcher, inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
+        done = await self._read(parts)
+        machine, stored = parts.machine, self.stream.next_offsets
         next_offsets = {
             one.place: one.next_offset
-            for one, offset in zip(inputs, before, strict=True)
-            if one.next_offset != offset or not self.stream.facts
+            for one in parts.inputs
+            if one.next_offset != stored.get(one.place, 0) or not self.stream.facts
         }
         if not next_offsets and not machine.has_effects:
+            self.trouble = ""
             await self._wait(parts)
             return
         await self._step(parts, next_offsets)
         if done and not machine.has_effects:
             await trio.sleep_until(began + STEP_S)
 
+    async def _read(self, parts: _Parts) -> bool:
+        """Call ``read_round``, which passes over records that are deleted while it runs, and discard its result if it did."""
+        machine, inputs = parts.machine, parts.inputs
+
+        def passed_over() -> int:
+            return sum(one.next_offset for one in inputs) - machine.counters.records_in
+
+        before = passed_over()
+        done = await read_round(machine, self.fetcher, inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
+        if passed_over() > before and self.stream.reason != SKIP_LOST:
+            raise StreamInterrupted("records were deleted while the query was reading them")
+        return done
+
     def _check_topics(self, parts: _Parts) -> None:
-        """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records."""
+        """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records that may not be skipped."""
         for one in parts.inputs:
             if not self.fetcher.is_live(one.partition):
                 raise StreamFailed("an input topic was deleted")

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from typing import Final
 
 import attrs
@@ -32,11 +32,15 @@ from ayder.streams.continuous.health import Progress, StreamHealth, progress_of
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.runner import StreamFailed, StreamInterrupted, StreamRunner
 from ayder.streams.continuous.steps import StateLimits
+from ayder.supervision import Supervisor
 
 __all__ = ["Progress", "StreamSupervisor", "progress_of"]
 
 logger = logging.getLogger("ayder.stream_engine")
 
+_TASK: Final = "continuous_queries"
+_UPKEEP: Final = "(all queries)"
+"""The subject of failures that concern no single query. It is not a valid query name."""
 _INTERVAL_S: Final = 0.2
 _INITIAL_BACKOFF_S: Final = 0.1
 _MAX_BACKOFF_S: Final = 5.0
@@ -60,6 +64,7 @@ class _Pause:
 
     until: float
     length_s: float
+    reason: str
 
 
 @attrs.define(slots=True, eq=False)
@@ -75,6 +80,7 @@ class StreamSupervisor:
     """Raises the feature level to ``STREAMS_LEVEL``."""
     available_bytes: int
     """Memory available to the node."""
+    supervisor: Supervisor
     row_check: RowCheck = attrs.field(init=False)
     health: StreamHealth = attrs.field(init=False)
     steps: int = 0
@@ -82,10 +88,8 @@ class StreamSupervisor:
     records: int = 0
     """Records consumed by those steps (metrics)."""
     _tasks: dict[int, _Task] = attrs.field(factory=dict)
-    """The running tasks by incarnation, which tells a query from an earlier one of the same name. So are the next two fields."""
+    """The running tasks by incarnation, which tells a query from an earlier one of the same name. So is the next field."""
     _pauses: dict[int, _Pause] = attrs.field(factory=dict)
-    _interruptions: dict[int, str] = attrs.field(factory=dict)
-    """The reason for each query's last interruption."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
     _suspensions: int = 0
     """Number of ``suspended()`` contexts that are currently open."""
@@ -119,8 +123,11 @@ class StreamSupervisor:
     def trouble(self, stream: Stream) -> str:
         """Return why a query is blocked, as far as this node knows, or an empty string if it is not."""
         task = self._tasks.get(stream.incarnation)
-        waits_for = "" if task is None else task.runner.trouble
-        return waits_for or self._interruptions.get(stream.incarnation, "")
+        return self._interruption(stream) if task is None else task.runner.trouble
+
+    def _interruption(self, stream: Stream) -> str:
+        pause = self._pauses.get(stream.incarnation)
+        return "" if pause is None else pause.reason
 
     def poke(self) -> None:
         """Reconcile the tasks now instead of at the next interval."""
@@ -150,8 +157,10 @@ class StreamSupervisor:
         async with trio.open_nursery() as nursery:
             while True:
                 self._reconcile(nursery)
-                self.health.refresh()
-                await self._sweep()
+                if self.supervisor.is_due(_TASK, _UPKEEP):
+                    with self.supervisor.contain(_TASK, _UPKEEP):
+                        self.health.refresh()
+                        await self._sweep()
                 with trio.move_on_at(next_wake(trio.current_time(), _INTERVAL_S)):
                     await self._poked.wait()
                 self._poked = trio.Event()
@@ -168,7 +177,6 @@ class StreamSupervisor:
                 task.scope.cancel()
         for incarnation in self._pauses.keys() - wanted.keys():
             self._pauses.pop(incarnation)
-            self._interruptions.pop(incarnation, None)
         for incarnation, stream in wanted.items():
             pause = self._pauses.get(incarnation)
             if incarnation not in self._tasks and (pause is None or pause.until <= trio.current_time()):
@@ -177,10 +185,13 @@ class StreamSupervisor:
 
     def _has_work(self, stream: Stream) -> bool:
         """Return whether a query is running or has pending erasures."""
-        try:
-            return stream.state == RUNNING or bool(pending_erasures(self.broker.state, stream, self.broker.erased.done_index))
-        except KvDamaged:
-            return False  # skip the query until the KV store is repaired
+        if stream.state == RUNNING:
+            return True
+        if self.supervisor.is_due(_TASK, stream.name):
+            # A damaged KV store is repaired by another task, and the query is skipped until then.
+            with self.supervisor.contain(_TASK, stream.name), suppress(KvDamaged):
+                return bool(pending_erasures(self.broker.state, stream, self.broker.erased.done_index))
+        return False
 
     def _runner_of(self, stream: Stream) -> StreamRunner:
         settings = self.broker.config.streams
@@ -195,26 +206,33 @@ class StreamSupervisor:
             now_ms=self.now_ms,
             stream=stream,
             on_step=self._count_step,
+            trouble=self._interruption(stream),
         )
 
     async def _run_task(self, task: _Task) -> None:
         stream = task.runner.stream
-        began = trio.current_time()
-        with task.scope:
-            try:
-                await task.runner.run()
-            except StreamInterrupted as interruption:
-                self._pause(stream, str(interruption), began)
-            except StreamFailed as failure:
-                await self._fail(stream, str(failure), began)
-            except Exception as error:
-                logger.exception("a continuous query crashed", extra={"stream": stream.name})
-                await self._fail(stream, f"internal error: {error!r}"[:500], began)
-        del self._tasks[stream.incarnation]
-        self._task_ended.set()
-        self._task_ended = trio.Event()
-        self.poke()
-        await task.runner.release()
+        try:
+            with task.scope:
+                await self._run_query(task.runner)
+        finally:  # also if ``run`` has failed, which must find the task gone when it is restarted
+            del self._tasks[stream.incarnation]
+            self._task_ended.set()
+            self._task_ended = trio.Event()
+            self.poke()
+        with self.supervisor.contain(_TASK, stream.name):
+            await task.runner.release()
+
+    async def _run_query(self, runner: StreamRunner) -> None:
+        stream, began = runner.stream, trio.current_time()
+        try:
+            await runner.run()
+        except StreamInterrupted as interruption:
+            self._pause(stream, str(interruption), began)
+        except StreamFailed as failure:
+            await self._fail(stream, str(failure), began)
+        except Exception as error:
+            self.supervisor.report(_TASK, stream.name, error)
+            await self._fail(stream, f"internal error: {error!r}"[:500], began)
 
     def _count_step(self, records: int) -> None:
         self.steps += 1
@@ -225,8 +243,7 @@ class StreamSupervisor:
         now, last = trio.current_time(), self._pauses.get(stream.incarnation)
         ran_long = now - began > _MAX_BACKOFF_S
         length_s = _INITIAL_BACKOFF_S if ran_long or last is None else min(2 * last.length_s, _MAX_BACKOFF_S)
-        self._pauses[stream.incarnation] = _Pause(now + length_s, length_s)
-        self._interruptions[stream.incarnation] = reason
+        self._pauses[stream.incarnation] = _Pause(now + length_s, length_s, reason)
         logger.info("a continuous query was interrupted and will restart", extra={"stream": stream.name, "reason": reason})
 
     async def _fail(self, stream: Stream, reason: str, began: float) -> None:

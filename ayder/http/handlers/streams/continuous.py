@@ -28,8 +28,9 @@ from ayder.model.fence import FAILED, PAUSED, RUNNING
 from ayder.model.records import check_name
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.health import progress_of
-from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of
-from ayder.streams.continuous.runner import SKIP_LOST, SKIP_LOST_ADVICE, STEP_RECORDS, STEP_S, read_round
+from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE, count_lost, resume_skipping_lost
+from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of, stored_inputs
+from ayder.streams.continuous.runner import STEP_RECORDS, STEP_S, read_round
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
 from ayder.streams.continuous.steps import StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
@@ -360,15 +361,14 @@ def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
     """Return the query's input partitions with their lag, or an empty list if an input topic no longer exists."""
     try:
         spec = decode_spec(stream.spec)
-        inputs = inputs_of(context.broker, spec)
+        inputs = stored_inputs(context.broker, stream)
     except (AyderError, SpecRefused):
         return []
     topics = [source.topic for source in sources_of(spec)]
     found = []
     for one in inputs:
-        at = stream.next_offsets.get(one.place, one.next_offset)
-        lag = max(0, one.partition.next_offset - at)
-        found.append({"topic": topics[one.source], "partition": one.number, "next_offset": at, "lag": lag})
+        lag = max(0, one.partition.next_offset - one.next_offset)
+        found.append({"topic": topics[one.source], "partition": one.number, "next_offset": one.next_offset, "lag": lag})
     return found
 
 
@@ -400,7 +400,10 @@ def _change(context: Context, request: Request, command: SetStreamState | Delete
 
 
 async def _execute(context: Context, command: SetStreamState | DeleteStream) -> Response:
-    result, _ = await context.broker.execute(command)
+    if isinstance(command, SetStreamState) and command.reason == SKIP_LOST:
+        result: object = await resume_skipping_lost(context.broker, command)
+    else:
+        result, _ = await context.broker.execute(command)
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     body: dict[str, Any] = {"ok": True, "stream": command.name}
@@ -414,13 +417,7 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
 def _lost_records(context: Context, name: str) -> int:
     """Return the number of records that retention deleted before a query read them, unless the query may skip them."""
     stream = context.broker.state.streams.by_name.get(name)
-    if stream is None or stream.reason == SKIP_LOST:
-        return 0
-    try:
-        inputs = inputs_of(context.broker, decode_spec(stream.spec))
-    except (AyderError, SpecRefused):
-        return 0
-    return sum(max(0, one.partition.log_start_offset - stream.next_offsets.get(one.place, one.next_offset)) for one in inputs)
+    return 0 if stream is None or stream.reason == SKIP_LOST else count_lost(context.broker, stream)
 
 
 _SCOPE: Final = Scope("consume")

@@ -1,0 +1,75 @@
+"""Finds the records that were deleted before a continuous query read them, and skips them on request.
+
+A skip is a step that only advances the query's offsets. It needs no operator, so it is stored without waiting until the query
+has loaded its state. Like any step, it is rejected if another one comes first.
+"""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ayder.broker.broker import Broker
+from ayder.broker.state.streams import Stream, StreamChanged
+from ayder.model.commands import SetStreamState, StreamStep
+from ayder.model.errors import AyderError, ErrorCode, Outcome
+from ayder.model.fence import RUNNING
+from ayder.schemas.errors import SpecRefused
+from ayder.streams.continuous.plan import Input, stored_inputs
+
+__all__ = ["SKIP_LOST", "SKIP_LOST_ADVICE", "count_lost", "resume_skipping_lost"]
+
+SKIP_LOST: Final = "records that retention took are skipped"
+"""The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
+SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"
+_MAX_ATTEMPTS: Final = 10
+
+
+def _overtaken_inputs(broker: Broker, stream: Stream) -> list[Input]:
+    try:
+        inputs = stored_inputs(broker, stream)
+    except (AyderError, SpecRefused):
+        return []  # the query's task reports this
+    return [one for one in inputs if one.next_offset < one.partition.log_start_offset]
+
+
+def count_lost(broker: Broker, stream: Stream) -> int:
+    """Return the number of deleted records that the query has neither read nor skipped."""
+    return sum(one.partition.log_start_offset - one.next_offset for one in _overtaken_inputs(broker, stream))
+
+
+async def resume_skipping_lost(broker: Broker, resume: SetStreamState) -> StreamChanged:
+    """Apply ``resume``, and return its result once the skip over all lost records is stored too. Raises ``AyderError``."""
+    resumed = broker.propose(resume)
+    try:
+        # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
+        is_stored = await _skip(broker, resume.name)
+    except AyderError:
+        is_stored = False
+    result, _ = await resumed.result()
+    assert isinstance(result, StreamChanged), result
+    for _ in range(_MAX_ATTEMPTS):
+        stream = broker.state.streams.by_name.get(resume.name)
+        if is_stored or stream is None:
+            return result
+        if stream.state != RUNNING and count_lost(broker, stream):
+            break
+        try:
+            is_stored = await _skip(broker, resume.name)
+        except AyderError as error:
+            if error.code.outcome is Outcome.UNKNOWN:
+                raise
+            break
+    raise AyderError(
+        ErrorCode.COMMIT_TIMEOUT,
+        "the query was resumed, but its skip over lost records may not be stored; send the request again",
+    )
+
+
+async def _skip(broker: Broker, name: str) -> bool:
+    """Move a query past its lost records, if it has any. Return ``False`` if the step was rejected."""
+    stream = broker.state.streams.by_name.get(name)
+    if stream is None or not (inputs := _overtaken_inputs(broker, stream)):
+        return True
+    offsets = {one.place: one.partition.log_start_offset for one in inputs}
+    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.facts, 0)
+    return await broker.step(step, [], timeout_ms=broker.config.http.default_produce_timeout_ms)
