@@ -1,32 +1,47 @@
-"""Removes unused consumer groups: those idle for longer than ``topics.group_idle_ms``, and those whose offsets are obsolete.
+"""Removes consumer groups: on request, after ``topics.group_idle_ms`` without use, or to stay within ``topics.max_groups``.
 
 A group exists as long as it has a committed offset, so jobs that use a new group name each time would eventually reach
 ``topics.max_groups``.
+
+Invariant: the decision to remove an unused group and the submission of its removal are one synchronous step. Every earlier
+request is then known to ``GroupActivity``, and every later write follows the removal in the log.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections import defaultdict, deque
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.queues.dead_letters import is_redrive_queue
+from ayder.broker.rocket_topics import RocketTopics
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.queues import Queue
+from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.records import partition_of, topic_of
+from ayder.runtime import clocks
+from ayder.supervision import Supervisor
 
-__all__ = ["IdleGroups", "obsolete_groups", "removal", "remove_groups"]
+__all__ = ["SQS_GROUP", "IdleGroups", "obsolete_groups", "removal", "remove_groups"]
 
 logger = logging.getLogger("ayder.groups")
 
+SQS_GROUP: Final = "sqs"
+"""The group of all SQS queues. It never expires, because an SQS queue exists until it is deleted."""
+_TASK: Final = "idle_groups"
 _INTERVAL_S: Final = 60.0
+_CATCH_UP_S: Final = 5.0
+"""Time for the requests that arrived while the process was suspended to be handled."""
 _MAX_GROUPS_PER_ROUND: Final = 1_000
 _MAX_COMMITS_PER_ENTRY: Final = 2_000
 """Maximum commits per log entry when removing groups, each of which may have an offset in every partition."""
@@ -49,45 +64,57 @@ async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
 
     Raises ``AyderError``, whose outcome is "unknown" if the removal is partly done.
     """
-    log_index = 0
+    log_index, submitted = 0, deque[CommandWaiter]()
     try:
-        for command in _removal_commands(broker.state, names):
-            _, log_index = await broker.execute(command)
+        for commands in _removal_steps(broker.state, names):
+            for command in commands:
+                submitted.append(broker.propose(command))
+            while submitted:
+                _, log_index = await submitted.popleft().result()
     except AyderError as error:
-        if log_index and error.code.outcome is Outcome.NOT_APPLIED:
+        may_be_partial = log_index or any(not waiter.done for waiter in submitted)
+        if may_be_partial and error.code.outcome is Outcome.NOT_APPLIED:
             message = f"the removal stopped partway ({error.message}); send the request again"
             raise AyderError(ErrorCode.COMMIT_TIMEOUT, message) from error
         raise
     return log_index or broker.applied_index
 
 
-def _removal_commands(state: StateMachine, names: Iterable[str]) -> Iterator[CommitOffsets | DeleteQueue]:
-    """Yield the removal commands lazily, from the current state, because groups may commit between two commands."""
-    commits, removed = list[CommitOffset](), set[str]()
+def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[CommitOffsets | DeleteQueue]]:
+    """Yield the commands to submit together, lazily and from the current state, because groups may commit between two steps.
+
+    A group's queues are deleted with its first offsets. A queue that outlived them would deliver its finished records again.
+    """
+    commits, begun = list[CommitOffset](), set[str]()
+
+    def step() -> list[CommitOffsets | DeleteQueue]:
+        queues = [DeleteQueue(queue.queue_id) for queue in state.queues.by_id.values() if queue.group in begun]
+        return [CommitOffsets(tuple(commits)), *queues] if commits else [*queues]
+
     for group in names:
-        removed.add(group)
+        begun.add(group)
         for uid in list(state.groups.committed.get(group, ())):
             if (offset := state.groups.committed.get(group, {}).get(uid)) is not None:
                 commits += removal(group, {uid: offset})
             if len(commits) >= _MAX_COMMITS_PER_ENTRY:
-                yield CommitOffsets(tuple(commits))
-                commits = []
-    if commits:
-        yield CommitOffsets(tuple(commits))
-    yield from [DeleteQueue(queue.queue_id) for queue in state.queues.by_id.values() if queue.group in removed]
+                yield step()
+                commits, begun = [], set()
+    yield step()
 
 
-def obsolete_groups(state: StateMachine, limit: int) -> dict[str, dict[int, int]]:
-    """Return up to ``limit`` groups, with their offsets, whose processed records have all been removed by retention.
+def obsolete_groups(broker: Broker, limit: int) -> dict[str, dict[int, int]]:
+    """Return up to ``limit`` unused groups, with their offsets, whose processed records have all been removed by retention.
 
     Such a group reads exactly like a new one. Groups with a queue are excluded so that the queue settings are kept.
     """
+    state, activity = broker.state, broker.group_activity
     found: dict[str, dict[int, int]] = {}
-    queues = {queue.group for queue in state.queues.by_id.values()}
+    kept = {queue.group for queue in state.queues.by_id.values()} | activity.with_pending_commits()
     for group, offsets in islice(state.groups.committed.items(), _MAX_SEARCHED):
         if len(found) >= limit:
             break
-        if group not in queues and all(_is_obsolete(state, uid, offset) for uid, offset in offsets.items()):
+        is_obsolete = group not in kept and all(_is_obsolete(state, uid, offset) for uid, offset in offsets.items())
+        if is_obsolete and not activity.is_being_read(group):
             found[group] = dict(offsets)
     return found
 
@@ -98,47 +125,65 @@ def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
 
 
 class IdleGroups:
-    """Removes groups that have neither read nor committed for ``topics.group_idle_ms`` (0 disables this).
+    """Removes the groups that this leader has seen unused for ``topics.group_idle_ms`` (0 disables this)."""
 
-    ``clock_ms`` returns log time.
-    """
-
-    def __init__(self, broker: Broker, clock_ms: Callable[[], int]) -> None:
+    def __init__(self, broker: Broker, rocket: RocketTopics, supervisor: Supervisor) -> None:
         self._broker = broker
-        self._clock_ms = clock_ms
-        self._idle_ms = broker.config.topics.group_idle_ms
-        self._read_at: dict[str, int] = {}
-        """Log time of each group's last read on this node. A group with no recorded activity is timed from its first sweep."""
-
-    def has_read(self, group: str) -> None:
-        """Record that a consumer in this group is reading."""
-        if self._idle_ms:
-            self._read_at[group] = self._clock_ms()
+        self._rocket = rocket
+        self._supervisor = supervisor
+        self._activity = broker.group_activity
+        self._idle_ms = 0 if broker.config.storage.pause_expiry else broker.config.topics.group_idle_ms
+        broker.driver.answerable_listeners.append(self._activity.became_leader)
 
     async def run(self) -> None:
         """Sweep once a minute until cancelled."""
-        while self._idle_ms:
+        while True:
+            slept_at_ns = clocks.boot_clock_ns()
             await trio.sleep_until(next_wake(trio.current_time(), _INTERVAL_S))
-            if self._broker.driver.ready:
-                try:
-                    await self.sweep()
-                except AyderError as error:  # the next sweep retries
-                    logger.info("could not remove idle consumer groups; will retry", extra={"reason": error.message})
+            if (clocks.boot_clock_ns() - slept_at_ns) / 1e9 > _INTERVAL_S + _CATCH_UP_S:
+                await trio.sleep(_CATCH_UP_S)
+            try:
+                await self.sweep()
+            except AyderError as error:  # the next sweep retries
+                logger.info("could not remove idle consumer groups; will retry", extra={"reason": error.message})
 
     async def sweep(self) -> None:
-        """Remove the groups that have been idle for too long. Raises ``AyderError``."""
-        now_ms, groups = self._clock_ms(), self._broker.state.groups
-        self._read_at = {group: at for group, at in self._read_at.items() if group in groups.committed}
-
-        def is_idle(group: str) -> bool:
-            return group in groups.committed and self._last_use(group, groups.committed_at, now_ms) < now_ms - self._idle_ms
-
-        idle = list(filter(is_idle, groups.committed))
+        """Remove the groups that have been idle for too long, if this node is the leader. Raises ``AyderError``."""
+        self._activity.forget_deleted(self._exists)
+        if not self._idle_ms:
+            return
+        idle = list(filter(self._is_idle, {**self._broker.state.groups.committed, **self._rocket.committed().committed}))
         for begin in range(0, len(idle), _MAX_GROUPS_PER_ROUND):
-            names = idle[begin : begin + _MAX_GROUPS_PER_ROUND]
-            await remove_groups(self._broker, filter(is_idle, names))  # a group may become active while others are removed
-            logger.info("removed idle consumer groups", extra={"groups": len(names), "first": names[:1]})
+            removed: list[str] = []
+            await remove_groups(self._broker, self._expire(idle[begin : begin + _MAX_GROUPS_PER_ROUND], removed))
+            if removed:
+                logger.info("removed idle consumer groups", extra={"groups": len(removed), "first": removed[:1]})
+            await trio.lowlevel.checkpoint()
 
-    def _last_use(self, group: str, committed_at: Mapping[str, Mapping[int, int]], now_ms: int) -> int:
-        read_ms = self._read_at.setdefault(group, now_ms) if group not in committed_at else self._read_at.get(group, 0)
-        return max(read_ms, *committed_at.get(group, {0: 0}).values())
+    def _exists(self, group: str) -> bool:
+        return group in self._broker.state.groups.committed or group in self._rocket.groups.committed
+
+    def _is_idle(self, group: str) -> bool:
+        return self._broker.driver.ready and group != SQS_GROUP and self._activity.idle_ms(group) > self._idle_ms
+
+    def _expire(self, names: Sequence[str], removed: list[str]) -> Iterator[str]:
+        """Yield the groups that are still idle, after removing their offsets in rocket topics and adding them to ``removed``."""
+        queues = defaultdict[str, list[Queue]](list)
+        for queue in self._broker.state.queues.by_id.values():
+            queues[queue.group].append(queue)
+        for group in names:
+            has_expired = False
+            with self._supervisor.contain(_TASK, group):
+                if self._is_idle(group) and not self._must_keep(group, queues[group]):
+                    self._rocket.commit(tuple(removal(group, self._rocket.committed().committed.get(group, {}))))
+                    has_expired = True
+            if has_expired:
+                removed.append(group)
+                yield group
+
+    def _must_keep(self, group: str, queues: Sequence[Queue]) -> bool:
+        """Return whether a group without recent requests records redrives, has a pending commit or holds an unexpired lease."""
+        if any(map(is_redrive_queue, queues)) or group in self._activity.with_pending_commits():
+            return True
+        now_ms = self._broker.now_ms()
+        return any(records.busy(now_ms) for queue in queues for records in queue.in_flight.values())

@@ -171,6 +171,7 @@ class RocketTopics:
 
     def commit(self, commits: Sequence[CommitOffset]) -> list[bool]:
         """Apply validated commits. Return a flag for each, which is False if it would move backwards and was ignored."""
+        self._broker.group_activity.committing({one.group for one in commits})
         commit, now_ms = self.groups.commit, self._clock_ms()
         return [
             commit(one.group, partition_uid(one.topic_id, one.partition), one.offset, now_ms, reset=one.reset) for one in commits

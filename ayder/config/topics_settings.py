@@ -20,7 +20,8 @@ class TopicsConfig:
     max_groups: int = count(100_000, "maximum number of consumer groups; a commit that would create another gets 400")
     group_idle_ms: int = milliseconds(
         0,
-        "delete a consumer group after this long without reads or commits; 0 means never",
+        "delete a consumer group after this long without reads or commits, counted from the last restart or leader change at "
+        "the earliest; 0 means never",
         at_least=0,
         at_most=3660 * ONE_DAY_MS,
     )

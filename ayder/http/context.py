@@ -97,10 +97,6 @@ class NodeServices(Protocol):
         """This node's traffic statistics for the last hour."""
         ...
 
-    def group_reads(self, group: str) -> None:
-        """Record that a consumer of this group is reading, so that the group does not count as idle."""
-        ...
-
     def confirm_clock(self) -> int:
         """Add unconfirmed downtime to log time, and return the number of milliseconds added.
 

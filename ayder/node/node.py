@@ -203,10 +203,6 @@ class Node:
         """This node's traffic statistics for the last hour."""
         return self.traffic.history
 
-    def group_reads(self, group: str) -> None:
-        """Record that a consumer group has read records, so that it does not count as idle."""
-        self.idle_groups.has_read(group)
-
     def confirm_clock(self) -> int:
         """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time."""
         return self.clocks.count()
@@ -325,6 +321,13 @@ def _assemble(
     fetcher, kv = Fetcher(broker), KvApi(broker, supervisor.callbacks)
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
     kept = data.kept if start.endpoint else None
+    rocket = RocketTopics(
+        broker=broker,
+        call_at_end=driver.poller.call_at_end,
+        clock_ms=clock.now_ms,
+        new_epoch=partial(secrets.token_hex, 8),
+        callbacks=supervisor.callbacks,
+    )
     return Node(
         config=config,
         supervisor=supervisor,
@@ -333,13 +336,7 @@ def _assemble(
         cleaner=cleaner,
         kv_flusher=flusher,
         kv_expiry=ExpiryLoop(broker, clock.now_ms),
-        rocket=RocketTopics(
-            broker=broker,
-            call_at_end=driver.poller.call_at_end,
-            clock_ms=clock.now_ms,
-            new_epoch=partial(secrets.token_hex, 8),
-            callbacks=supervisor.callbacks,
-        ),
+        rocket=rocket,
         metrics=metrics,
         traffic=TrafficRecorder(broker, metrics),
         directory=directory,
@@ -350,7 +347,7 @@ def _assemble(
         levels=levels,
         idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
         streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit(), supervisor),
-        idle_groups=IdleGroups(broker, clock.now_ms),
+        idle_groups=IdleGroups(broker, rocket, supervisor),
         kv=kv,
         fetcher=fetcher,
         queues=QueueCoordinator(broker, fetcher, levels, supervisor),

@@ -69,6 +69,7 @@ class QueueCoordinator:
         """The number of dispatchers at which those of deleted queues are next removed."""
         self._active: dict[Dispatcher, None] = {}
         self._opening = trio.Lock()
+        self._groups_expire = broker.config.topics.group_idle_ms > 0
         broker.erased.holders.append(self._forget_records)
 
     def _forget_records(self, _uids: Collection[int]) -> None:
@@ -119,7 +120,8 @@ class QueueCoordinator:
                 max_groups=limit,
             )
         self._broker.proposals.put_first(self._levels.require(QUEUES_LEVEL))
-        result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
+        with self._broker.group_activity.reading(group):
+            result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
         assert isinstance(result, QueueChanged), result
         queue = self._broker.state.queues.by_id.get(result.queue_id)
         if queue is None:
@@ -127,7 +129,9 @@ class QueueCoordinator:
         return queue
 
     def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
-        """Return the queue's dispatcher, creating it on first use."""
+        """Return the queue's dispatcher, creating it on first use. Every request of a worker comes here."""
+        if self._groups_expire:
+            self._broker.group_activity.queue_used(queue.group)
         dispatcher = self._dispatchers.get(queue.queue_id)
         if dispatcher is None or dispatcher.queue is not queue:
             if len(self._dispatchers) >= self._prune_at:
@@ -169,7 +173,8 @@ class QueueCoordinator:
         leased or loses an attempt, and the worker gives up its partitions.
         """
         try:
-            return await self._receive(queue, topic, options, wait_ms)
+            with self._broker.group_activity.reading(queue.group):
+                return await self._receive(queue, topic, options, wait_ms)
         except trio.Cancelled:
             if queue.settings.order == BY_PARTITION:
                 self.dispatcher(queue, topic).ownership.forget(options.worker)

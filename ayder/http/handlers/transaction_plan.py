@@ -155,6 +155,11 @@ class Plan:
         """The offset commits in the transaction."""
         return tuple(command for one in self.operations if isinstance(one, Commit | CommitAll) for command in one.commands)
 
+    @property
+    def groups(self) -> set[str]:
+        """The consumer groups whose offsets or queues the transaction changes."""
+        return {one.group for one in self.commits} | {one.queue.group for one in self.operations if isinstance(one, Settle)}
+
     def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
         """Validate and encode the operations in steps (see ``long_work.run_steps``). Raise ``AyderError`` if one is invalid.
 

@@ -33,7 +33,7 @@ from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import KvDecided, namespace_prefix
 from ayder.kv.idempotency import DIGEST_BYTES, Use
 from ayder.kv.transactions import NO_USE, first_outcome
-from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffset, CommitOffsets, TopicSchema
+from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOpKind
 
@@ -129,7 +129,7 @@ def _respond(context: Context, request: Request, plan: Plan) -> Answer:
     evictions = group_evictions(context, plan.commits)
     has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
     if has_schema or evictions or plan.has_last_attempt or context.broker.state.level < TRANSACTIONS_LEVEL:
-        return Work(partial(_prepare, context, request, plan, use, evictions))
+        return Work(partial(_prepare, context, request, plan, use))
     return _submit(context, request, plan, use)
 
 
@@ -144,7 +144,7 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
     return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
 
 
-async def _prepare(context: Context, request: Request, plan: Plan, use: Use, evictions: tuple[CommitOffset, ...]) -> Response:
+async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> Response:
     """Do the preparation that requires waiting, then submit the transaction.
 
     As needed, this raises the feature level, removes obsolete groups, validates values against schemas and builds dead
@@ -153,7 +153,7 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use, evi
     broker = context.broker
     for command in context.node.levels.require(TRANSACTIONS_LEVEL):
         await broker.execute(command)
-    if evictions:
+    if evictions := group_evictions(context, plan.commits):
         await broker.execute(CommitOffsets(evictions))
     if not _is_retry(context, use):
         await _check_values(context, plan)
@@ -195,6 +195,7 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     ack = with_warning(ack_options(Query(request.query)), plan.warning)
     acknowledgement = _Acknowledgement.start(context, ack, None, summary)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size, plan.copies))
+    context.broker.group_activity.committing(plan.groups, acknowledgement)
     return acknowledgement
 
 

@@ -12,6 +12,7 @@ from typing import Final
 
 import msgspec
 
+from ayder.broker.idle_groups import SQS_GROUP
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
@@ -30,7 +31,7 @@ __all__ = [
     "SqsQueue", "created_by_sqs", "delete_metadata", "find_queue", "message_id_format", "store_metadata",
 ]  # fmt: skip
 
-GROUP: Final = "sqs"
+GROUP: Final = SQS_GROUP
 ACCOUNT: Final = "123456789012"
 """The account id in queue URLs and ARNs. It is the placeholder that the AWS documentation uses."""
 QUEUE_NAME: Final = re.compile(r"(?=.{1,80}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.fifo)?")

@@ -117,8 +117,6 @@ def handle(context: Context, request: Request) -> Answer:
             raise SqsError("UnsupportedOperation", f"{name} is not supported. {_UNSUPPORTED[name]}")
         raise SqsError("InvalidAction", f"The action {name} is not valid for this endpoint.")
     require_ready(context)
-    if context.config.topics.group_idle_ms:
-        context.node.group_reads(GROUP)
     body_type, operation = OPERATIONS[name]
     return operation(Call(context, request, principal, region, body_hash), _decode(name, body_type, request.body))
 

@@ -98,14 +98,14 @@ class Webhooks:
             if wanted.get(key) != delivery.hook or delivery.term != node.driver.consensus.current_term:
                 delivery.stop()
         for key, hook in wanted.items():
-            node.group_reads(hook.config.group)  # also during an outage, or the queue could be deleted as idle
             if key not in self._deliveries:
                 self._deliveries[key] = Delivery(node, hook, self._counts[key])
                 nursery.start_soon(self._deliver, key)
 
     async def _deliver(self, key: tuple[str, str]) -> None:
         try:
-            await self._deliveries[key].run()
+            with self._node.broker.group_activity.reading(key[1]):  # also during an outage, or the queue could expire
+                await self._deliveries[key].run()
         finally:
             self._deliveries.pop(key).finished.set()
             self._poke()

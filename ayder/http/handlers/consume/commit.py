@@ -153,17 +153,18 @@ def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> No
 def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
     commits = [one for body_commits in requested for one in body_commits]
     commands = tuple([one.command for one in commits])
-    removed = group_evictions(context, commands)
     kinds = {one.topic.storage == ROCKET for one in commits}
     if len(kinds) > 1:
         raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
     if kinds == {True}:
+        group_evictions(context, commands)
         ignored = _ignored(commands, context.rocket.commit(_effective(commands)))
         return _response(body, _results(requested, ignored), batch_id=0, durable=False)
 
     async def run() -> Response:
         moved, log_index = [], context.broker.applied_index
         if moving := _effective(commands):
+            removed = group_evictions(context, commands)
             enable_start_commits(context, moving)
             result, log_index = await context.broker.execute(CommitOffsets((*removed, *moving)))
             assert isinstance(result, Committed), result
@@ -312,12 +313,14 @@ def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tupl
 
     A group is obsolete if it would read the same records as a new group. The number of groups is limited because all of them
     are kept in memory and in checkpoints. Raise ``AyderError`` if too few groups are obsolete.
+
+    Submit the result before the next ``await``, or a group may be in use again by then.
     """
     sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
     new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
     max_groups = context.config.topics.max_groups
     surplus = len(sealed) + len(rocket) + len(new) - max_groups if new else 0
-    obsolete = obsolete_groups(context.broker.state, surplus) if surplus > 0 else {}
+    obsolete = obsolete_groups(context.broker, surplus) if surplus > 0 else {}
     if len(obsolete) < surplus:
         raise AyderError(
             ErrorCode.INVALID_REQUEST,

@@ -30,6 +30,7 @@ from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
 from ayder.http.fan_out.records import PartitionHub
 from ayder.http.handlers.consume.commit import require_topic_id
+from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
 from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
 from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
@@ -144,9 +145,11 @@ def records(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: bytes, group: str | None) -> Answer:
     options = read_options(request.query)
-    if options.local:
-        return _read_here(context, request, options, raw_topic, raw_partition, group)
-    return linearizable(context, lambda: _read_here(context, request, options, raw_topic, raw_partition, group))
+
+    def read() -> Response | Work:
+        return as_group_read(context, group, _read_here(context, request, options, raw_topic, raw_partition, group))
+
+    return read() if options.local else linearizable(context, read)
 
 
 def _read_here(
@@ -167,8 +170,6 @@ def _read_here(
     reader = _Reader(context, topic, partition, options, committed, accept, skips=group is not None)
     if group and not options.start.startswith("tail:"):  # clients find the last N records by counting offsets
         reader.group = group
-    if group is not None and context.config.topics.group_idle_ms:
-        context.node.group_reads(group)
     if accept and wants_stream(accept):
         options.require_no_key()
         if not broker.driver.ready:

@@ -21,6 +21,7 @@ from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.topics import TopicHub
 from ayder.http.handlers.consume.commit import require_topic_id
+from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.partition import (
     ReadOptions,
     long_poll,
@@ -85,9 +86,8 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
             start: TopicPosition | None = cursors.position(cursor, place, may_be_ahead=options.local)
         else:
             start = None if options.start else _committed_position(context, topic, cursors, group)
-        if group and context.config.topics.group_idle_ms:
-            context.node.group_reads(group)
-        return _respond(_Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group))
+        reader = _Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group)
+        return as_group_read(context, group, _respond(reader))
 
     return read() if options.local else linearizable(context, read)
 

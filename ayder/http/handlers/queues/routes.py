@@ -159,8 +159,6 @@ def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     require_ready(context)
     topic, group = target(context, parameters)
     options = _options(request.query)
-    if context.config.topics.group_idle_ms:
-        context.node.group_reads(group)
     if request.body:
         body: ReceiveBody = decode_json(_decode_receive, request.body)
         if body.ack:

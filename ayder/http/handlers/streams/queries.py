@@ -162,6 +162,8 @@ class _ResolvedSource:
                 {number: context.rocket.partition(topic, number) for number in numbers},
                 context.rocket.committed(),
             )
+        if source.group is not None:
+            context.broker.group_activity.read(source.group)
         starts, skipped = dict[int, int](), dict[int, int]()
         for number, partition in partitions.items():
             starts[number] = _start(groups, source, number, partition, skipped)

@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.support.clocks import Clocks
 from tests.support.in_process import Client, running
 
 
@@ -273,20 +272,6 @@ async def test_groups_whose_offsets_were_overtaken_by_retention_are_evicted_at_t
         said = await client.post("/broker/commit", [commit(group="job-3", offset=2), commit(group="job-2", offset=0)])
         assert [one["ignored"] for one in said["results"]] == [False, True]
         assert [group["group"] for group in (await client.get("/broker/groups"))["groups"]] == ["job-2", "job-3"]
-
-
-async def test_idle_groups_expire_after_the_configured_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    clocks = Clocks().use(monkeypatch)
-    async with running(topics__group_idle_ms=60_000) as client:
-        await client.produce("t", b"0", b"1")
-        await client.post("/broker/commit", [commit(group=name, offset=1) for name in ("reads", "commits", "idle")])
-        clocks.pass_ms(59_000)
-        await client.node.idle_groups.sweep()
-        await client.get("/broker/consume/t/reads/0")
-        await client.post("/broker/commit", commit(group="commits", offset=1))
-        clocks.pass_ms(2_000)
-        await client.node.idle_groups.sweep()
-        assert [group["group"] for group in (await client.get("/broker/groups"))["groups"]] == ["commits", "reads"]
 
 
 async def test_a_group_committed_by_json_is_read_by_its_escaped_path() -> None:

@@ -1,0 +1,98 @@
+"""When each consumer group was last used, so that ``idle_groups.py`` does not remove one that is in use.
+
+This is kept only in memory, so a node knows nothing about the time before it became the leader. It therefore counts every
+group as used at that moment. Times are on the boot clock, because log time jumps when a node accounts for its downtime.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, deque
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from ayder.model.commands import ResultWaiter
+from ayder.runtime import clocks
+
+__all__ = ["READING_MS", "GroupActivity"]
+
+READING_MS: Final = 60_000
+"""How long after its last read a group still counts as being read."""
+
+
+def _now_ms() -> int:
+    return clocks.boot_clock_ns() // 1_000_000
+
+
+class GroupActivity:
+    """The reads and commits that this node has seen, by group name. ``has_offsets`` ignores rocket topics.
+
+    A commit is noted when it is submitted. A removal that is submitted later is also later in the log, and would undo it.
+    """
+
+    def __init__(self, has_offsets: Callable[[str], bool]) -> None:
+        self._has_offsets = has_offsets
+        self._since_ms = _now_ms()
+        self._read_ms: dict[str, int] = {}
+        self._written_ms: dict[str, int] = {}
+        self._open_reads: Counter[str] = Counter()
+        self._commits: deque[tuple[ResultWaiter, Collection[str]]] = deque()
+        """Submitted commits, oldest first. Those whose waiters are done have yet to be dropped."""
+
+    def became_leader(self) -> None:
+        """Count every group as used now."""
+        self._since_ms = _now_ms()
+
+    def read(self, group: str) -> None:
+        """Note a read. Groups that do not exist are ignored, because a client can read under any number of names."""
+        if self._has_offsets(group) or group in self._written_ms:
+            self._read_ms[group] = _now_ms()
+
+    def queue_used(self, group: str) -> None:
+        """Note a request to one of the group's queues, any of which may commit an offset."""
+        self._written_ms[group] = _now_ms()
+
+    @contextmanager
+    def reading(self, group: str) -> Iterator[None]:
+        """Note a read that lasts until the block exits, such as a long poll or an event stream."""
+        self._open_reads[group] += 1
+        try:
+            yield
+        finally:
+            self._open_reads[group] -= 1
+            if not self._open_reads[group]:
+                del self._open_reads[group]
+            self.read(group)
+
+    def committing(self, groups: Collection[str], waiter: ResultWaiter | None = None) -> None:
+        """Note commits that have been submitted. They are pending until ``waiter``, if there is one, is done."""
+        self._written_ms |= dict.fromkeys(groups, _now_ms())
+        self._drop_finished_commits()
+        if groups and waiter is not None:
+            self._commits.append((waiter, groups))
+
+    def _drop_finished_commits(self) -> None:
+        while self._commits and self._commits[0][0].done:
+            self._commits.popleft()
+
+    def with_pending_commits(self) -> set[str]:
+        """Return the groups with a commit that has been submitted but not applied."""
+        return {group for waiter, groups in self._commits if not waiter.done for group in groups}
+
+    def is_being_read(self, group: str) -> bool:
+        """Return whether the group has an open read, or has had one within ``READING_MS``."""
+        return group in self._open_reads or (group in self._read_ms and _now_ms() - self._read_ms[group] < READING_MS)
+
+    def idle_ms(self, group: str) -> int:
+        """Return the time for which the group is known to have been unused."""
+        if group in self._open_reads:
+            return 0
+        return _now_ms() - max(self._since_ms, self._read_ms.get(group, 0), self._written_ms.get(group, 0))
+
+    def forget_deleted(self, exists: Callable[[str], bool]) -> None:
+        """Free the entries of groups that do not exist. Recent ones are kept, because their first commit may be pending."""
+        self._drop_finished_commits()
+        oldest_ms = _now_ms() - READING_MS
+        for times in (self._read_ms, self._written_ms):
+            for group in [group for group, at_ms in times.items() if at_ms < oldest_ms and not exists(group)]:
+                del times[group]
