@@ -21,7 +21,7 @@ from ayder.archive.layout import HistoryId, SnapshotId
 from ayder.archive.pruner import Pruner
 from ayder.archive.pruning_rules import GRACE_PERIOD_MS
 from ayder.archive.snapshot_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
-from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
 __all__ = ["SnapshotUploader"]
 
@@ -87,8 +87,12 @@ class SnapshotUploader:
                 await self._upload(cursor)
             self.problem = ""
         except (AyderError, BucketError, CorruptLog, LookupError, OSError, trio.TooSlowError) as error:
-            self.problem = str(error) or type(error).__name__
-            logger.error("snapshot upload failed and will be retried later", extra={"reason": self.problem})
+            reason = str(error) or type(error).__name__
+            if isinstance(error, AyderError) and (error.code is ErrorCode.SHUTTING_DOWN or not self._node.leads):
+                logger.info("snapshot upload interrupted; the next leader will repeat it", extra={"reason": reason})
+            else:
+                self.problem = reason
+                logger.error("snapshot upload failed and will be retried later", extra={"reason": reason})
             await trio.sleep(_PAUSE_S)
         finally:
             self.busy = False

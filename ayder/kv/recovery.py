@@ -196,6 +196,7 @@ def _newest_usable(exports: KvExports, log: LogStore) -> LogIndex:
 
 def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
     """Open the LMDB store, first rebuilding it if it is damaged or the log cannot be replayed from its position."""
+    is_missing = not os.path.exists(directory)  # as after a restore, which writes only the export file
     try:
         backend = _open(config, directory)
         index = backend.stats.applied_index
@@ -203,7 +204,10 @@ def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: K
             backend.close()
             raise KvDamaged(f"{directory} is at entry {index}, but the log cannot be replayed from that entry")
     except KvDamaged as damage:
-        logger.error("rebuilding the KV store", extra={"reason": str(damage)})
+        if is_missing:
+            logger.info("building the KV store from an export")
+        else:
+            logger.error("rebuilding the KV store", extra={"reason": str(damage)})
         _rebuild(config, directory, log, exports)
         backend = _open(config, directory)
     return backend

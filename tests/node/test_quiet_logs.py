@@ -1,0 +1,74 @@
+"""Stops, failovers, restarts and restores are normal, so they log no error."""
+
+import logging
+
+import pytest
+import trio
+
+pytest.importorskip("obstore", reason="the libraries of the extra `archive` are not installed")
+
+from tests.archive import test_cluster, test_restore
+from tests.archive.test_refusals import fill_table
+from tests.support import backups
+from tests.support.lives import SETTINGS, living
+from tests.support.three_nodes import NAMES, name_of, three_nodes, until
+
+
+def errors(caplog):
+    return [(one.getMessage(), getattr(one, "reason", "")) for one in caplog.records if one.levelno >= logging.ERROR]
+
+
+async def test_a_stop_during_a_snapshot_upload(tmp_path, caplog):
+    caplog.set_level(logging.INFO)
+    async with test_restore.archiving(tmp_path / "a") as client:
+        await client.produce("t", b"x")
+        async with client.node.backups._pinning:
+            await until(lambda: client.node.archive._uploader.busy)
+            client.node.begin_stop()
+        await until(lambda: "snapshot upload" in caplog.text)
+        assert client.node.warnings == []
+    assert errors(caplog) == []
+
+
+async def test_the_first_start_after_a_restore(tmp_path, caplog):
+    async with test_restore.archiving(tmp_path / "a") as client:
+        await backups.populate(client)
+        backup = await backups.download(client, tmp_path / "backup.tar")
+        await test_restore.archived(client)
+    for directory in (backups.restored(backup, tmp_path / "b"), test_restore.restored(tmp_path / "archive", tmp_path / "c")):
+        async with test_restore.archiving(directory) as client:
+            await client.produce("t", b"more")
+            await test_restore.archived(client)
+    assert errors(caplog) == []
+
+
+async def test_a_damaged_kv_store_is_still_an_error(tmp_path, caplog):
+    async with living(tmp_path) as client:
+        await client.call("PUT", "/kv/app/k", b"v", ok=200)
+    (tmp_path / "kv" / "data.mdb").write_bytes(b"x" * 16384)
+    async with living(tmp_path):
+        assert [message for message, _ in errors(caplog)] == ["rebuilding the KV store"]
+
+
+@pytest.mark.slow
+async def test_a_rolling_restart_and_a_failover_of_a_busy_cluster(tmp_path, caplog):
+    (tmp_path / "archive").mkdir()
+    archive = {"archive__url": f"file://{tmp_path}/archive", "archive__interval_ms": 100}
+    async with three_nodes(tmp_path / "c", **SETTINGS, **archive) as cluster:
+        await backups.populate(cluster.leader)
+        await fill_table(cluster.leader)
+        await cluster.leader.post("/broker/erase", {"keys": ["ann"], "topics": ["t"]})
+        for turn in range(len(NAMES)):
+            leader = cluster.leader
+            await leader.post("/broker/queue/t/g/receive")
+            await leader.call("PUT", "/kv/app/lock?ttl_ms=50", b"v", ok=200)
+            if turn:  # the first stop is a crash
+                await leader.node.hand_over()
+                leader.node.begin_stop()
+                await trio.sleep(0.15)  # clients finish their requests, while background tasks run on
+            await cluster.stop(name_of(leader))
+            await (await cluster.settle()).produce("t", b"{}")
+            await cluster.start(name_of(leader))
+            await cluster.settle()
+        await test_cluster.archived(cluster)
+    assert errors(caplog) == []
