@@ -46,6 +46,9 @@ groups:
         expr: ayder_renewals_failing > 0
         for: 5m
         annotations: {summary: "{{ $labels.instance }} cannot load a new token or certificate; see its /ready"}
+      - alert: AyderBackgroundWorkFails
+        expr: increase(ayder_background_failures_total[10m]) > 0
+        annotations: {summary: "the task {{ $labels.task }} failed on {{ $labels.instance }}; search its log for ayder.supervision"}
       - alert: AyderRocketMemoryFull
         expr: increase(ayder_rocket_refused_total[5m]) > 0
         annotations: {summary: "rocket topic memory is full on {{ $labels.instance }}"}
