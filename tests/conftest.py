@@ -22,6 +22,7 @@ pytest.register_assert_rewrite(
 )
 
 import tests.support.drawn  # noqa: E402, F401 - the settings of every property test
+from tests.support import contained_failures  # noqa: E402
 from tests.support.time_limit import pytest_timeout_cancel_timer, pytest_timeout_set_timer  # noqa: E402, F401 - hooks
 
 _SLOW_SHARE = 0.5
@@ -103,6 +104,13 @@ def no_settings_in_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in list(os.environ):
         if name == "PORT" or name.startswith(("AYDER_", "RF_", "RL_DEFAULT_", "BP_", "RAMFORGE_")):
             monkeypatch.delenv(name)
+
+
+@pytest.fixture(autouse=True)
+def no_contained_failures(request: pytest.FixtureRequest) -> Iterator[None]:
+    """A failure that a node survives is still a bug, unless the test is marked as causing one."""
+    with contained_failures.checked(is_expected=request.node.get_closest_marker("contained_failures") is not None):
+        yield
 
 
 MemoryPeak = Callable[[int], contextlib.AbstractContextManager[None]]

@@ -21,6 +21,7 @@ from typing import Self
 
 import attrs
 
+from tests.support.contained_failures import check_log, watch_log
 from tests.support.forked import Forked, can_fork
 
 __all__ = ["SMALL", "Launch", "Server", "ServerDied", "by_hypercorn", "by_hypercorn_alone", "by_serve"]
@@ -94,6 +95,7 @@ class Server:
             SMALL | {"raft.node_id": self.node_id} | {name.replace("__", "."): str(value) for name, value in settings.items()}
         )
         self._process: subprocess.Popen[bytes] | Forked | None = None
+        self._contained: list[str] = []
         directory.mkdir(parents=True, exist_ok=True)
 
     def __enter__(self) -> Self:
@@ -103,6 +105,8 @@ class Server:
         self.kill()
         if kind is not None:
             print(f"--- standard error of life {self.lives}\n{self.stderr[-8000:]}")
+        else:
+            assert not self._contained, "the node contained a failure:\n" + "\n".join(self._contained)
 
     # -- starting and stopping --
     def start(self, *, command: Sequence[str] | None = None, limit_file_bytes: int | None = None) -> str:
@@ -116,6 +120,7 @@ class Server:
     def spawn(self, *, command: Sequence[str] | None = None, limit_file_bytes: int | None = None) -> None:
         """Start the server without waiting for it."""
         assert not self.running
+        self._check_log()
         self.lives += 1
         words = list(self._launch.command(self.data, self._settings))
         if command is not None:
@@ -124,6 +129,7 @@ class Server:
             words[:0] = ["prlimit", f"--fsize={limit_file_bytes}:"]
         environment = os.environ | {"PYTHONUNBUFFERED": "1"} | self._launch.environment(self.data, self._settings)
         with self._log("out").open("wb") as out, self._log("err").open("wb") as err:
+            watch_log(self._log("err"))
             if command is None and limit_file_bytes is None and can_fork(words):
                 self._process = Forked(words, stdout=out, stderr=err, env=environment)
             else:
@@ -166,6 +172,10 @@ class Server:
             self.signal(signal.SIGKILL, whole_group=True)
         self._process.wait()
         self._wait_unlocked()
+        self._check_log()
+
+    def _check_log(self) -> None:
+        self._contained += check_log(self._log("err"))
 
     def _wait_unlocked(self) -> None:
         """Wait for the data directory's lock to be released. Hypercorn's worker is not our child, so we cannot wait for it."""

@@ -115,12 +115,11 @@ class Cluster:
         return self
 
     def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        try:
+        with contextlib.ExitStack() as stack:  # every node is killed, even if one of them reports a contained failure
+            stack.callback(self._take_disks)
             for node in self.nodes.values():
                 if node.lives:
-                    node.__exit__(kind, error, trace)
-        finally:
-            self._take_disks()
+                    stack.callback(node.__exit__, kind, error, trace)
 
     def _take_disks(self) -> None:
         for disk in self.disks.values():

@@ -24,6 +24,7 @@ from typing import Self
 import attrs
 
 from ayder.config.loading import token_hash
+from tests.support.contained_failures import check_log, watch_log
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
 from tests.system.deploy_files import DEPLOY, LIMIT_S, ROOT
@@ -98,6 +99,7 @@ class Service:
             file.write_text(file.read_text().replace("$MACHINE_ROOT", str(self.root)))
         environment = {"PATH": os.environ["PATH"], "AYDER_HTTP__HOST": self.address, "AYDER_HTTP__PORT": str(self.port)}
         with (self.root / "log").open("ab") as log:
+            watch_log(self.root / "log")
             installed = self.root / "opt/ayder/bin/python"
             launch, python = (_Installed, installed) if installed.exists() else (Forked, sys.executable)
             self.process = launch([str(python), "-m", "ayder", "serve", *words], stdout=log, stderr=log, env=environment)
@@ -107,6 +109,7 @@ class Service:
         if self.process is not None and self.process.poll() is None:
             os.kill(self.process.pid, signal.SIGTERM)
             self.process.wait(LIMIT_S)
+        check_log(self.root / "log")
 
     def look_after(self) -> None:
         """``Restart=on-failure``, ``RestartPreventExitStatus=2``."""
