@@ -35,6 +35,7 @@ if TYPE_CHECKING:
     from ayder.http.fan_out.keys import Watchers
     from ayder.http.fan_out.limiter import StreamLimiter
     from ayder.http.fan_out.records import FanOut
+    from ayder.http.middleware.follower_reads import FollowerReads
     from ayder.http.middleware.rate_limits import RateLimiter
     from ayder.http.webhooks.registry import Webhooks
     from ayder.kv.api import KvApi
@@ -140,6 +141,7 @@ class Context:
     stream_limiter: StreamLimiter
     node: NodeServices
     webhooks: Webhooks
+    follower_reads: FollowerReads
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
 
 

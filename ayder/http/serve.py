@@ -26,6 +26,7 @@ from ayder.http.fan_out.keys import Watchers
 from ayder.http.fan_out.limiter import StreamLimiter
 from ayder.http.fan_out.records import FanOut
 from ayder.http.frontends.pool import FrontendPool
+from ayder.http.middleware.follower_reads import FollowerReads
 from ayder.http.middleware.rate_limits import RateLimiter
 from ayder.http.reload.access_keys import AccessKeys
 from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
@@ -57,6 +58,7 @@ class ServedNode:
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics, node.supervisor)
         self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
+        self._follower_reads = FollowerReads(node.broker)
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
@@ -95,6 +97,7 @@ class ServedNode:
             rate_limiter=RateLimiter(enabled=config.auth.rate_limits),
             metrics=node.metrics, fan_out=self._fan_out,
             stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node, webhooks=self.webhooks,
+            follower_reads=self._follower_reads,
         )  # fmt: skip
         return HttpApplication(context, table)
 
@@ -103,6 +106,7 @@ class ServedNode:
         return [
             Task("credential_reload", Policy.RESTART, self.reloader.run),
             Task("forwarding", Policy.RESTART, self.application.forwarder.run),
+            Task("follower_reads", Policy.RESTART, partial(self._follower_reads.run, self.application.forwarder)),
             Task("webhooks", Policy.RESTART, self.webhooks.run),
         ]
 

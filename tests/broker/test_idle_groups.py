@@ -181,6 +181,27 @@ async def test_a_returning_leader_starts_counting_again(clocks):
         assert await swept(first) == []
 
 
+async def test_reads_from_a_follower_keep_a_group(clocks):
+    async with three_nodes(topics__group_idle_ms=IDLE_MS) as cluster:
+        leader, follower = cluster.leader, cluster.followers[0]
+        await leader.produce("t", b"0")
+        await commit(leader, "g", "waits", "idle")
+        await cluster.settle()
+
+        async def reported(*names):
+            await until(lambda: not any(map(leader.node.broker.group_activity.idle_ms, names)))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(follower.get, "/broker/topics/t/records?group=waits&consistency=local&wait_ms=60000")
+            await trio.testing.wait_all_tasks_blocked()
+            for _ in range(2):
+                clocks.pass_ms(IDLE_MS + 1)
+                await follower.get("/broker/consume/t/g/0?consistency=local")
+                await reported("g", "waits")
+                assert await swept(leader) == ["g", "waits"]
+            nursery.cancel_scope.cancel()
+
+
 async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
     monkeypatch.setattr(idle_groups, "_MAX_COMMITS_PER_ENTRY", 2)
     async with running(topics__group_idle_ms=IDLE_MS) as client:

@@ -7,19 +7,23 @@ from functools import partial
 
 from ayder.broker.group_activity import GroupActivity
 from ayder.http.context import Context
-from ayder.http.messages import ChunkSender, Response, Work
+from ayder.http.messages import ChunkSender, Request, Response, Work
 
-__all__ = ["as_group_read"]
+__all__ = ["as_group_read", "note_group_read"]
 
 
-def as_group_read(context: Context, group: str | None, answer: Response | Work) -> Response | Work:
+def note_group_read(context: Context, request: Request, topic: str, group: str) -> None:
+    """Count ``request`` as a use of ``group``, on this node and on the leader."""
+    context.broker.group_activity.read(group)
+    context.follower_reads.add(request, topic, group)
+
+
+def as_group_read(context: Context, request: Request, topic: str, group: str | None, answer: Response | Work) -> Response | Work:
     """Return ``answer``, and keep ``group`` in use until the response, which may be an event stream, has ended."""
     if not group:
         return answer
-    if isinstance(answer, Work):
-        return Work(partial(_run, context.broker.group_activity, group, answer))
-    context.broker.group_activity.read(group)
-    return answer
+    note_group_read(context, request, topic, group)
+    return Work(partial(_run, context.broker.group_activity, group, answer)) if isinstance(answer, Work) else answer
 
 
 async def _run(activity: GroupActivity, group: str, work: Work) -> Response:

@@ -147,7 +147,8 @@ def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: b
     options = read_options(request.query)
 
     def read() -> Response | Work:
-        return as_group_read(context, group, _read_here(context, request, options, raw_topic, raw_partition, group))
+        answer = _read_here(context, request, options, raw_topic, raw_partition, group)
+        return as_group_read(context, request, raw_topic.decode(), group, answer)
 
     return read() if options.local else linearizable(context, read)
 

@@ -87,7 +87,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
         else:
             start = None if options.start else _committed_position(context, topic, cursors, group)
         reader = _Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group)
-        return as_group_read(context, group, _respond(reader))
+        return as_group_read(context, request, name, group, _respond(reader))
 
     return read() if options.local else linearizable(context, read)
 

@@ -16,6 +16,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.context import Context, read_with_consistency, wants_local
+from ayder.http.handlers.consume.group_reads import note_group_read
 from ayder.http.handlers.streams.one_line import OneLineQuery
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
@@ -163,7 +164,7 @@ class _ResolvedSource:
                 context.rocket.committed(),
             )
         if source.group is not None:
-            context.broker.group_activity.read(source.group)
+            note_group_read(context, request, topic.name, source.group)
         starts, skipped = dict[int, int](), dict[int, int]()
         for number, partition in partitions.items():
             starts[number] = _start(groups, source, number, partition, skipped)

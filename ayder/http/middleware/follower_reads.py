@@ -1,0 +1,104 @@
+"""Tells the leader which consumer groups read from this follower, so that it does not delete them as idle.
+
+A read with ``consistency=local`` never reaches the leader. The follower therefore forwards a read of its own in the background,
+for the same group and with the client's token, which starts at the end of the topic and so returns next to nothing.
+
+A group's first read is reported at once. Later ones are reported at the end of each interval, so the time of the last use
+that the leader ends up with is never too early.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import attrs
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.http.awaiting import response_of
+from ayder.http.messages import Request
+from ayder.http.middleware.forwarding import Forwarder
+from ayder.model.errors import AyderError
+from ayder.runtime import clocks
+
+__all__ = ["FollowerReads"]
+
+logger = logging.getLogger("ayder.groups")
+
+_MAX_INTERVAL_MS: Final = 30_000
+_REPORTS_PER_TIMEOUT: Final = 4
+_CHECK_S: Final = 0.5
+_TOO_MANY_REQUESTS: Final = 429
+_SERVER_ERROR: Final = 500
+
+
+@attrs.define(slots=True)
+class _Reader:
+    """A group that has recently read from this node."""
+
+    request: Request
+    """The read to send to the leader."""
+    reported_ns: int | None = None
+    """The boot clock when the last successful report was sent."""
+
+
+class FollowerReads:
+    """The groups whose reads the leader has yet to hear of. Does nothing unless ``topics.group_idle_ms`` is set."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._interval_ms = min(_MAX_INTERVAL_MS, broker.config.topics.group_idle_ms / _REPORTS_PER_TIMEOUT)
+        self._readers: dict[str, _Reader] = {}
+        self._added = trio.Event()
+
+    def add(self, request: Request, topic: str, group: str) -> None:
+        """Note that ``request`` reads ``topic`` as ``group``. Both names must be valid."""
+        broker = self._broker
+        if not self._interval_ms or broker.driver.ready or broker.driver.alone or group not in broker.state.groups.committed:
+            return
+        token = request.header(b"authorization")
+        path, headers = f"/broker/consume/{topic}/{group}/0".encode(), {b"authorization": token} if token else {}
+        report = Request("GET", path, b"from=latest&limit=1", headers, route=request.route)
+        if group in self._readers:
+            self._readers[group].request = report
+        else:
+            self._readers[group] = _Reader(report)
+            self._added.set()
+
+    async def run(self, forwarder: Forwarder) -> None:
+        """Report reads until cancelled."""
+        while True:
+            self._added = trio.Event()
+            await self.report(forwarder)
+            with trio.move_on_after(_CHECK_S if self._readers else float("inf")):
+                await self._added.wait()
+
+    async def report(self, forwarder: Forwarder) -> None:
+        """Report the groups that are due, and forget those that have not read since their last report."""
+        for group, reader in list(self._readers.items()):
+            now_ns = clocks.boot_clock_ns()
+            if reader.reported_ns is not None:
+                since_ms = (now_ns - reader.reported_ns) / 1e6
+                if since_ms < self._interval_ms:
+                    continue
+                if self._broker.group_activity.idle_ms(group) > since_ms + 1:
+                    self._readers.pop(group, None)
+                    continue
+            status = await self._send(forwarder, reader.request)
+            if status is None or status >= _SERVER_ERROR:
+                return
+            if status != _TOO_MANY_REQUESTS:
+                reader.reported_ns = now_ns
+
+    async def _send(self, forwarder: Forwarder, request: Request) -> int | None:
+        """Return the status of the leader's response, or ``None`` if there is none."""
+        if self._broker.driver.ready:  # this node has become the leader, which counts every group as used
+            self._readers.clear()
+            return None
+        leader_url = self._broker.client_urls.get(self._broker.driver.consensus.leader_id or "")
+        try:
+            return None if leader_url is None else (await response_of(forwarder.forward(request, leader_url))).status
+        except AyderError as error:
+            logger.debug("could not report a group's reads to the leader; will retry", extra={"reason": error.message})
+            return None
