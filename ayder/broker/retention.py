@@ -99,7 +99,8 @@ class RetentionEnforcer:
         state, found = self._broker.state, dict[int, Partition]()
         for erasure in state.erasures.known:
             for uid, end in erasure.ends.items():
-                if (partition := state.catalogue.partition(uid)) is not None and 0 < partition.log_start_offset <= end:
+                partition = state.catalogue.partition(uid)
+                if partition is not None and 0 < partition.log_start_offset <= end and partition.retained_bytes:
                     found[uid] = partition
             await trio.lowlevel.checkpoint()
         for partition in found.values():

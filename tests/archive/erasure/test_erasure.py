@@ -14,6 +14,7 @@ from ayder.archive.envelope import Envelope
 from ayder.broker import erasure
 from tests.archive.test_restore import archived, archiving, restored
 from tests.broker.test_erasure import KEY, SHOWN, VALUE, fill, holding, values
+from tests.broker.test_retention_sizes import Model
 from tests.support.in_process import Client
 from tests.support.lives import living
 
@@ -96,3 +97,30 @@ async def test_a_restore_to_an_earlier_time_omits_data_erased_since(tmp_path: Pa
             await client.call("PUT", f"/kv/app/{KEY.decode()}", b"a new one", ok=200)
         async with living(directory) as client:
             assert await key_names(client) == [KEY.decode(), "later", "other"]
+
+
+async def test_a_restore_keeps_the_sizes_of_erased_records_and_no_retry_brings_one_back(tmp_path: Path) -> None:
+    retry, model = f"/broker/topics/t/produce?key={KEY.decode()}&idempotency_key=once", Model()
+    batch = [(KEY.decode(), 300), ("bob", 10), (KEY.decode(), 700), ("bob", 20)]
+    async with archiving(tmp_path / "a") as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1})
+        await model.write(client, batch)
+        await archived(client)
+        await client.node.archive._uploader.upload(client.node.archive._log.cursor)
+        await model.write(client, batch)
+        await client.post(retry, VALUE)
+        model.sizes.append(len(KEY + VALUE))
+        moment = client.node.broker.state.log_time_ms
+        await trio.sleep(0.002)
+        begun = await client.post("/broker/erase", BODY)
+        assert (await client.post(retry, VALUE))["duplicate"]
+        await archived(client)
+        with trio.fail_after(60):
+            while not (await client.get(f"/broker/erase/{begun['id']}"))["archive_done"]:
+                await trio.sleep(0.05)
+        assert left_in(tmp_path / "archive", KEY, VALUE) == []
+    async with living(restored(tmp_path / "archive", tmp_path / "b", moment)) as client:
+        assert (await client.post(retry, VALUE))["duplicate"]
+        assert holding(tmp_path / "b", KEY, VALUE) == []
+        for _ in model.sizes:
+            await model.delete(client, 1)
