@@ -33,9 +33,9 @@ def _evaluated_too_early(self: Proposals) -> bytes | None:
         consensus.last_index = last_index  # type: ignore[misc]
 
 
-def _refused_and_done(self: Transaction, outcome: Any) -> list[tuple[int, bytes]]:
+def _refused_and_done(self: Transaction, outcome: Any, erasures: Any) -> list[tuple[int, bytes]]:
     """Append the records of a rejected transaction anyway."""
-    commands = _commands(self, outcome)
+    commands = _commands(self, outcome, erasures)
     return commands if len(commands) > 1 else commands + [(transactions.RUN, run) for _, _, run in self.runs]
 
 

@@ -102,7 +102,8 @@ def test_a_data_directory_that_stops_release_0_3_starts_and_serves_every_record(
 
 def test_release_0_3_serves_the_records_that_this_release_has_rewritten(tmp_path, old, monkeypatch):
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.02)
-    targets = [f"/broker/topics/t/0/records?{query}" for query in ("", "key=bob", "offset=1&max_bytes=150", "format=frames")]
+    targets = [f"/broker/topics/t/0/records?{query}" for query in ("", "key=bob", "offset=1&max_bytes=150")]
+    requests = [(target, accept) for target in targets for accept in ("application/json", "application/octet-stream")]
 
     async def rewrite(server):
         async with upgraded(server) as client:
@@ -110,11 +111,14 @@ def test_release_0_3_serves_the_records_that_this_release_has_rewritten(tmp_path
             for batch in (SEVERAL, [("ann", 50)], [("", 9), ("ann", 20)]):
                 await client.call("POST", "/broker/topics/t/produce-ndjson", lines(batch), headers=TYPED, ok=200)
             await erased(client, (await client.post("/broker/erase", {"keys": ["ann"], "topics": ["t"]}))["id"])
-            return [(await client.call("GET", target, ok=200)).body for target in targets]
+            return [
+                (await client.call("GET", target, headers={b"accept": accept.encode()}, ok=200)).body
+                for target, accept in requests
+            ]
 
     with Server(tmp_path) as server:
         pages = trio.run(rewrite, server)
         server.start(command=old)
         client = Blocking(server.port)
         wait_for(lambda: client.request("GET", "/ready").status == 200 or None, lambda: "not ready", 30)
-        assert [client.request("GET", target).body for target in targets] == pages
+        assert [client.request("GET", target, headers={"Accept": accept}).body for target, accept in requests] == pages

@@ -243,7 +243,9 @@ def _snapshot_of_founders(message: Any) -> list[bytes]:
 
 PART_MUTANTS: tuple[Mutant, ...] = (
     Mutant("idempotency keys not in the checkpoint", ((IdempotencyWindow, "__init__", _window_restored_empty),), seeds=10),
-    Mutant("another body under a used key is a duplicate", ((state_machine, "_duplicate", _duplicate_by_key_alone),), seeds=2),
+    Mutant(
+        "another body under a used key is a duplicate", ((state_machine, "duplicate_result", _duplicate_by_key_alone),), seeds=2
+    ),
     Mutant("batches are not recognised", ((StateMachine, "_check_batch", _every_batch_is_new),), seeds=2),
     Mutant("a node forgets keys by itself", ((IdempotencyWindow, "add", _evict_by_own_clock),), seeds=3),
     Mutant("commits go back", ((ConsumerGroups, "commit", _commits_go_back),), seeds=1),
