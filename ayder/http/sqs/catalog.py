@@ -8,7 +8,9 @@ they are read from the topic and the queue, so that both APIs always agree.
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import msgspec
 
@@ -28,7 +30,8 @@ from ayder.model.errors import AyderError, ErrorCode
 
 __all__ = [
     "ACCOUNT", "DEDUPLICATION_ENTRIES", "DEDUPLICATION_MS", "GROUP", "MAX_MESSAGE_BYTES", "QUEUE_NAME", "Call", "Metadata",
-    "SqsQueue", "created_by_sqs", "delete_metadata", "find_queue", "message_id_format", "store_metadata",
+    "SqsQueue", "created_by_sqs", "delete_leftover_metadata", "delete_metadata", "find_queue",
+    "message_id_format", "store_metadata",
 ]  # fmt: skip
 
 GROUP: Final = SQS_GROUP
@@ -40,6 +43,10 @@ DEDUPLICATION_MS: Final = 5 * 60_000
 DEDUPLICATION_ENTRIES: Final = 1_000_003
 """Enough for five minutes at 3,300 sends per second. The unusual value also marks the topic: see ``created_by_sqs``."""
 _PREFIX: Final = namespace_prefix("_sqs")
+_SEARCHED_KEYS: Final = 50
+_SEARCHED_BYTES: Final = 1 << 20
+_searched_to: WeakKeyDictionary[Context, bytes] = WeakKeyDictionary()
+"""For each node, the key after which the search for leftover metadata continues."""
 
 
 class Metadata(msgspec.Struct):
@@ -149,6 +156,19 @@ async def store_metadata(context: Context, name: str, metadata: Metadata) -> Non
 async def delete_metadata(context: Context, name: str) -> None:
     """Delete a queue's metadata and wait until that is applied. Raises ``AyderError``."""
     await _execute(context, KV_DELETE, encode_delete(_PREFIX + name.encode(), ANY_VERSION))
+
+
+def delete_leftover_metadata(context: Context) -> None:
+    """Examine the next few metadata keys, and delete those whose topics were deleted through the native API.
+
+    Calling this for every new queue keeps such keys from accumulating. No other queue may be in the middle of being created.
+    """
+    with suppress(AyderError, KvDamaged):  # leftover metadata is never used, and a later search finds it again
+        page = context.kv.store.page(_PREFIX, _searched_to.get(context, b""), _SEARCHED_KEYS, _SEARCHED_BYTES)
+        _searched_to[context] = page.next_after or b""
+        for entry in page.entries:
+            if entry.key[len(_PREFIX) :].decode() not in context.broker.state.catalogue.by_name:
+                context.broker.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
 
 
 async def _execute(context: Context, tag: int, body: bytes) -> None:

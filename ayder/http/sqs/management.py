@@ -30,6 +30,7 @@ from ayder.http.sqs.catalog import (
     Metadata,
     SqsQueue,
     created_by_sqs,
+    delete_leftover_metadata,
     delete_metadata,
     find_queue,
     store_metadata,
@@ -104,6 +105,7 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
         topic = await _create_topic(context, name, settings.retention_s)
     elif created_by_sqs(topic):  # an earlier attempt was interrupted
         await _set_retention(context, topic, settings.retention_s)
+    delete_leftover_metadata(context)
     with _after_first_write():
         await store_metadata(context, name, replace(settings.metadata, topic_id=topic.topic_id))
         order = BY_KEY if name.endswith(".fifo") else "none"

@@ -161,3 +161,13 @@ async def test_a_fifo_queue_whose_order_was_turned_off_refuses_receives(sqs):
     assert await sqs.error("ReceiveMessage", "q.fifo") == "UnsupportedOperation"
     await sqs.client.call("PATCH", "/broker/queue/q.fifo/sqs", {"order": "key"}, ok=200)
     assert await sqs.bodies("q.fifo") == []
+
+
+async def test_the_metadata_of_natively_deleted_topics_does_not_accumulate(sqs, monkeypatch):
+    monkeypatch.setattr("ayder.http.sqs.catalog._SEARCHED_KEYS", 4)
+    kept = [await sqs.create(f"a{number}") for number in range(5)]
+    for number in range(20):
+        await sqs.create(f"b{number}")
+        await sqs.client.call("DELETE", f"/broker/topics/b{number}", ok=200)
+    assert len(sqs.client.node.kv.store.page(b"", b"", 100, 1 << 20).entries) <= len(kept) + 4
+    assert (await sqs.ok("ListQueues"))["QueueUrls"] == kept
