@@ -10,6 +10,7 @@ that the leader ends up with is never too early.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from typing import Final
 
 import attrs
@@ -29,6 +30,8 @@ logger = logging.getLogger("ayder.groups")
 _MAX_INTERVAL_MS: Final = 30_000
 _REPORTS_PER_TIMEOUT: Final = 4
 _CHECK_S: Final = 0.5
+_FAILURES_TO_WARN: Final = 20
+"""Enough to outlast an election."""
 _TOO_MANY_REQUESTS: Final = 429
 _SERVER_ERROR: Final = 500
 
@@ -51,6 +54,8 @@ class FollowerReads:
         self._interval_ms = min(_MAX_INTERVAL_MS, broker.config.topics.group_idle_ms / _REPORTS_PER_TIMEOUT)
         self._readers: dict[str, _Reader] = {}
         self._added = trio.Event()
+        self._failures = 0
+        """Number of consecutive reports that did not reach the leader."""
 
     def add(self, request: Request, topic: str, group: str) -> None:
         """Note that ``request`` reads ``topic`` as ``group``. Both names must be valid."""
@@ -87,7 +92,11 @@ class FollowerReads:
                     continue
             status = await self._send(forwarder, reader.request)
             if status is None or status >= _SERVER_ERROR:
+                self._failures += 1
+                if self._failures == _FAILURES_TO_WARN:
+                    logger.warning("cannot report local reads to the leader, which may delete their groups as idle")
                 return
+            self._failures = 0
             if status != _TOO_MANY_REQUESTS:
                 reader.reported_ns = now_ns
 
@@ -97,8 +106,7 @@ class FollowerReads:
             self._readers.clear()
             return None
         leader_url = self._broker.client_urls.get(self._broker.driver.consensus.leader_id or "")
-        try:
-            return None if leader_url is None else (await response_of(forwarder.forward(request, leader_url))).status
-        except AyderError as error:
-            logger.debug("could not report a group's reads to the leader; will retry", extra={"reason": error.message})
-            return None
+        with suppress(AyderError):
+            if leader_url is not None:
+                return (await response_of(forwarder.forward(request, leader_url))).status
+        return None
