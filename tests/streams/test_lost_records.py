@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from ayder.streams.continuous import runner
+from ayder.streams.continuous.join import ContinuousJoin
 from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, until_read
 from tests.support.in_process import running
 from tests.support.three_nodes import name_of, three_nodes, until
@@ -134,3 +135,24 @@ async def test_queries_run_again_after_their_supervising_task_has_failed(monkeyp
         monkeypatch.setattr(type(client.node.streams), "_reconcile", fail_once)
         await until(lambda: failures)
         await reads_one_more_record(client)
+
+
+async def test_a_bug_in_one_query_fails_only_that_query(monkeypatch):
+    read_round = runner.read_round
+
+    async def read_or_raise(machine, *arguments, **limits):
+        if isinstance(machine, ContinuousJoin):
+            raise ZeroDivisionError
+        return await read_round(machine, *arguments, **limits)
+
+    monkeypatch.setattr(runner, "read_round", read_or_raise)
+    async with running() as client:
+        failures = []
+        client.node.supervisor.report = lambda *failure: failures.append(failure[:2])
+        await produce(client, "t", EVENT)
+        await produce(client, "r", EVENT)
+        await put(client, "s", QUERIES["join"])
+        await put(client, "other", FILTER)
+        assert "internal error" in (await status_when(client, lambda status: status["state"] == "failed"))["reason"]
+        await until_read(client, "other")
+        assert failures == [("continuous_queries", "s")]

@@ -159,8 +159,8 @@ class StreamSupervisor:
                 self._reconcile(nursery)
                 if self.supervisor.is_due(_TASK, _UPKEEP):
                     with self.supervisor.contain(_TASK, _UPKEEP):
-                        self.health.refresh()
                         await self._sweep()
+                        self.health.refresh()
                 with trio.move_on_at(next_wake(trio.current_time(), _INTERVAL_S)):
                     await self._poked.wait()
                 self._poked = trio.Event()
