@@ -148,8 +148,12 @@ class IdleGroups:
                 logger.info("could not remove idle consumer groups; will retry", extra={"reason": error.message})
 
     async def sweep(self) -> None:
-        """Remove the groups that have been idle for too long, if this node is the leader. Raises ``AyderError``."""
+        """Remove the groups that have been idle for too long, if this node is the leader. Raises ``AyderError``.
+
+        Every node also frees what it remembers about deleted groups and records.
+        """
         self._activity.forget_deleted(self._exists)
+        self._broker.skipped_copies.forget_deleted(self._broker.state)
         if not self._idle_ms:
             return
         idle = list(filter(self._is_idle, {**self._broker.state.groups.committed, **self._rocket.committed().committed}))

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 
 __all__ = ["SkippedCopies"]
@@ -29,6 +30,13 @@ class SkippedCopies:
         if known is None or offset >= known.stop:
             start = known.start if known is not None and offset == known.stop else offset
             self._ranges[group, uid] = range(start, offset + 1)
+
+    def forget_deleted(self, state: StateMachine) -> None:
+        """Drop the ranges whose records no longer exist, so that they do not displace the others."""
+        for key, skipped in list(self._ranges.items()):
+            partition = state.catalogue.partition(key[1])
+            if partition is None or skipped.stop <= partition.log_start_offset:
+                del self._ranges[key]
 
     def lag(self, group: str, partition: Partition, committed_offset: int) -> int:
         """Return ``Partition.lag`` without the copies that the group has skipped."""

@@ -28,6 +28,7 @@ class TrafficRecorder:
 
     def _totals(self) -> Totals:
         broker, metrics = self._broker, self._metrics
+        metrics.forget_topics(broker.state.catalogue.by_id)  # a node may never be scraped
         records_out, bytes_out = metrics.out_of_all()
         responses = metrics.responses_by_class()
         return Totals(

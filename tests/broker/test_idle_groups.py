@@ -1,5 +1,7 @@
 """Groups expire, or are evicted at the limit, only when nobody uses them."""
 
+from types import SimpleNamespace
+
 import pytest
 import trio
 import trio.testing
@@ -228,6 +230,50 @@ async def test_a_queue_is_deleted_in_the_same_entry_as_its_offsets():
         assert (await groups(client), (await client.get("/broker/queues"))["queues"]) == ([], [])
 
 
+@pytest.mark.parametrize("partitions", [1, 2])
+async def test_a_long_poll_ends_empty_if_its_queue_is_deleted(partitions):
+    async def poll():
+        assert await receipts(client, "?wait_ms=60000") == []
+
+    async with running(topics__default_partitions=1) as client:
+        await finish_a_job(client)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(poll)
+            await trio.testing.wait_all_tasks_blocked()
+            await client.call("DELETE", "/broker/groups/g", ok=200)
+            await client.call("PUT", "/broker/topics/t", {"partitions": partitions}, ok=200)
+            await client.produce("t", b"1", partition=partitions - 1)
+        assert len(await receipts(client)) == 2
+
+
+async def test_a_sweep_after_a_suspension_lets_waiting_requests_go_first(clocks, autojump_clock):
+    times = []
+
+    async def sweep():
+        times.append(trio.current_time())
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(idle_groups.IdleGroups.run, SimpleNamespace(sweep=sweep))
+        await trio.sleep(90)
+        clocks.pass_ms(IDLE_MS)
+        await trio.sleep(100)
+        nursery.cancel_scope.cancel()
+    assert times == [60, 125, 180]
+
+
+async def test_skipped_copies_are_forgotten_with_their_records():
+    async with running() as client:
+        broker = client.node.broker
+        await client.produce("t", b"0", b"1")
+        await client.produce("gone", b"0")
+        for group, topic, offset in (("trimmed", "t", 0), ("kept", "t", 1), ("deleted", "gone", 0)):
+            broker.skipped_copies.add(group, broker.topic(topic).partitions[0].uid, offset)
+        await trim(client, 1)
+        await client.call("DELETE", "/broker/topics/gone", ok=200)
+        await client.node.idle_groups.sweep()
+        assert [group for group, _ in broker.skipped_copies._ranges] == ["kept"]
+
+
 async def test_the_record_of_redrives_outlives_its_queue(clocks):
     async def redriven():
         await client.call("PUT", QUEUE, {"dead_letter": "dead", "max_attempts": 1}, ok=200)
@@ -289,6 +335,7 @@ async def test_the_activity_of_deleted_groups_is_forgotten(clocks):
         await client.node.idle_groups.sweep()
         activity = client.node.broker.group_activity
         assert not (activity._read_ms or activity._written_ms or activity._open_reads or activity._commits)
+        assert not client.node.broker.state.groups._unshared
 
 
 async def test_a_failure_for_one_group_does_not_keep_the_others(clocks, monkeypatch):

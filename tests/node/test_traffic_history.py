@@ -57,3 +57,12 @@ async def test_a_node_records_its_traffic(monkeypatch: pytest.MonkeyPatch) -> No
         assert {len(column) for column in figures.values()} == {len(figures["time_ms"])}
         assert figures["log_bytes"][-1] > 0
         assert found["now_ms"] - figures["time_ms"][-1] < 60_000
+
+
+async def test_the_counters_of_deleted_topics_are_dropped_without_a_scrape():
+    async with running() as client:
+        await client.produce("t", b"0")
+        await client.get("/broker/topics/t/0/records")
+        assert client.node.traffic._totals().records_out == 1
+        await client.call("DELETE", "/broker/topics/t", ok=200)
+        assert client.node.traffic._totals().records_out == 0

@@ -175,6 +175,10 @@ class QueueCoordinator:
         try:
             with self._broker.group_activity.reading(queue.group):
                 return await self._receive(queue, topic, options, wait_ms)
+        except AyderError as error:
+            if error.code is not ErrorCode.TOPIC_NOT_FOUND or not self._is_deleted(queue):
+                raise
+            return empty_batch(Incomplete.SCAN)
         except trio.Cancelled:
             if queue.settings.order == BY_PARTITION:
                 self.dispatcher(queue, topic).ownership.forget(options.worker)
@@ -184,6 +188,8 @@ class QueueCoordinator:
         deadline = trio.current_time() + wait_ms / 1000
         scan_until = max(deadline, trio.current_time() + _MAX_SCAN_S)
         while True:
+            if self._is_deleted(queue):
+                return empty_batch(Incomplete.SCAN)
             dispatcher = self.dispatcher(queue, topic)
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
@@ -204,6 +210,11 @@ class QueueCoordinator:
                 raise self._broker.not_ready()
             if topic.topic_id not in self._broker.state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
+
+    def _is_deleted(self, queue: Queue) -> bool:
+        """Return whether the queue has been deleted but its topic has not, so that the worker's next receive starts a new one."""
+        state = self._broker.state
+        return queue.queue_id not in state.queues.by_id and queue.topic_id in state.catalogue.by_id
 
     def _must_end_delays(self, dispatcher: Dispatcher) -> bool:
         """Return whether to search for erased records with a delay. The search waits until every member supports its result."""

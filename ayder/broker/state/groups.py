@@ -72,6 +72,8 @@ class ConsumerGroups:
             of_group.pop(uid, None)
             if not of_group:
                 table.pop(group, None)
+        if group not in self.committed:
+            self._unshared.discard(group)
 
     def forget_topic(self, topic_id: int) -> None:
         """Remove the offsets committed in a deleted topic."""

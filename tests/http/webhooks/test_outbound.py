@@ -23,6 +23,7 @@ from ayder.http.webhooks.receiver_health import ReceiverHealth, Result
 from ayder.http.webhooks.requests import result_of
 from tests.http.json_schema import matches
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, receiving, records, secret_file, send
+from tests.support.clocks import Clocks
 from tests.support.ports import free_ports
 from tests.support.three_nodes import until
 
@@ -255,6 +256,20 @@ async def test_410_stops_delivery_until_the_settings_are_reloaded(tmp_path, out)
         await node.served.reloader.check()
         await drained(node)
         assert (len(receiver.calls), node.outbound()["dead"], node.client.node.warnings) == (6, 0, [])
+
+
+async def test_the_queue_of_a_stopped_hook_does_not_expire(tmp_path, out, monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    async with (
+        receiving(lambda call: 200 if call.body == b"0" else 410) as receiver,
+        configured(tmp_path, "", topics__group_idle_ms=1000) as node,
+    ):
+        await node.client.produce("t", b"0", b"1")
+        await node.reconfigure(out(receiver.url, concurrency=1))
+        await until(lambda: node.outbound()["state"] == "gone")
+        clocks.pass_ms(3_600_000)
+        await node.client.node.idle_groups.sweep()
+        assert (await node.client.get("/broker/groups/g"))["lag"] == 1
 
 
 @pytest.mark.parametrize("status", [429, 500])
