@@ -163,6 +163,7 @@ class IdempotencyKeeper:
     async def _repeat(self, step: Callable[[], Awaitable[bool]]) -> None:
         """Run ``step`` every second, and again at once while it reports progress."""
         broker, has_more = self._broker, False
+        self._scanned_term = 0  # a step that raised may have lost track of some namespaces
         while True:
             await trio.sleep_until(trio.current_time() if has_more else next_wake(trio.current_time(), _CHECK_INTERVAL_S))
             has_more = False

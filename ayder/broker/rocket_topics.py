@@ -27,13 +27,12 @@ from ayder.broker.rocket_memory import RocketMemory
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.topics import Topic
-from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of, partition_uid, topic_of
 from ayder.raft.consensus import Role
-from ayder.supervision import Policy, Task
+from ayder.supervision import Policy, Supervisor, Task
 
 __all__ = ["ROCKET", "RocketTopics"]
 
@@ -59,9 +58,9 @@ class RocketTopics:
         call_at_end: Callable[[Callable[[], None]], None],
         clock_ms: Callable[[], int],
         new_epoch: Callable[[], str],
-        callbacks: CallbackGuard = UNGUARDED,
+        supervisor: Supervisor,
     ) -> None:
-        self._callbacks = callbacks
+        self._supervisor = supervisor
         self._call_at_end = call_at_end
         self._broker = broker
         self._clock_ms = clock_ms
@@ -196,7 +195,7 @@ class RocketTopics:
             try:
                 callback(response)
             except Exception as error:
-                self._callbacks.report(error)
+                self._supervisor.callbacks.report(error)
 
     async def _release_loop(self) -> None:
         self._release()  # after a restart of this task, responses may still be held
@@ -226,8 +225,11 @@ class RocketTopics:
             return
         self.committed()
         now_ms = self._clock_ms()
-        for partition in self.partitions():
-            partition.expire(now_ms)
+        for live in self._live.values():
+            if self._supervisor.is_due("rocket_sweep", subject := f"topic {live.topic_id}"):
+                with self._supervisor.contain("rocket_sweep", subject):
+                    for partition in live.partitions:
+                        partition.expire(now_ms)
 
     def role_changed(self) -> None:
         """Handle a change of term, role or leader: end every epoch unless this node is still the leader in the same term."""

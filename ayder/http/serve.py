@@ -167,7 +167,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             await supervisor.start(nursery, Task("http_server", Policy.FATAL, server.serve))
             served.add_server(server.state)
             if config.http.workers and not config.http.tls_certificate:
-                server.state.frontends = frontends = FrontendPool(server.state, config.http.workers)
+                server.state.frontends = frontends = FrontendPool(server.state, config.http.workers, supervisor)
                 supervisor.start_soon(nursery, Task("frontends", Policy.RESTART, frontends.run))
             await served.wait_ready()
             supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))

@@ -176,25 +176,29 @@ class KvFlusher:
         Raises ``StorageFull`` if there is no space or the backend is damaged. The changes are then kept for a later call.
         """
         async with self._flushing:
-            self._require_undamaged()
-            batch, backend = self._store.freeze(), self._store.backend
-            self._batch = batch
-            self._batch_written.clear()
-            try:
-                await self._in_writer(lambda: backend.write(batch))
-            except BaseException as error:
-                if self._batch is batch:
-                    self._store.thaw()
-                self._report_if_damaged(error)
-                raise
-            finally:
-                self._batch_written.set()
-            if self._store.backend is backend:
-                self._store.flushed()
-            elif self._batch is batch:  # the backend was repaired meanwhile (otherwise a snapshot replaced the store)
+            with fatal_on_error(StorageFull, KvDamaged):
+                return await self._write_batch()
+
+    async def _write_batch(self) -> LogIndex:
+        self._require_undamaged()
+        batch, backend = self._store.freeze(), self._store.backend
+        self._batch = batch
+        self._batch_written.clear()
+        try:
+            await self._in_writer(lambda: backend.write(batch))
+        except BaseException as error:
+            if self._batch is batch:
                 self._store.thaw()
-            self._batch = None
-            return self._store.stored.applied_index
+            self._report_if_damaged(error)
+            raise
+        finally:
+            self._batch_written.set()
+        if self._store.backend is backend:
+            self._store.flushed()
+        elif self._batch is batch:  # the backend was repaired meanwhile (otherwise a snapshot replaced the store)
+            self._store.thaw()
+        self._batch = None
+        return self._store.stored.applied_index
 
     def _require_undamaged(self) -> None:
         if self.repair is not None and self._store.damage:
@@ -376,9 +380,10 @@ class KvFlusher:
             except KvDamaged as damage:
                 self._report_if_damaged(damage)
                 raise
-            replace_kv(self._directory, place, backend)
-            self.retire(self._store.backend)
-            self._store.replace_backend(backend)
+            with fatal_on_error():  # the open backend must be the one that the next start finds
+                replace_kv(self._directory, place, backend)
+                self.retire(self._store.backend)
+                self._store.replace_backend(backend)
         await self._close_retired()
         return await self.export(None, overwrite=True)
 

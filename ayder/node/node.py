@@ -132,12 +132,13 @@ class Node:
     @property
     def warnings(self) -> list[str]:
         """Problems that need an operator's attention but do not stop the node from serving requests."""
-        full = (
-            ["the disk is full: writes are rejected until space is freed; reads and deletions still work"]
-            if self.driver.refuse_until_ns
-            else []
-        )
-        return [*full, *(warning for source in self.warning_sources for warning in source())]
+        found = []
+        if self.driver.refuse_until_ns:
+            found.append("the disk is full: writes are rejected until space is freed; reads and deletions still work")
+        for source in self.warning_sources:
+            with self.supervisor.contain("warnings", ""):  # a failing /ready would take every node out of the load balancer
+                found += source()
+        return [*found, *self.supervisor.warnings()]
 
     @property
     def starting_reasons(self) -> list[str]:
@@ -326,7 +327,7 @@ def _assemble(
         call_at_end=driver.poller.call_at_end,
         clock_ms=clock.now_ms,
         new_epoch=partial(secrets.token_hex, 8),
-        callbacks=supervisor.callbacks,
+        supervisor=supervisor,
     )
     return Node(
         config=config,
@@ -381,7 +382,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
-    node.warning_sources += [node.supervisor.warnings, cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
+    node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
     node.warning_sources.append(node.streams.health.warnings)
     node.warning_sources.append(node.queues.monitor.warnings)
     node.eraser.suspend_queries = node.streams.suspended

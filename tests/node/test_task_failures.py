@@ -13,6 +13,7 @@ pytest.importorskip("obstore", reason="the libraries of the extra `archive` are 
 from ayder.archive.erasure.rewrite import ErasurePass
 from ayder.archive.snapshot_writer import SnapshotWriter
 from ayder.broker.queues import health
+from ayder.broker.rocket import RocketPartition
 from ayder.config.loading import load_config
 from ayder.http import serve
 from ayder.node.members import PeerEndpoint
@@ -217,6 +218,25 @@ async def test_the_monitor_examines_the_other_queues(monkeypatch):
         monkeypatch.setattr(health, "problems_of", problems_of)
         assert any("2 work queues are stuck" in one for one in (await client.get("/ready"))["warnings"])
         assert client.node.supervisor.failing() == {"queue_monitor": "Injected"}
+
+
+async def test_the_sweep_reaches_the_other_rocket_topics(monkeypatch):
+    swept = []
+    async with running() as client:
+        for name in ("bad", "good"):
+            await client.post("/broker/topics", {"name": name, "partitions": 1, "storage": "rocket"})
+            await client.produce(name, b"x")
+        bad, good = client.node.rocket.partitions()
+        monkeypatch.setattr(RocketPartition, "expire", lambda self, _now: raise_injected() if self is bad else swept.append(self))
+        client.node.rocket.sweep()
+        assert swept == [good] and client.node.supervisor.failing() == {"rocket_sweep": "Injected"}
+
+
+async def test_a_failing_source_of_warnings_leaves_the_node_ready():
+    async with running() as client:
+        client.node.warning_sources += [raise_injected, lambda: ["another"]]
+        other, own = (await client.get("/ready"))["warnings"]
+        assert other == "another" and "warnings raised Injected" in own
 
 
 async def test_the_log_is_archived_while_snapshot_uploads_fail(tmp_path, monkeypatch, clock):

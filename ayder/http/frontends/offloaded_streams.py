@@ -28,6 +28,7 @@ from ayder.http.frontends import wire
 from ayder.http.frontends.frontend_channel import FrontendChannel
 from ayder.http.frontends.wire import ToFrontend, ToNode
 from ayder.model.errors import AyderError
+from ayder.supervision import Supervisor
 
 __all__ = ["OffloadedStream", "OffloadedStreams"]
 
@@ -80,7 +81,8 @@ class OffloadedStream:
 class OffloadedStreams:
     """The event streams offloaded to one frontend. ``run`` must be running."""
 
-    def __init__(self, frontend: FrontendChannel) -> None:
+    def __init__(self, frontend: FrontendChannel, supervisor: Supervisor) -> None:
+        self.supervisor = supervisor
         self.count = 0
         self._frontend = frontend
         self._by_kind: dict[Hashable, _SubscriberGroup] = {}
@@ -179,8 +181,8 @@ class _SubscriberGroup:
                         feed.sent_at = trio.current_time()
             except AyderError:
                 pass  # each stream will hit the same error and report it to its client
-            except Exception:
-                logger.exception("cannot read events for offloaded streams; the node takes the streams back")
+            except Exception as error:
+                self._owner.supervisor.report("frontends", "event stream", error)
         for stream in list(self.streams.values()):
             self._return_to_node(stream)
 

@@ -20,6 +20,7 @@ from ayder.http.frontends.frontend_channel import FrontendChannel
 from ayder.http.frontends.offloaded_streams import OffloadedStream, OffloadedStreams
 from ayder.http.frontends.wire import ToNode
 from ayder.runtime import platform
+from ayder.supervision import Supervisor
 
 __all__ = ["FrontendPool", "Process", "start_process"]
 
@@ -36,9 +37,9 @@ logger = logging.getLogger("ayder.http.fronts")
 class _Frontend:
     """The channel and offloaded streams of one frontend process."""
 
-    def __init__(self, server: ServerState, sock: socket.socket) -> None:
+    def __init__(self, server: ServerState, sock: socket.socket, supervisor: Supervisor) -> None:
         self.channel = FrontendChannel(server, sock)
-        self.streams = OffloadedStreams(self.channel)
+        self.streams = OffloadedStreams(self.channel, supervisor)
 
 
 class Process(Protocol):
@@ -70,11 +71,13 @@ class FrontendPool:
         self,
         server: ServerState,
         count: int,
+        supervisor: Supervisor,
         *,
         start: Callable[[socket.socket], Awaitable[Process]] = start_process,
     ) -> None:
         self._server = server
         self._count = count
+        self._supervisor = supervisor
         self._start = start
         self._running: list[_Frontend] = []
         """The frontends that have finished starting and accept streams. Starting takes a second, or several on a busy machine."""
@@ -94,13 +97,14 @@ class FrontendPool:
     async def run(self) -> None:
         """Keep the processes running, until cancelled."""
         async with trio.open_nursery() as nursery:
-            for _ in range(self._count):
-                nursery.start_soon(self._keep)
+            for number in range(self._count):
+                nursery.start_soon(self._keep, f"process {number}")
 
-    async def _keep(self) -> None:
+    async def _keep(self, subject: str) -> None:
         while True:
-            await self._run_one()
-            await trio.sleep(_RESTART_DELAY_S)
+            with self._supervisor.contain("frontends", subject):
+                await self._run_one()
+            await trio.sleep(max(_RESTART_DELAY_S, self._supervisor.retry_delay("frontends", subject)))
 
     def _forget(self, frontend: _Frontend) -> None:
         """Stop assigning streams to a frontend."""
@@ -118,7 +122,7 @@ class FrontendPool:
             except BaseException:
                 ours.close()
                 raise
-        frontend, over = _Frontend(self._server, ours), trio.Event()
+        frontend, over = _Frontend(self._server, ours, self._supervisor), trio.Event()
         frontend.channel.handlers[ToNode.READY] = lambda _packet: self._running.append(frontend)
         frontend.channel.when_ended += [over.set, lambda: self._forget(frontend)]
         try:

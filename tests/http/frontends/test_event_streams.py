@@ -76,7 +76,7 @@ async def place(
         await nursery.start(server.serve)
         served.add_server(server.state)
         await node.wait_ready()
-        server.state.frontends = running = FrontendPool(server.state, fronts, start=partial(start, nursery))
+        server.state.frontends = running = FrontendPool(server.state, fronts, node.supervisor, start=partial(start, nursery))
         nursery.start_soon(running.run)
         client = Client(node, served.application)
         await client.post("/broker/topics", {"name": "t", "partitions": 1})

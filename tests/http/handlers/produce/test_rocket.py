@@ -20,6 +20,7 @@ from ayder.model.commands import CreateTopic, decode_block
 from ayder.model.entries import EntryKind
 from ayder.runtime.poller import Poller
 from ayder.storage.interface import LogStore
+from ayder.supervision import Supervisor
 from tests.support.in_process import Client, running
 
 TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
@@ -456,4 +457,6 @@ async def test_rk4_a_busy_log_delays_large_groups_of_responses_but_not_small_one
 def _idle_rocket_topics(poller: Poller) -> RocketTopics:
     config = load_config({"storage.log": "memory"}, {}, "")
     broker = Broker(config=config, store=cast(LogStore, SimpleNamespace(survives_restart=False)))
-    return RocketTopics(broker=broker, call_at_end=poller.call_at_end, clock_ms=lambda: 0, new_epoch=lambda: "e")
+    return RocketTopics(
+        broker=broker, supervisor=Supervisor(), call_at_end=poller.call_at_end, clock_ms=lambda: 0, new_epoch=lambda: "e"
+    )
