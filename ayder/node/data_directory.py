@@ -215,7 +215,12 @@ def reconcile_log(log: MemberLogStore, checkpoints: CheckpointStore, exports: Se
     for warning in log.opening_warnings:
         logger.warning("found a problem while opening the log", extra={"reason": warning})
     if log.damaged:
-        level, text = (logging.ERROR, "synced bytes were lost") if log.last_index else (logging.WARNING, "the disk is empty")
+        if not log.last_index:
+            level, text = logging.WARNING, "the disk is empty"
+        elif log.opening_warnings:
+            level, text = logging.ERROR, "synced bytes were lost"
+        else:  # nothing new is wrong
+            level, text = logging.WARNING, "the log was restored, or its repair is unfinished"
         logger.log(
             level,
             "%s: this node cannot vote until a leader has repaired it or, in a new cluster, all initial members have started",

@@ -81,7 +81,7 @@ async def test_every_node_gives_a_backup_of_the_same_state(tmp_path: Path) -> No
                 assert (await everything(copy)) == source
 
 
-async def test_a_restored_member_does_not_vote_until_the_leader_has_repaired_it(tmp_path: Path) -> None:
+async def test_a_restored_member_does_not_vote_until_the_leader_has_repaired_it(tmp_path: Path, caplog) -> None:
     async with three_nodes(tmp_path / "c", **SMALL) as cluster:
         leader = await filled(cluster)
         follower = name_of(cluster.followers[0])
@@ -107,3 +107,4 @@ async def test_a_restored_member_does_not_vote_until_the_leader_has_repaired_it(
         page = await back.get("/broker/topics/orders/0/records?offset=-1&limit=1000&consistency=local")
         assert page["messages"][-1]["value"] == "after the backup"
         assert back.node.broker.state.state_hash == cluster.leader.node.broker.state.state_hash
+    assert "the log was restored" in caplog.text and "ERROR" not in {record.levelname for record in caplog.records}
