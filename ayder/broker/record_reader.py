@@ -4,8 +4,12 @@ A page is a list of slices of runs, built without copying or decoding. Only appl
 been returned survives any crash until retention removes it (guarantees C-1, C-2, D-3). A rocket partition holds all of its
 records in memory itself.
 
-Invariants: a page is contiguous. ``next_offset`` never skips a record that is not in the page. A page contains at least one
-record if any exists at or after its start. The event loop never accesses the disk.
+Records can be trimmed, erased or deleted while the disk is being read. A disk read therefore never produces a page: it only
+loads runs (``Fetcher.load``), and the page is then built from memory in one synchronous step (``Fetcher.available``).
+
+Invariants: a page reflects the partition at the moment it is returned. A page is contiguous. ``next_offset`` never skips a
+record that is not in the page. A page contains at least one record if any exists at or after its start. The event loop never
+accesses the disk.
 """
 
 from __future__ import annotations
@@ -14,27 +18,34 @@ import logging
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import partial
+from operator import attrgetter
+from typing import NamedTuple
 
 import attrs
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.broker.rocket import RocketPartition
-from ayder.broker.run_cache import CachedRun, RunCache
+from ayder.broker.rocket import RocketPartition, require_epoch
+from ayder.broker.run_cache import RUN_OVERHEAD_BYTES, CachedRun, RunCache
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.timestamps import Stretch, correction_at, log_times_from
 from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
+from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
 from ayder.storage.interface import RunEntry, RunRead
 
-__all__ = ["Fetcher", "Page", "Slice", "coalesce"]
+__all__ = ["Fetcher", "HeldRuns", "Page", "Read", "Slice", "average_size", "coalesce"]
 
 logger = logging.getLogger("ayder.fetch")
 
 _READ_AHEAD_RECORDS = 1000
-"""Minimum number of records requested from disk, so that the following pages are served from memory."""
 _READ_AHEAD_BYTES = 256 << 10
+"""Limits on reading ahead in one partition, so that the following pages are served from memory."""
+_READERS_PER_CACHE = 4
+"""Number of whole-topic readers whose read-ahead fits in the read cache together."""
+_MAX_LOAD_BYTES = 8 << 20
+"""Size at which one ``load`` call stops, leaving its remaining partitions unread."""
 _COLD_READERS = 2
 _SMALL_RUN_RECORDS = 100
 
@@ -97,6 +108,51 @@ class Page:
         return page
 
 
+class Read(NamedTuple):
+    """The records that are wanted from one partition; the arguments of ``Fetcher.fetch``."""
+
+    partition: Partition
+    offset: int
+    limit: int
+    max_bytes: int
+
+
+class HeldRuns:
+    """The runs that one request has found so far. They are held here because the caches may evict them at any time."""
+
+    __slots__ = ("_runs", "loads")
+
+    def __init__(self) -> None:
+        self._runs: dict[int, list[CachedRun]] = {}
+        self.loads = 0
+        """Number of disk reads whose results are held."""
+
+    def add(self, uid: int, runs: list[CachedRun]) -> None:
+        """Hold runs of a partition. They may overlap those that are already held."""
+        known = self._runs.setdefault(uid, [])
+        known += runs
+        known.sort(key=attrgetter("base_offset", "count"))
+
+    def find(self, uid: int, offset: int) -> CachedRun | None:
+        """Return the held run that contains ``offset``, if any."""
+        runs = self._runs.get(uid, ())
+        at = bisect_right(runs, offset, key=_base_offset)
+        return runs[at - 1] if at and offset < runs[at - 1].end_offset else None
+
+    def clear(self) -> None:
+        """Release all runs."""
+        self._runs.clear()
+        self.loads = 0
+
+
+_base_offset = attrgetter("base_offset")
+
+
+def average_size(partition: Partition) -> int:
+    """Return the average size of a partition's retained keys and values in bytes, and at least 1."""
+    return partition.retained_bytes // max(1, partition.next_offset - partition.log_start_offset) or 1
+
+
 class Fetcher:
     """Reads pages for all of a node's consumers. At most two disk reads run at a time."""
 
@@ -104,6 +160,7 @@ class Fetcher:
         self._broker = broker
         self.skipped_copies = broker.skipped_copies
         self._read_cache = RunCache(broker.config.storage.read_cache_bytes)
+        self._reader_bytes = broker.config.storage.read_cache_bytes // _READERS_PER_CACHE
         broker.erased.holders.append(self._read_cache.forget_all)
         broker.erased.leftovers.append(self._read_cache.free_some)
         self._limiter = trio.CapacityLimiter(_COLD_READERS)
@@ -112,6 +169,13 @@ class Fetcher:
 
     def from_memory(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page | None:
         """Return a page if all of it is in memory, otherwise ``None``. The page is empty at or past the high watermark."""
+        page, missing = self.available(partition, offset, limit, max_bytes)
+        return page if missing is None else None
+
+    def available(
+        self, partition: Partition, offset: int, limit: int, max_bytes: int, held: HeldRuns | None = None
+    ) -> tuple[Page, Read | None]:
+        """Return as much of a page as is in memory or in ``held``, and what must be loaded to complete it, if anything."""
         start = max(offset, partition.log_start_offset)
         end = partition.next_offset
         page = Page(partition.uid, start, start, partition.log_start_offset, end, [])
@@ -121,8 +185,9 @@ class Fetcher:
         stop = min(end, start + limit)
         while at < stop:
             cached = rocket.find(at) if rocket else tail.find(uid, at) or read.find(uid, at, touch=True)
-            if cached is None:
-                return None
+            if cached is None and (held is None or (cached := held.find(uid, at)) is None):
+                page.next_offset = at
+                return page, Read(partition, at, stop - at, bytes_left)
             piece, bytes_left = _cut(cached, at, stop, bytes_left, first_of_page=at == start)
             if piece is None:
                 break
@@ -131,7 +196,7 @@ class Fetcher:
             if bytes_left <= 0:
                 break
         page.next_offset = at
-        return page
+        return page, None
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
         """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
@@ -151,71 +216,69 @@ class Fetcher:
     async def fetch(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page:
         """Return a page from memory or from disk.
 
-        Raises ``AyderError``: storage_damaged if records are missing from the disk, topic_not_found if the topic was deleted
-        during the read, or no_quorum if this node restarted from a checkpoint and has not yet applied the trims that removed
-        the records.
+        The page starts after ``offset`` if retention has removed that record. Raises like ``load``.
         """
+        held = HeldRuns()
         while True:
-            page = self.from_memory(partition, offset, limit, max_bytes)
-            if page is None:
-                start = max(offset, partition.log_start_offset)
-                runs = await self._read(partition, start, limit, max_bytes)
-                page = self._page_of(partition, runs, start, limit, max_bytes)
-            if page is not None:
+            page, missing = self.available(partition, offset, limit, max_bytes, held)
+            if missing is None or (held.loads and page.slices):
                 return page
+            held.add(partition.uid, [piece.cached for piece in page.slices])
+            await self.load([missing], held)
 
-    async def _read(self, partition: Partition, start: int, limit: int, max_bytes: int) -> list[CachedRun]:
-        """Read batches of records from disk in a worker thread. The result is empty if retention removed them meanwhile."""
+    async def load(self, reads: Sequence[Read], held: HeldRuns) -> None:
+        """Read records of one topic from disk into the cache and ``held``, with one call to a worker thread.
+
+        The first read loads at least one record, unless that record was trimmed meanwhile. If records were erased meanwhile,
+        ``held`` is cleared instead.
+
+        Raises ``AyderError``: storage_damaged if records are missing from the disk, topic_not_found or epoch_changed if the
+        topic no longer exists, or no_quorum if this node restarted from a checkpoint and has not yet applied the trims that
+        removed the records.
+        """
         self.cold_reads += 1
-        read = partial(
+        erased = self._broker.erased
+        mask, corrections = erased.mask, self._broker.state.timestamps.stretches
+        calls = [self._with_read_ahead(read) for read in reads]
+        results = await trio.to_thread.run_sync(_read_each, calls, mask, corrections, limiter=self._limiter)
+        self.require_live(reads[0].partition)
+        if mask is not erased.mask:
+            held.clear()
+            return
+        held.loads += 1
+        for (partition, offset, _, _), result in zip(reads, results, strict=False):
+            is_retained = partition.log_start_offset <= offset
+            if isinstance(result, CorruptLog):
+                if is_retained:
+                    raise _damaged(partition, offset, result) from result
+                continue
+            if is_retained and not (result and result[0].base_offset <= offset):
+                raise self._missing(offset)
+            held.add(partition.uid, result)
+            for cached in result:
+                self._read_cache.add(partition.uid, cached)
+
+    def _with_read_ahead(self, read: Read) -> Callable[[], list[RunRead]]:
+        """Return a function that reads the wanted records, and as many more as can stay cached until they are needed."""
+        partition = read.partition
+        share = self.cache_share(partition)
+        records = min(_READ_AHEAD_RECORDS, share // (average_size(partition) + RUN_OVERHEAD_BYTES))
+        return partial(
             self._broker.store.read_runs,
             partition.uid,
-            start,
-            max_records=max(limit, _READ_AHEAD_RECORDS),
-            max_bytes=max(max_bytes, _READ_AHEAD_BYTES),
+            read.offset,
+            max_records=max(read.limit, records),
+            max_bytes=max(read.max_bytes, min(_READ_AHEAD_BYTES, share)),
         )
-        corrections, erased = self._broker.state.timestamps.stretches, self._broker.erased
-        try:
-            while True:
-                mask = erased.mask
-                find = partial(_visible, read, mask, corrections)
-                runs = await trio.to_thread.run_sync(find, limiter=self._limiter)
-                if mask is erased.mask:  # otherwise records were erased during the read, so repeat it
-                    return runs
-        except CorruptLog as damage:
-            if partition.log_start_offset > start or not self.is_live(partition):
-                return []
-            logger.error(
-                "cannot read a record from the log", extra={"partition": partition.uid, "offset": start, "reason": str(damage)}
-            )
-            raise _lost(start) from damage
 
-    def _page_of(self, partition: Partition, runs: list[CachedRun], asked: int, limit: int, max_bytes: int) -> Page | None:
-        """Build a page from ``runs``. Return ``None`` if retention has removed them all and the read must be repeated."""
-        log_start, end = partition.log_start_offset, partition.next_offset
-        start = max(asked, log_start)
-        page = Page(partition.uid, start, start, log_start, end, [])
-        at, stop, bytes_left = start, min(end, start + limit), max_bytes
-        full = False
-        for cached in runs:
-            self._read_cache.add(partition.uid, cached)
-            if full or at >= stop or not cached.base_offset <= at < cached.end_offset:
-                continue
-            piece, bytes_left = _cut(cached, at, stop, bytes_left, first_of_page=at == start)
-            if piece is None:
-                full = True
-                continue
-            page.slices.append(piece)
-            at = cached.base_offset + piece.last
-            full = bytes_left <= 0
-        if at == start < stop:
-            if not self.is_live(partition):
-                raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted while it was being read")
-            if log_start <= asked:
-                raise self._missing(start)
-            return None
-        page.next_offset = at
-        return page
+    def cache_share(self, partition: Partition) -> int:
+        """Return how many bytes of a partition stay in the read cache while a reader visits all the topic's partitions."""
+        topic = self._broker.state.catalogue.by_id.get(topic_of(partition.uid))
+        return self._reader_bytes // (1 if topic is None else len(topic.partitions))
+
+    def is_oversized(self, partition: Partition, cached: CachedRun) -> bool:
+        """Return whether a run from disk may be evicted if its reader visits all other partitions before finishing it."""
+        return cached.cache is self._read_cache and cached.length > self.cache_share(partition)
 
     def _missing(self, offset: int) -> AyderError:
         """Return the error for a record that should be retained but is not in the log."""
@@ -243,10 +306,19 @@ class Fetcher:
             return partition.live
         return self._broker.state.catalogue.partition(partition.uid) is partition
 
+    def require_live(self, partition: Partition) -> None:
+        """Raise ``AyderError`` (topic_not_found or epoch_changed) unless the partition is live."""
+        if self.is_live(partition):
+            return
+        if isinstance(partition, RocketPartition) and topic_of(partition.uid) in self._broker.state.catalogue.by_id:
+            require_epoch(partition.epoch, partition)
+        raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted while it was being read")
+
     async def offset_at_time(self, partition: Partition, time_ms: int) -> int:
         """Return the first offset with a timestamp at or after ``time_ms``, or the high watermark if there is none.
 
-        The result is accurate to one stored batch of records. Timestamps supplied by producers are ignored.
+        The result is accurate to one stored batch of records. Timestamps supplied by producers are ignored. Raises like
+        ``load``.
         """
         spans = list(log_times_from(self._broker.state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
@@ -256,18 +328,34 @@ class Fetcher:
                     return found
         find = partial(_first_run_within, partial(self._broker.store.find_time, partition.uid), spans)
         end = partition.next_offset  # before the look-up, so that a record appended during it is not skipped
-        entry = await trio.to_thread.run_sync(find, limiter=self._limiter)
-        if entry is None:
-            return end
-        return max(entry.base_offset, partition.log_start_offset)
+        try:
+            entry = await trio.to_thread.run_sync(find, limiter=self._limiter)
+        except CorruptLog as damage:
+            self.require_live(partition)
+            raise _damaged(partition, partition.log_start_offset, damage) from damage
+        self.require_live(partition)
+        return max(end if entry is None else entry.base_offset, partition.log_start_offset)
 
 
-def _visible(read: Callable[[], list[RunRead]], mask: Mask, corrections: tuple[Stretch, ...]) -> list[CachedRun]:
-    """Call ``read`` and filter out erased records. Runs in a worker thread."""
-    found = read()
-    if mask:
-        found = [RunRead(entry, mask.applied(Run(data).uid, entry.base_offset, data)) for entry, data in found]
-    return coalesce(found, corrections)
+def _read_each(
+    reads: Sequence[Callable[[], list[RunRead]]], mask: Mask, corrections: tuple[Stretch, ...]
+) -> list[list[CachedRun] | CorruptLog]:
+    """Call ``reads`` until ``_MAX_LOAD_BYTES`` have been read, and filter out erased records. Runs in a worker thread."""
+    results: list[list[CachedRun] | CorruptLog] = []
+    size = 0
+    for read in reads:
+        try:
+            found = read()
+            if mask:
+                found = [RunRead(entry, mask.applied(Run(data).uid, entry.base_offset, data)) for entry, data in found]
+            results.append(coalesce(found, corrections))
+        except CorruptLog as damage:
+            results.append(damage)
+            continue
+        size += sum([len(data) for _, data in found])
+        if size >= _MAX_LOAD_BYTES:
+            break
+    return results
 
 
 def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tuple[int, int | None]]) -> RunEntry | None:
@@ -277,6 +365,12 @@ def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tu
         if entry is None or end_ms is None or entry.log_time_ms < end_ms:
             return entry
     return None
+
+
+def _damaged(partition: Partition, offset: int, damage: CorruptLog) -> AyderError:
+    """Log the damage and return the error for the client."""
+    logger.error("cannot read a record from the log", extra={"partition": partition.uid, "offset": offset, "reason": str(damage)})
+    return _lost(offset)
 
 
 def _lost(offset: int) -> AyderError:

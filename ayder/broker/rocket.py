@@ -266,7 +266,7 @@ class RocketPartition(Partition):
     # -- read -----------------------------------------------------------------------------------------------------
     def find(self, offset: int) -> _Chunk | None:
         """Return the chunk that contains ``offset``, or ``None`` if that offset is not retained."""
-        if not self.log_start_offset <= offset < self.next_offset:
+        if not (self.live and self.log_start_offset <= offset < self.next_offset):
             return None
         if self._open and offset >= self._open_base:
             return self._view_open()

@@ -1,27 +1,38 @@
 """Reads all partitions of a topic together, sharing each page fairly among them.
 
-Partitions that have records are served round-robin. Each gets an equal share of the remaining page, and any unused share goes
-to the others in the next round, until the page is full or nothing is left to read. The next page starts with the partition
-that was next in line. However small the pages are, a busy partition is therefore never served twice before each of the others
-is served once.
+Partitions that have records are served round-robin. A page is divided equally among the next ``SHARES`` of them, and any unused
+share goes to the following ones, until the page is full or nothing is left to read. The next page starts with the partition
+that was next in line. However small the pages are, a busy partition is therefore not served twice before each of the others is
+served once.
 
-Invariants: a position never skips an unread record, except records removed by retention, which are reported. A page contains
-at least one record if any is available.
+There is one exception. If more than ``SHARES`` partitions are waiting, a partition keeps its turn until the end of a stored
+batch that is too large to stay cached until its next turn. The batch would otherwise be read from disk again for every page.
+
+Invariants: a page reflects the topic at the moment it is returned. A position never skips an unread record, except records
+removed by retention, which are reported. A page contains at least one record if any is available.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
-from typing import NamedTuple
+from itertools import compress
+from operator import lt
+from typing import Final, NamedTuple
 
 import attrs
 
-from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.record_reader import Fetcher, HeldRuns, Page, Read, average_size
 from ayder.broker.state.partition import Partition
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
-__all__ = ["Skipped", "TopicPage", "TopicRead", "end_of", "start_of", "wait_for_records"]
+__all__ = ["SHARES", "Skipped", "TopicPage", "TopicRead", "end_of", "start_of", "wait_for_records"]
+
+SHARES: Final = 8
+"""Maximum number of parts into which a page is divided. Each part has a fixed cost, however few records it holds."""
+_MAX_LOADS: Final = 4
+"""Number of disk reads after which a page is returned even if it is not full."""
 
 
 class Skipped(NamedTuple):
@@ -70,78 +81,114 @@ async def wait_for_records(fetcher: Fetcher, partitions: Sequence[Partition], po
     await fetcher.wait_while(lambda: not position.is_before(end_of(partitions)), first, whole_topic(first.uid), deadline)
 
 
-class _Read(NamedTuple):
-    """A read of one partition; the arguments of ``Fetcher.fetch``."""
-
-    partition: Partition
-    offset: int
-    limit: int
-    max_bytes: int
-
-
 class _PageBuilder:
-    """Builds one ``TopicPage`` from reads of individual partitions."""
+    """Builds one ``TopicPage`` from the records in memory, or finds out which records must be loaded first.
 
-    def __init__(self, asked: TopicRead) -> None:
+    A builder is valid only until the next ``await``.
+    """
+
+    def __init__(self, asked: TopicRead, fetcher: Fetcher, held: HeldRuns | None = None) -> None:
+        self._fetcher = fetcher
+        self._held = held
         self._partitions = asked.partitions
-        self._offsets = asked.position.within(len(asked.partitions))
+        self._offsets = offsets = asked.position.within(len(asked.partitions))
         self._ends = asked.ends
         self._records_left = asked.limit
         self._bytes_left = asked.max_bytes
         self._parts: dict[int, Page] = {}
         self._skipped: list[Skipped] = []
-        for number, partition in enumerate(asked.partitions):
-            self._pass_over(number, partition.log_start_offset)
-        count = len(asked.partitions)
-        turns = ((asked.position.turn + place) % count for place in range(count))
-        self._turns = deque(number for number in turns if self._has_more(number))
+        self._keeps_turn: int | None = None
+        """The first partition whose part ends inside an oversized run."""
+        starts, numbers = [partition.log_start_offset for partition in asked.partitions], range(len(asked.partitions))
+        for number in compress(numbers, map(lt, offsets, starts)) if any(starts) else ():
+            self._skipped.append(Skipped(number, offsets[number], starts[number]))
+            offsets[number] = starts[number]
+        waiting = list(compress(numbers, map(lt, offsets, asked.ends)))
+        self._is_wide = len(waiting) > SHARES
+        self._turns = deque(waiting)
+        self._turns.rotate(-bisect_left(waiting, asked.position.turn % len(numbers)))
+        self._sharing = 0
+        """Number of partitions that have yet to get their share in the current round."""
 
-    def _has_more(self, number: int) -> bool:
-        return number < len(self._ends) and self._offsets[number] < self._ends[number]
-
-    def _pass_over(self, number: int, log_start_offset: int) -> None:
-        if self._offsets[number] < log_start_offset:
-            self._skipped.append(Skipped(number, self._offsets[number], log_start_offset))
-            self._offsets[number] = log_start_offset
-
-    def reads(self) -> Iterator[_Read]:
-        """Yield the reads to perform. Each result must be passed to ``take`` before the next read is requested."""
+    def _reads(self) -> Iterator[Read]:
+        """Yield the share of the partition whose turn it is, until the page is full."""
         while self._turns and self._records_left > 0 and self._bytes_left > 0:
-            for sharing in range(len(self._turns), 0, -1):
-                number = self._turns[0]
-                share = max(1, self._records_left // sharing)
-                limit = min(share, self._ends[number] - self._offsets[number])
-                yield _Read(self._partitions[number], self._offsets[number], limit, max(1, self._bytes_left // sharing))
-                if self._records_left <= 0 or self._bytes_left <= 0:
-                    break
+            sharing = self._sharing = self._sharing or min(len(self._turns), SHARES)
+            number = self._turns[0]
+            partition, offset = self._partitions[number], self._offsets[number]
+            limit = min(max(1, self._records_left // sharing), self._ends[number] - offset)
+            if self._is_wide:
+                cached = self._fetcher.run_in_memory(partition, offset)
+                if cached is not None and self._fetcher.is_oversized(partition, cached):
+                    limit = min(limit, cached.end_offset - offset)  # the partition's turn ends with this run
+            yield Read(partition, offset, limit, max(1, self._bytes_left // sharing))
 
-    def take(self, part: Page) -> None:
-        """Add the result of the last read."""
+    def fill(self, *, may_be_short: bool = False) -> bool:
+        """Add records until one must be loaded, and return whether the page is complete.
+
+        If ``may_be_short`` is set, any page with a record counts as complete.
+        """
+        for read in self._reads():
+            part, missing = self._fetcher.available(*read, self._held)
+            if missing is not None and not (may_be_short and part.slices):
+                return may_be_short and bool(self._parts)
+            self._take(part)
+        return True
+
+    def missing(self, held: HeldRuns) -> list[Read]:
+        """Return the reads that should complete the page after ``fill`` has failed, and hold the runs found so far."""
+        reads: dict[int, Read] = {}
+        for read in self._reads():
+            uid = read.partition.uid
+            if (earlier := reads.get(uid)) is not None:
+                reads[uid] = earlier._replace(limit=earlier.limit + read.limit, max_bytes=earlier.max_bytes + read.max_bytes)
+            else:
+                part, missing = self._fetcher.available(*read, held)
+                if missing is None:
+                    self._take(part)
+                    continue
+                held.add(uid, [piece.cached for piece in part.slices])
+                reads[uid] = missing
+            size = average_size(read.partition)
+            count = min(read.limit, max(1, read.max_bytes // size))
+            self._advance(count, count * size)
+        for part in self._parts.values():
+            held.add(part.uid, [piece.cached for piece in part.slices])
+        return list(reads.values())
+
+    def _take(self, part: Page) -> None:
         number = partition_of(part.uid)
-        known = self._parts.get(number)
         weight = sum([piece.weight for piece in part.slices])
-        is_too_large = bool(self._parts) and weight > self._bytes_left  # a single record that exceeds the remaining bytes
-        # the latter means that retention removed records between two reads
-        if is_too_large or (known is not None and known.next_offset != part.start_offset):
+        if self._parts and weight > self._bytes_left:  # a single record that exceeds the remaining bytes
             self._bytes_left = 0  # end this page; the next one starts with this partition
             return
-        self._pass_over(number, part.start_offset)
-        self._bytes_left -= weight
-        self._records_left -= part.count
-        self._offsets[number] = part.next_offset
-        if known is not None:
+        known = self._parts.setdefault(number, part)
+        if known is not part:
             known.slices += part.slices
             known.next_offset = part.next_offset
-        elif part.slices:
-            self._parts[number] = part
-        self._turns.popleft()
-        if self._has_more(number):
+        self._advance(part.count, weight)
+        if self._is_wide and self._keeps_turn is None:
+            last = part.slices[-1].cached
+            is_inside = part.next_offset < min(last.end_offset, self._ends[number])
+            if is_inside and self._fetcher.is_oversized(self._partitions[number], last):
+                self._keeps_turn = number
+
+    def _advance(self, count: int, weight: int) -> None:
+        """Count records of the partition whose turn it is, and pass the turn on."""
+        number = self._turns.popleft()
+        self._sharing -= 1
+        self._records_left -= count
+        self._bytes_left -= weight
+        self._offsets[number] += count
+        if self._offsets[number] < self._ends[number]:
             self._turns.append(number)
 
     def page(self) -> TopicPage:
-        """Return the page, once ``reads`` is exhausted."""
+        """Return the page, once ``fill`` has succeeded."""
         parts = sorted(self._parts.values(), key=_time_of)
-        turn = self._turns[0] if self._turns else 0  # so that all readers that have caught up have equal positions
+        turn = 0  # so that all readers that have caught up have equal positions
+        if self._turns:
+            turn = self._turns[0] if self._keeps_turn is None else self._keeps_turn
         return TopicPage(parts, self._skipped, TopicPosition(tuple(self._offsets), turn), bool(self._turns))
 
 
@@ -162,17 +209,14 @@ class TopicRead:
 
     def from_memory(self, fetcher: Fetcher) -> TopicPage | None:
         """Return a page if all of it is in memory, otherwise ``None``."""
-        builder = _PageBuilder(self)
-        for read in builder.reads():
-            part = fetcher.from_memory(*read)
-            if part is None:
-                return None
-            builder.take(part)
-        return builder.page()
+        builder = _PageBuilder(self, fetcher)
+        return builder.page() if builder.fill() else None
 
     async def fetch(self, fetcher: Fetcher) -> TopicPage:
         """Return a page from memory or from disk. Raises like ``Fetcher.fetch``."""
-        builder = _PageBuilder(self)
-        for read in builder.reads():
-            builder.take(await fetcher.fetch(*read))
-        return builder.page()
+        held = HeldRuns()
+        while True:
+            builder = _PageBuilder(self, fetcher, held)
+            if builder.fill(may_be_short=held.loads >= _MAX_LOADS):
+                return builder.page()
+            await fetcher.load(builder.missing(held), held)

@@ -39,7 +39,7 @@ from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.model.errors import AyderError
+from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.runs import HEADERS
 
@@ -147,7 +147,7 @@ class Dispatcher:
         """Select a worker's next records and propose their leases. The batch is empty if none are available in memory.
 
         ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
-        in the same log entry. Raises ``AyderError`` (queue_full).
+        in the same log entry. Raises ``AyderError`` (queue_full, topic_not_found).
         """
         is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # see ``prefetchable``
         batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
@@ -184,6 +184,9 @@ class Dispatcher:
         if self.closed or (self._stale and self._pending_leases):
             batch.stopped_early(Incomplete.COMMIT)
             return False
+        if self._broker.state.queues.by_id.get(self.queue.queue_id) is not self.queue:
+            # A deleted queue no longer follows the topic's log start and partition count.
+            raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted", topic=self.topic.name)
         in_order = self.queue.settings.order == BY_PARTITION
         if not in_order:
             self._ownership = None

@@ -51,7 +51,7 @@ class PageSource:
         loaded = self.loaded
         if loaded is not None and loaded.uid == partition.uid:
             self.loaded = None
-            if loaded.start_offset == offset:
+            if loaded.start_offset == offset and loaded.slices:  # it is empty if retention overtook the read
                 return loaded.first(limit, max_bytes)
         run = self._run
         if run is not None and self._run_uid == partition.uid and run.base_offset <= offset <= run.end_offset - limit:

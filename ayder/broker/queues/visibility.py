@@ -69,6 +69,8 @@ async def _scan(
         offset = max(end - _PAGE_RECORDS, offsets.start)
         while budget > 0 and partition.log_start_offset <= offset < end:
             page = await fetcher.fetch(partition, offset, end - offset, _PAGE_BYTES)
+            if page.start_offset > offset:
+                break  # retention has overtaken the scan, and the page may overlap the previous one
             if has_headers(page):
                 for until_ms, only_for in deliveries(page, broker.state.timestamps.correction_ms):
                     if only_for not in ("", group):

@@ -157,18 +157,22 @@ class FanOut:
 
         Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
-        key, cache = (hub.uid, hub.epoch, start, limit_bytes, b64), self._cache
+        key = (hub.uid, hub.epoch, start, limit_bytes, b64)
         while (found := self._cache.get(key)) is None and key in self._reading:
             await self._reading[key].wait()
         if found is not None:
             return found
         self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same batch
         try:
-            batch = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
+            while True:
+                cache = self._cache
+                batch = await _encode(hub.from_memory(start, limit_bytes) or await hub.fetch(start, limit_bytes), b64=b64)
+                if cache is self._cache:  # otherwise some of these records may have been erased meanwhile
+                    break
         finally:
             self._reading.pop(key).set()
         if batch.count:
-            cache.add(key, batch)  # if records were erased in the meantime, this cache has been discarded
+            cache.add(key, batch)
         return batch
 
 

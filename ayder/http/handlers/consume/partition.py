@@ -287,11 +287,20 @@ def _start_in_memory(reader: _Reader) -> int | None:
         return options.offset
     if not options.start:
         return partition.log_start_offset if reader.committed is None else reader.committed + 1
-    if options.start == "earliest":
+    return _position_in_memory(partition, options.start)
+
+
+async def _start(reader: _Reader) -> int:
+    start = _start_in_memory(reader)
+    return await position_of(reader.context, reader.partition, reader.options.start) if start is None else start
+
+
+def _position_in_memory(partition: Partition, start: str) -> int | None:
+    if start == "earliest":
         return partition.log_start_offset
-    if options.start == "latest":
+    if start == "latest":
         return partition.next_offset
-    kind, _, value = options.start.partition(":")
+    kind, _, value = start.partition(":")
     if kind == "tail" and re.fullmatch(r"[0-9]{1,18}", value):
         return max(partition.log_start_offset, partition.next_offset - int(value))
     if kind == "time":
@@ -299,21 +308,15 @@ def _start_in_memory(reader: _Reader) -> int | None:
     raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
 
 
-async def _start(reader: _Reader) -> int:
-    start = _start_in_memory(reader)
-    if start is None:
-        time_ms = _parse_time(reader.options.start.partition(":")[2])
-        start = await reader.context.fetcher.offset_at_time(reader.partition, time_ms)
-    return start
-
-
 async def position_of(context: Context, partition: Partition, start: str) -> int:
-    """Return the offset that ``from=start`` refers to. Raise ``AyderError`` (invalid_request) if ``start`` is invalid."""
-    if not start:
-        raise invalid("from", "must be earliest, latest, tail:N or time:RFC3339")
-    topic = context.broker.state.catalogue.by_id[partition.uid >> 16]
-    options = ReadOptions(None, start, 1, 1, 0, b64=False, local=False, epoch="")
-    return await _start(_Reader(context, topic, partition, options, None, b"", skips=True))
+    """Return the offset that ``from=start`` refers to.
+
+    Raise ``AyderError``: invalid_request if ``start`` is invalid, or as ``Fetcher.load`` does.
+    """
+    found = _position_in_memory(partition, start)
+    if found is None:
+        found = await context.fetcher.offset_at_time(partition, _parse_time(start.partition(":")[2]))
+    return found
 
 
 def _parse_time(text: str) -> int:

@@ -19,6 +19,7 @@ from ayder.http.fan_out.feeds import Feed, FeedChunk, event, event_stream
 from ayder.http.fan_out.records import Hub, S
 from ayder.http.messages import Request, Response
 from ayder.http.parsing.params import invalid
+from ayder.model.errors import AyderError
 from ayder.model.records import topic_of
 
 __all__ = ["resume_offset", "tail_response"]
@@ -82,7 +83,13 @@ class _Records(Feed[S], Generic[S]):
             return FeedChunk(b"id: %b\n" % skip.event_id + event("skipped", skip.details), skip.reached)
         if not hub.has_more(position):
             return None
-        piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
+        try:
+            piece = await self._fan_out.batch(hub, position, self._limit_bytes, b64=self._b64)
+        except AyderError:
+            if not hub.end_reason:
+                raise
+            await trio.lowlevel.checkpoint()
+            return FeedChunk(b"", position)  # the stream ends with the reason, such as topic_deleted
         if not piece.count:
             await trio.lowlevel.checkpoint()  # the next ``skip`` reports the records that retention has just deleted
         return FeedChunk(piece.data, piece.reached, piece.count)

@@ -243,7 +243,7 @@ async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) ->
     ]
     owners = {}
     if queue.settings.order == BY_PARTITION:
-        owners = {"workers": [queue.in_flight[partition.uid].owner or None for partition in topic.partitions]}
+        owners = {"workers": [records.owner or None for _, records in sorted(queue.in_flight.items())]}
     body = {"ok": True, **summary, **owners}
     return json_response({**body, **context.webhooks.queue_status(topic.name, queue.group), "records": records})
 
