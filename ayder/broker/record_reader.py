@@ -129,9 +129,11 @@ class HeldRuns:
 
     def add(self, uid: int, runs: list[CachedRun]) -> None:
         """Hold runs of a partition. They may overlap those that are already held."""
-        known = self._runs.setdefault(uid, [])
-        known += runs
-        known.sort(key=attrgetter("base_offset", "count"))
+        kept: list[CachedRun] = []
+        for cached in sorted([*self._runs.get(uid, ()), *runs], key=_base_offset):
+            if not kept or cached.end_offset > kept[-1].end_offset:
+                kept.append(cached)
+        self._runs[uid] = kept
 
     def find(self, uid: int, offset: int) -> CachedRun | None:
         """Return the held run that contains ``offset``, if any."""

@@ -70,6 +70,12 @@ class Cursor:
     next_offset: int
     end_offset: int
     budget: Budget
+    stops_at_gap: bool = False
+    """Whether reading ends where retention has deleted unread records. Otherwise it continues after them."""
+    deleted: range = range(0)
+    """The offsets of the last gap that was passed over."""
+    deleted_count: int = 0
+    """Number of records in all gaps."""
     chunk: Chunk | None = None
     chunk_index: int = 0
     """Index in the chunk of the next record."""
@@ -114,6 +120,11 @@ class Merge:
             if wanted <= 0:
                 continue
             chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
+            if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
+                if cursor.stops_at_gap:
+                    cursor.end_offset = cursor.next_offset
+                    continue
+                cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
             if chunk.values:
                 cursor.chunk, cursor.chunk_index, cursor.next_offset = chunk, 0, chunk.first_offset
                 cursor.batch_records = max(1, _BATCH_BYTES * len(chunk.values) // (sum(map(len, chunk.values)) + 1))

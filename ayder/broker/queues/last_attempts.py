@@ -14,7 +14,6 @@ import trio
 from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.queues.dead_letters import (
-    LeasedRecord,
     build_dead_letters,
     can_dead_letter,
     dead_letter_topic,
@@ -122,12 +121,15 @@ async def nack(
     found, redeliver, moved = NackResult(), list[Range](), list[Range]()
     for one, was_last in list(split_by_last_attempt(broker, dispatcher.queue, ranges)):
         partition, first, count, lease = one
-        moved_count = await _dead_letter_range(broker, fetcher, dispatcher, one, reason or _NO_REASON) if was_last else 0
-        found.dead += moved_count
-        if moved_count:
-            moved.append((partition, first, moved_count, lease))
-        if moved_count < count:
-            redeliver.append((partition, first + moved_count, count - moved_count, lease))
+        at = first
+        for done in await _dead_letter_range(broker, fetcher, dispatcher, one, reason or _NO_REASON) if was_last else ():
+            if at < done.start:  # retention deleted these records, so their receipts are reported as rejected
+                redeliver.append((partition, at, done.start - at, lease))
+            moved.append((partition, done.start, len(done), lease))
+            found.dead += len(done)
+            at = done.stop
+        if at < first + count:
+            redeliver.append((partition, at, first + count - at, lease))
     redeliver += _ending_later_leases(dispatcher.queue, moved)
     if redeliver:
         ops = [
@@ -149,35 +151,37 @@ def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
 
 async def _dead_letter_range(
     broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0
-) -> int:
-    """Dead-letter a range in batches, and return how many records were moved. Stops early if the lease is lost.
+) -> list[range]:
+    """Dead-letter a range in batches, and return the offsets that were moved. Stops early if the lease is lost.
 
-    Erased records are acknowledged instead. ``uncounted`` is the number of recorded attempts that no worker made.
+    Erased records are acknowledged instead, and those that retention has deleted are passed over. ``uncounted`` is the number
+    of recorded attempts that no worker made.
     """
-    partition, first, count, lease = held
-    uid = dispatcher.topic.partitions[partition].uid
-    at = first
-    while at < first + count:
-        limit = min(_BATCH_RECORDS, first + count - at)
-        page = await fetcher.fetch(dispatcher.topic.partitions[partition], at, limit, _BATCH_BYTES)
-        attempts = dispatcher.queue.in_flight[uid].attempts_of(at, page.count)
-        if page.start_offset != at or len(attempts) != page.count:
+    number, at, count, lease = held
+    partition, end, done = dispatcher.topic.partitions[number], at + count, list[range]()
+    while at < end:
+        page = await fetcher.fetch(partition, at, min(_BATCH_RECORDS, end - at), _BATCH_BYTES)
+        if page.start_offset > at:
+            at = page.start_offset
+            continue
+        erasures = broker.state.erasures.known
+        attempts = dispatcher.queue.in_flight[partition.uid].attempts_of(at, page.count)
+        if len(attempts) != page.count:
             break
         same, is_erased = erased_prefix(page)
         if is_erased:
-            if any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, partition, at, same, lease, 0)])):
-                break
-            at += same
-            continue
-        page, attempts = slice_page(page, at, same), attempts[:same]
-        found: list[tuple[LeasedRecord, int]] = [
-            (letter, tried - uncounted) for letter, tried in zip(leased_records(page, lease), attempts, strict=True)
-        ]
-        moved = await move_to_dead_letter(broker, dispatcher.queue, dispatcher.topic, found, reason)
+            is_refused = any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, number, at, same, lease, 0)]))
+            moved = 0 if is_refused else same
+        else:
+            letters = leased_records(slice_page(page, at, same), lease)
+            found = [(letter, tried - uncounted) for letter, tried in zip(letters, attempts[:same], strict=True)]
+            moved = await move_to_dead_letter(broker, dispatcher.queue, dispatcher.topic, found, reason)
+        if moved:
+            done.append(range(at, at + moved))
         at += moved
-        if moved < page.count:
-            break
-    return at - first
+        if moved < same and partition.log_start_offset <= at and broker.state.erasures.known is erasures:
+            break  # neither retention nor an erasure explains the failure, so reading the records again would not help
+    return done
 
 
 @attrs.define(slots=True)

@@ -119,7 +119,7 @@ _BOUNDS: Final = {
 _BOUNDS_EXTRAS: Final = {
     "as_of_index": integer("With `consistency=local`"), "explain": described("With `explain`", {"type": "object"}),
     "warnings": described("Human-readable notes about data that was skipped or may have been misinterpreted", array(text())),
-    "deleted": integer("Number of records that were deleted before a query of a whole topic had read them", minimum=1),
+    "deleted": integer("Number of records that were deleted before the query or join had read them", minimum=1),
     "incomplete": text("Which limit cut an aggregate or a one-line query short, and how to get the complete result"),
 }  # fmt: skip
 _STREAM_ROW: Final = fields({"key": text(), "value": {"type": "object"}})

@@ -99,7 +99,9 @@ async def read_round(
     for one in inputs:
         end = one.partition.next_offset
         reader = PartitionReader(fetcher, one.partition, end, with_keys=machine.takes_keys)
-        cursors.append(Cursor(one.source, one.number, reader, one.next_offset, max(end, one.next_offset), budget))
+        end = max(end, one.next_offset)
+        # If retention overtakes this round, the cursor stops, and the next round finds that records were lost.
+        cursors.append(Cursor(one.source, one.number, reader, one.next_offset, end, budget, stops_at_gap=True))
     machine.stopped_by = None
     machine.watermark.track((one.source, one.number) for one in inputs)
     await execute(machine, Merge(cursors), node_scheduler(), trio.current_time() + seconds, machine.codecs)

@@ -200,8 +200,9 @@ class _ResolvedSource:
             found |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
         else:
             found |= {"partitions": self.source.partitions, "next_offsets": _by_name(offsets)}
-        if self.skipped:
-            found["skipped_to"] = _by_name(self.skipped) if self.source.partition is None else next(iter(self.skipped.values()))
+        skipped = self.skipped | {one.partition: one.deleted.stop for one in self.cursors if one.deleted and self.source.group}
+        if skipped:
+            found["skipped_to"] = _by_name(skipped) if self.source.partition is None else next(iter(skipped.values()))
         return found
 
     def next_offsets(self, offsets: Mapping[int, int]) -> int | dict[str, int]:
@@ -281,9 +282,7 @@ async def _run_query(
     warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more)]
     if has_more and (spec.is_grouped or text):
         tail["incomplete"] = incomplete_result(spec, run, opened.records)
-    elif is_whole_topic and not opened.has_more and run.scanned < opened.records:
-        deleted = tail["deleted"] = opened.records - run.scanned
-        warnings.append(f"source: retention deleted {deleted} records before the query had read them")
+    tail |= _deleted({"source": opened}, warnings)
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
@@ -331,6 +330,7 @@ async def _run_join(
     tail |= _bounds(more, run.stopped_by) | as_of
     if more and text:
         tail["incomplete"] = limit_reached("join", tail["stopped_by"])
+    tail |= _deleted({"left": sides[LEFT], "right": sides[RIGHT]}, warnings)
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
@@ -353,6 +353,13 @@ def _join_stats(spec: JoinRequest, run: JoinMachine) -> dict[str, Any]:
             f"outer_{name}": run.unmatched[side],
         }  # fmt: skip
     return {**stats, "rows": run.rows.count, "watermark_ms": run.join.watermark_ms, "dedupe_once": spec.once}
+
+
+def _deleted(sources: Mapping[str, _ResolvedSource], warnings: list[str]) -> dict[str, int]:
+    """Return the ``deleted`` field if retention overtook the scan, and add a warning for each source that lost records."""
+    counts = {name: sum(cursor.deleted_count for cursor in opened.cursors) for name, opened in sources.items()}
+    warnings += [f"{name}: retention deleted {n} records before the query had read them" for name, n in counts.items() if n]
+    return {"deleted": sum(counts.values())} if any(counts.values()) else {}
 
 
 def _bounds(more: bool, stopped_by: str | None) -> dict[str, Any]:
