@@ -30,7 +30,12 @@ from tests.system.cluster.local import Cluster
 from tests.system.cluster.scenarios import a_leader_without_followers_claims_nothing, a_stale_node_does_not_win
 from tests.system.cluster.test_stale_directory import a_stale_directory_does_not_vote
 
-pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak]
+pytestmark = [
+    pytest.mark.chaos,
+    pytest.mark.slow,
+    pytest.mark.soak,
+    pytest.mark.contained_failures,
+]  # a mutated node may fail anywhere
 needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
