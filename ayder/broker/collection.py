@@ -3,26 +3,32 @@
 This module decides which segments are worth collecting, and orders them so that the least free space is needed.
 ``log_cleaner.py`` decides when to collect. Everything here runs in worker threads.
 
-Each operation is crash-safe on its own. One that runs out of disk space leaves the old segment for the next round.
+Each operation is crash-safe on its own. One that runs out of disk space leaves the old segment for the next round. An
+unexpected exception is reported to the supervisor, and that segment is skipped until its retry is due.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cached_property
+from operator import itemgetter
+from types import MappingProxyType
 
 import attrs
 
 from ayder.model.errors import CorruptLog
 from ayder.model.records import partition_uid
 from ayder.storage.capabilities import frees_space
-from ayder.storage.interface import LogStore, SegmentInfo, StorageFull
+from ayder.storage.interface import CompactingLogStore, LogStore, SegmentInfo, StorageFull
+from ayder.supervision import Supervisor
 
-__all__ = ["LogStarts", "SegmentCollector", "by_uid", "neighbours_to_join"]
+__all__ = ["TASK", "LogStarts", "SegmentCollector", "by_uid", "neighbours_to_join"]
 
 logger = logging.getLogger("ayder.log_cleaner")
 
+TASK = "log_collection"
+"""The name of the supervised task under which failures are reported."""
 _JOIN_RATIO = 2
 
 
@@ -30,9 +36,22 @@ LogStarts = dict[int, tuple[int, ...]]
 """The log start offsets of each topic's partitions, by topic id."""
 
 
-def by_uid(starts: LogStarts) -> dict[int, int]:
-    """Return the log start offset of each partition, by uid."""
-    return {partition_uid(topic_id, number): start for topic_id, topic in starts.items() for number, start in enumerate(topic)}
+def by_uid(starts: LogStarts) -> Mapping[int, int]:
+    """Return the log start offset of each partition, by uid. The result is read-only, so a store may cache its conclusions."""
+    return MappingProxyType(
+        {partition_uid(topic_id, number): start for topic_id, topic in starts.items() for number, start in enumerate(topic)}
+    )
+
+
+def _subject(segment_id: int) -> str:
+    return f"segment {segment_id}"
+
+
+def _log_damage(info: SegmentInfo, damage: CorruptLog) -> None:
+    logger.error(
+        "cannot garbage-collect a damaged segment; leaving it unchanged",
+        extra={"segment": info.segment_id, "damage": str(damage)},
+    )
 
 
 @attrs.frozen(slots=False)
@@ -46,39 +65,48 @@ class SegmentCollector:
     """A segment is rewritten when less than this fraction of it would remain."""
     max_bytes: int
     """Maximum size of a merged segment."""
+    supervisor: Supervisor = attrs.field(factory=Supervisor)
 
     @cached_property
     def log_starts(self) -> Mapping[int, int]:
         """The log start offset of each partition, by uid."""
         return by_uid(self.starts)
 
-    def _weigh(self, info: SegmentInfo) -> tuple[int, int]:
-        """Estimate, in bytes, a segment's size after garbage collection and the size of the deleted records in it.
+    @cached_property
+    def _compacting(self) -> CompactingLogStore | None:
+        return self.store if frees_space(self.store) else None
 
-        A segment that is damaged, or was deleted or changed concurrently, is reported as fully retained so that it is left
-        alone.
-        """
-        store, segment_id = self.store, info.segment_id
+    def _remaining_bytes(self, info: SegmentInfo) -> int:
+        """Estimate a segment's size after garbage collection. One that cannot be examined counts as fully retained."""
+        estimate = self.store.live_bytes if self._compacting is None else self._compacting.compacted_bytes
+        return self._measure(estimate, info, default=info.size_bytes)
+
+    def _dead_bytes(self, info: SegmentInfo) -> int:
+        return 0 if self._compacting is None else self._measure(self._compacting.dead_bytes, info, default=0)
+
+    def _measure(self, measure: Callable[[int, Mapping[int, int]], int], info: SegmentInfo, *, default: int) -> int:
+        """Return a measure of a segment, or ``default`` if the segment is damaged, gone, or waiting for a retry."""
+        subject = _subject(info.segment_id)
+        if not self.supervisor.is_due(TASK, subject):
+            return default
         try:
-            if frees_space(store):
-                return store.compacted_bytes(segment_id, self.log_starts), store.dead_bytes(segment_id, self.log_starts)
-            return store.live_bytes(segment_id, self.log_starts), 0
+            return measure(info.segment_id, self.log_starts)
         except CorruptLog as damage:
-            logger.error(
-                "cannot garbage-collect a damaged segment; leaving it unchanged",
-                extra={"segment": segment_id, "damage": str(damage)},
-            )
-        except LookupError:
-            pass
-        return info.size_bytes, 0
+            _log_damage(info, damage)
+        except Exception as error:
+            is_gone = isinstance(error, LookupError) and info not in self.store.segments()
+            if not is_gone:
+                self.supervisor.report(TASK, subject, error)
+        return default
 
-    def _is_worth_it(self, info: SegmentInfo, remaining: int) -> bool:
-        return remaining == 0 or remaining < self.live_ratio * info.size_bytes
+    def _collectable(self, infos: Sequence[SegmentInfo]) -> list[tuple[SegmentInfo, int]]:
+        """Return the segments worth garbage-collecting, each with its size afterwards."""
+        weighed = ((info, self._remaining_bytes(info)) for info in infos)
+        return [(info, size) for info, size in weighed if size == 0 or size < self.live_ratio * info.size_bytes]
 
     def worth_collecting(self, infos: Sequence[SegmentInfo]) -> list[SegmentInfo]:
         """Return the segments worth garbage-collecting, emptiest first, so that each frees space for the next."""
-        found = sorted(((self._weigh(info)[0], info) for info in infos), key=lambda one: one[0])
-        return [info for remaining, info in found if self._is_worth_it(info, remaining)]
+        return [info for info, _ in sorted(self._collectable(infos), key=itemgetter(1))]
 
     def waste_bytes(self, infos: Sequence[SegmentInfo], export_bytes: int | None = None) -> int:
         """Return how many bytes of deleted records garbage collection could eventually free in these segments.
@@ -86,10 +114,11 @@ class SegmentCollector:
         Segments count even if they are not yet sealed or covered by two checkpoints. If ``export_bytes`` is given, other
         commands count too, minus that many bytes for the KV export file that would replace them.
         """
-        weighed = [(info, *self._weigh(info)) for info in infos]
-        found = [(info.size_bytes - remaining, dead) for info, remaining, dead in weighed if self._is_worth_it(info, remaining)]
-        records = sum(dead for _, dead in found)
-        return records if export_bytes is None else max(records, sum(freed for freed, _ in found) - export_bytes)
+        collectable = self._collectable(infos)
+        records = sum(self._dead_bytes(info) for info, _ in collectable)
+        if export_bytes is None:
+            return records
+        return max(records, sum(info.size_bytes - remaining for info, remaining in collectable) - export_bytes)
 
     def collect(self, info: SegmentInfo) -> int:
         """Delete or rewrite a segment and return the number of bytes freed."""
@@ -103,19 +132,18 @@ class SegmentCollector:
                 extra={"segment": info.segment_id, "reason": str(full)},
             )
         except CorruptLog as damage:  # the old file is kept, and reads from it fail
-            logger.error(
-                "cannot garbage-collect a damaged segment; leaving it unchanged",
-                extra={"segment": info.segment_id, "damage": str(damage)},
-            )
+            _log_damage(info, damage)
+        except Exception as error:
+            self.supervisor.report(TASK, _subject(info.segment_id), error)
         return 0
 
     def join(self, segment_ids: Sequence[int]) -> int:
         """Merge adjacent segments into one and return the number of bytes freed."""
-        store = self.store
-        if not frees_space(store):
+        subject = _subject(segment_ids[0])
+        if self._compacting is None or not self.supervisor.is_due(TASK, subject):
             return 0
         try:
-            return store.join_segments(segment_ids, self.log_starts)
+            return self._compacting.join_segments(segment_ids, self.log_starts)
         except StorageFull as full:
             logger.warning(
                 "not enough disk space to merge segments; will retry", extra={"segments": list(segment_ids), "reason": str(full)}
@@ -125,6 +153,8 @@ class SegmentCollector:
                 "cannot merge damaged segments; leaving them unchanged",
                 extra={"segments": list(segment_ids), "damage": str(damage)},
             )
+        except Exception as error:
+            self.supervisor.report(TASK, subject, error)
         return 0
 
 

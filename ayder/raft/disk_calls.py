@@ -131,5 +131,5 @@ def placement(log: DriverLog, index: LogIndex) -> Placement:
     try:
         return log.placement(index)
     except LookupError:
-        holder = next(info for info in log.segments() if info.first_index <= index <= info.last_index)
+        holder = next(info for info in reversed(log.segments()) if info.first_index <= index <= info.last_index)
         return Placement(holder.segment_id, 0)

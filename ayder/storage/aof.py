@@ -34,6 +34,7 @@ from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, encode_hard_state, encode_header
 from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.lookup import View, Views, read_from
+from ayder.storage.segments.retained import Retained, RetainedCounts, count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SegmentHeader, SegmentWriter, UnsealedSegment
 from ayder.storage.segments.verification import scrub_segment
@@ -104,6 +105,7 @@ class AofLogStore:
         self._on_corruption: Callable[[], None] | None = None
         """The corruption callback registered with ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
+        self._retained_counts = RetainedCounts()
         self._segment_changes = SegmentChanges(
             reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve=reserve
         )
@@ -294,7 +296,7 @@ class AofLogStore:
 
     def segments(self) -> list[SegmentInfo]:
         view = self._views.current
-        return [*(segment.info() for segment in view.sealed), *(segment.info() for segment in view.unsealed)]
+        return [*view.sealed_infos, *(segment.info() for segment in view.unsealed)]
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
         for segment in reversed(self._views.current.unsealed):
@@ -515,17 +517,25 @@ class AofLogStore:
         return self._look(lambda view: lookup.find_bytes(view, uid, bytes_before))
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
+        """Count from the segment's index, never from the cache, because a result of 0 has the segment deleted."""
         return self._look(
-            lambda view: 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)
+            lambda view: 0 if segment_id in view.copied else count_retained(view.sealed_segment(segment_id), log_starts).run_bytes
         )
 
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        return self._look(lambda view: compaction.dead_bytes(view.segment(segment_id), log_starts))
+        return self._look(lambda view: compaction.dead_bytes(*self._retained(view, segment_id, log_starts)))
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        return self._look(
-            lambda view: 0 if segment_id in view.copied else compaction.compacted_bytes(view.segment(segment_id), log_starts)
-        )
+        def estimate(view: View) -> int:
+            return compaction.compacted_bytes(*self._retained(view, segment_id, log_starts), len(log_starts))
+
+        return self._look(lambda view: 0 if segment_id in view.copied else estimate(view))
+
+    def _retained(self, view: View, segment_id: int, log_starts: Mapping[int, int]) -> tuple[lookup.Segment, Retained]:
+        segment = view.segment(segment_id)
+        if isinstance(segment, SealedSegment):
+            return segment, self._retained_counts.of(view, segment, log_starts)
+        return segment, Retained(*segment.live_runs(log_starts))
 
     def _look(self, look: Callable[[View], _Result]) -> _Result:
         self._poison.check()

@@ -28,6 +28,7 @@ from ayder.storage.reserve import Reserve
 from ayder.storage.segments import compaction, sealing
 from ayder.storage.segments.footer import Trailer
 from ayder.storage.segments.lookup import View, Views
+from ayder.storage.segments.retained import count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed, verify_unsealed
 
@@ -139,7 +140,7 @@ class SegmentChanges:
             path = f"{self._directory}/{first.name}"
             files = self._reserve.without if others else self._reserve.for_copies  # merging is not urgent
             # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
-            needed = sum(compaction.compacted_bytes(one, log_starts) for one in sources)
+            needed = sum(compaction.compacted_bytes(one, count_retained(one, log_starts), len(log_starts)) for one in sources)
             if needed > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
             preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0

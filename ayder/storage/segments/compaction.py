@@ -35,11 +35,12 @@ from ayder.model.runs import Run
 from ayder.storage.files import Files, write_exactly
 from ayder.storage.segments.footer import BLOCKS, COMPACTED, DIRECTORY, ELEMENT_BYTES, RUNS, TRAILER_BYTES, FooterWriter, Trailer
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
+from ayder.storage.segments.retained import Retained
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
-from ayder.storage.segments.segment import PAUSE_PARTITIONS, PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
+from ayder.storage.segments.segment import PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
 
-__all__ = ["compacted_bytes", "dead_bytes", "holds_erased", "live_bytes", "rewrite_into"]
+__all__ = ["compacted_bytes", "dead_bytes", "holds_erased", "rewrite_into"]
 
 _BLOCK_HEADER = struct.Struct("<B3xI")
 _COMMAND_HEADER = struct.Struct("<BBHI")
@@ -49,49 +50,20 @@ _PAUSE_BYTES = 256 << 10
 assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAND_HEADER_BYTES)
 
 
-def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
-    """Return the size in bytes of the segment's record runs (batches) that are still retained."""
-    return _live_runs(segment, log_starts)[1]
-
-
-def dead_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
+def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> int:
     """Return the size in bytes of the segment's record runs (batches) that are no longer retained."""
-    if isinstance(segment, SealedSegment):
-        return segment.forgotten_bytes + segment.run_bytes - live_bytes(segment, log_starts)
-    return segment.run_bytes - segment.live_runs(log_starts)[1]
+    unindexed_bytes = segment.forgotten_bytes if isinstance(segment, SealedSegment) else 0
+    return unindexed_bytes + segment.run_bytes - retained.run_bytes
 
 
-def compacted_bytes(segment: SealedSegment | UnsealedSegment, log_starts: Mapping[int, int]) -> int:
-    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write."""
-    if isinstance(segment, SealedSegment):
-        (runs, run_bytes), blocks = _live_runs(segment, log_starts), segment.trailer.parts[BLOCKS].count
-    else:
-        (runs, run_bytes), blocks = segment.live_runs(log_starts), segment.blocks
-    frames = min(runs, blocks) * (FRAME_HEADER_BYTES + BLOCK_HEADER_BYTES + ELEMENT_BYTES[BLOCKS])
-    indexes = runs * (COMMAND_HEADER_BYTES + ELEMENT_BYTES[RUNS]) + len(log_starts) * ELEMENT_BYTES[DIRECTORY]
-    return run_bytes + frames + indexes + SEGMENT_HEADER_BYTES + TRAILER_BYTES if runs else 0
-
-
-def _live_runs(segment: SealedSegment, log_starts: Mapping[int, int]) -> tuple[int, int]:
-    """Return the number and total size of the segment's record runs (batches) that are still retained.
-
-    This is called for every segment whenever a log start offset moves, and most segments are fully retained. For those, it
-    reads only the footer's list of partitions and one index page per partition; the total size of all runs is cached.
-    """
-    dead = dead_bytes = 0
-    for number, end in enumerate(segment.directory(), 1):
-        if number % PAUSE_PARTITIONS == 0:
-            time.sleep(PAUSE_S)
-        log_start = log_starts.get(end.uid, end.end_offset)
-        if not end.runs or next(segment.slices(RUNS, end.first_run, 1))[BASE_OFFSET] >= log_start:
-            continue
-        for words in segment.slices(RUNS, end.first_run, end.runs):
-            live = _first_live(words, 0, len(words) // _STEP, log_start)
-            dead += live
-            dead_bytes += sum(words[LENGTH : _STEP * live : _STEP])
-            if _STEP * live < len(words):
-                break
-    return segment.trailer.parts[RUNS].count - dead, segment.run_bytes - dead_bytes
+def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained, partitions: int) -> int:
+    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write on a node with ``partitions``."""
+    if not retained.runs:
+        return 0
+    blocks = segment.trailer.parts[BLOCKS].count if isinstance(segment, SealedSegment) else segment.blocks
+    frames = min(retained.runs, blocks) * (FRAME_HEADER_BYTES + BLOCK_HEADER_BYTES + ELEMENT_BYTES[BLOCKS])
+    indexes = retained.runs * (COMMAND_HEADER_BYTES + ELEMENT_BYTES[RUNS]) + partitions * ELEMENT_BYTES[DIRECTORY]
+    return retained.run_bytes + frames + indexes + SEGMENT_HEADER_BYTES + TRAILER_BYTES
 
 
 def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:

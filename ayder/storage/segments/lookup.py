@@ -13,6 +13,7 @@ from __future__ import annotations
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from operator import attrgetter
 from threading import Condition, Lock
 from typing import TypeVar
 
@@ -21,7 +22,7 @@ import attrs
 from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import Run
-from ayder.storage.interface import RunEntry, RunRead
+from ayder.storage.interface import RunEntry, RunRead, SegmentInfo
 from ayder.storage.segments.frame import decode_entry
 from ayder.storage.segments.run_index import BASE_OFFSET, RunTable, first_after, first_at_time, last_at_bytes
 from ayder.storage.segments.sealed import PagedRuns, SealedSegment, SegmentReader
@@ -74,6 +75,13 @@ class View:
             last = max(last, segment.trailer.last_index)
         return frozenset(found)
 
+    sealed_infos: tuple[SegmentInfo, ...] = attrs.field(init=False, repr=False, eq=False)
+    """The metadata of the sealed segments, which many periodic tasks list."""
+
+    @sealed_infos.default
+    def _list_sealed_infos(self) -> tuple[SegmentInfo, ...]:
+        return tuple([segment.info for segment in self.sealed])
+
     @property
     def complete_from(self) -> LogIndex:
         """The first index from which the log is complete, with no missing or compacted segments.
@@ -84,9 +92,9 @@ class View:
 
     def sealed_segment(self, segment_id: int) -> SealedSegment:
         """Return the sealed segment with this ID. Raises ``LookupError`` if it is missing or unsealed."""
-        for segment in self.sealed:
-            if segment.segment_id == segment_id:
-                return segment
+        at = bisect_left(self.sealed, segment_id, key=attrgetter("segment_id"))
+        if at < len(self.sealed) and self.sealed[at].segment_id == segment_id:
+            return self.sealed[at]
         raise LookupError(f"there is no sealed segment {segment_id}")
 
     def segment(self, segment_id: int) -> Segment:

@@ -12,7 +12,16 @@ from typing import Protocol
 
 from ayder.storage.interface import RunEntry
 
-__all__ = ["RUN_ENTRY_BYTES", "PackedRuns", "RunTable", "first_after", "first_at_time", "last_at_bytes", "pack_entry"]
+__all__ = [
+    "RUN_ENTRY_BYTES",
+    "PackedRuns",
+    "RunTable",
+    "first_after",
+    "first_at_time",
+    "first_retained",
+    "last_at_bytes",
+    "pack_entry",
+]
 
 _ENTRY = struct.Struct("<6q")
 _WORD = struct.Struct("<q")
@@ -67,6 +76,11 @@ def first_after(table: RunTable, offset: int) -> int:
     """Return the number of the record run that contains ``offset``, or else of the next run, or else ``table.count``."""
     word = table.word
     return bisect_right(range(table.count), offset, key=lambda i: word(i, BASE_OFFSET) + word(i, COUNT))
+
+
+def first_retained(table: RunTable, log_start: int) -> int:
+    """Like ``first_after``, but without a search in the common case that every run in the non-empty table is retained."""
+    return first_after(table, log_start) if log_start and table.word(0, BASE_OFFSET) < log_start else 0
 
 
 def first_at_time(table: RunTable, time_ms: int) -> int:

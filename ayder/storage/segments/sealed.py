@@ -90,7 +90,7 @@ def _partition_ends(words: memoryview) -> list[PartitionEnd]:
 class SealedSegment:
     """A sealed segment. Worker threads may use it concurrently."""
 
-    __slots__ = ("_reader", "_run_bytes", "forgotten_bytes", "generation", "name", "segment_id", "size_bytes", "trailer")
+    __slots__ = ("_reader", "_run_bytes", "forgotten_bytes", "generation", "info", "name", "segment_id", "size_bytes", "trailer")
 
     def __init__(self, reader: SegmentReader, name: str, trailer: Trailer, size_bytes: int, forgotten_bytes: int = 0) -> None:
         self._reader = reader
@@ -103,10 +103,10 @@ class SealedSegment:
         self.trailer = trailer
         self.segment_id = trailer.segment_id
         self.size_bytes = size_bytes
-
-    def info(self) -> SegmentInfo:
-        t = self.trailer
-        return SegmentInfo(t.segment_id, t.first_index, t.last_index, self.size_bytes, True, t.first_time_ms, t.last_time_ms)
+        self.info = SegmentInfo(
+            trailer.segment_id, trailer.first_index, trailer.last_index, size_bytes, True, trailer.first_time_ms,
+            trailer.last_time_ms,
+        )  # fmt: skip
 
     def read(self, length: int, position: int) -> bytes:
         """Read bytes from the segment file."""

@@ -23,7 +23,15 @@ from crc32c import crc32c
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import NO_SPACE, Files, Poison
 from ayder.storage.interface import RunEntry, SegmentInfo, StorageFull
-from ayder.storage.segments.run_index import LENGTH, RUN_ENTRY_BYTES, RUN_ENTRY_WORDS, PackedRuns, first_after, pack_entry
+from ayder.storage.segments.run_index import (
+    LENGTH,
+    RUN_ENTRY_BYTES,
+    RUN_ENTRY_WORDS,
+    PackedRuns,
+    first_after,
+    first_retained,
+    pack_entry,
+)
 
 __all__ = [
     "PAUSE_PARTITIONS", "PAUSE_S", "SEGMENT_HEADER_BYTES", "SegmentHeader", "SegmentWriter", "UnsealedSegment", "segment_id_of",
@@ -193,8 +201,8 @@ class UnsealedSegment:
             if number % PAUSE_PARTITIONS == 0:
                 time.sleep(PAUSE_S)
             log_start = log_starts.get(uid)
-            if log_start is not None:
-                live = array("q", bytes(packed[RUN_ENTRY_BYTES * first_after(PackedRuns(packed), log_start) :]))
+            if log_start is not None and packed:
+                live = array("q", bytes(packed[RUN_ENTRY_BYTES * first_retained(PackedRuns(packed), log_start) :]))
                 count += len(live) // RUN_ENTRY_WORDS
                 size += sum(live[LENGTH::RUN_ENTRY_WORDS])
         return count, size
