@@ -12,10 +12,10 @@ A segment passes through these states::
     covered ──not needed by followers, the archive or the KV store──▶ eligible ──▶ deleted, rewritten or merged
 
 The collect loop wakes up every few seconds, and makes a *pass* (``reclaim``) if records were deleted, more segments became
-eligible, the disk is full, or an earlier pass is still waiting for checkpoints. A pass collects the eligible segments,
-emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it then has
-those covered early, and collects again. A follower can write a checkpoint only after a new entry, so an idle leader appends
-no-op entries for a while after a deletion.
+eligible, the disk is full, or an earlier pass failed or is still waiting for checkpoints. A pass collects the eligible
+segments, emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it
+then has those covered early, and collects again. A follower can write a checkpoint only after a new entry, so an idle leader
+appends no-op entries for a while after a deletion.
 
 Invariants:
 
@@ -26,6 +26,7 @@ Invariants:
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
@@ -37,7 +38,7 @@ from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.erasing import SegmentEraser
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.sealing import Sealer
-from ayder.broker.collection import SegmentCollector, neighbours_to_join
+from ayder.broker.collection import TASK, SegmentCollector, neighbours_to_join
 from ayder.broker.retention import RetentionEnforcer
 from ayder.broker.scrubber import Scrubber
 from ayder.model.clocks import next_wake
@@ -95,7 +96,13 @@ class LogCleaner:
         self.sealer = Sealer(broker, checkpoints, keys, self._disk, collectable_index)
         self.eligibility = Eligibility(broker, self.sealer, self._disk, keys)
         self._eraser = SegmentEraser(
-            broker, keys, sealer=self.sealer, eligibility=self.eligibility, disk=self._disk, collecting=self._collecting
+            broker,
+            keys,
+            sealer=self.sealer,
+            eligibility=self.eligibility,
+            disk=self._disk,
+            collecting=self._collecting,
+            supervisor=supervisor,
         )
         self.retention = RetentionEnforcer(broker, clock_ms, supervisor)
         storage = broker.config.storage
@@ -121,7 +128,7 @@ class LogCleaner:
         return [
             Task("seal", Policy.FATAL, self.sealer.run),
             Task("retention", Policy.RESTART, self.retention.run),
-            Task("log_collection", Policy.RESTART, self._collect_loop),
+            Task(TASK, Policy.RESTART, self._collect_loop),
             Task("scrub", Policy.RESTART, self.scrubber.run),
         ]
 
@@ -193,10 +200,11 @@ class LogCleaner:
 
             is_due = started >= paused_until
             has_new_garbage = is_due and self._has_moved()
+            must_retry = TASK in self._supervisor.failing()
             can_write_checkpoints = self.sealer.awaits_checkpoints and not is_idle
             if has_new_garbage:
                 noop_entries_left = _ENTRIES_FOR_FOLLOWERS
-            if has_new_garbage or (is_due and (self._disk.is_full() or can_write_checkpoints)):
+            if has_new_garbage or (is_due and (self._disk.is_full() or can_write_checkpoints or must_retry)):
                 await self.reclaim(self._enough_bytes())
                 if not self.sealer.awaits_checkpoints:
                     now = trio.current_time()
@@ -220,15 +228,17 @@ class LogCleaner:
         self._seen_positions = (self.eligibility.log_starts(), self.collectable_index, state.catalogue.next_topic_id, held)
         return self._seen_positions != before
 
-    def _enough_bytes(self) -> int:
+    def _enough_bytes(self) -> float:
         """Return the minimum number of freed bytes that justifies rolling segments early."""
         if self._disk.is_full():
             return _MIN_ASKED_BYTES
+        if not self.sealer.may_cover_early():
+            return math.inf
         total = sum(info.size_bytes for info in self._store.segments())
         return max(_MIN_WASTE_BYTES, total // _MIN_WASTE_SHARE, 2 * self.sealer.checkpoint_bytes)
 
     # -- one pass -------------------------------------------------------------------------------------------------
-    async def reclaim(self, enough_bytes: int = _MIN_ASKED_BYTES) -> int:
+    async def reclaim(self, enough_bytes: float = _MIN_ASKED_BYTES) -> int:
         """Free the space of deleted records anywhere in the log, and return the number of bytes freed.
 
         If at least ``enough_bytes`` of that space lies after the checkpoints, segments are rolled early to reach it.
@@ -237,7 +247,7 @@ class LogCleaner:
         if not frees_space(self._store) or not self.eligibility.may_collect:
             return freed
         if not self.sealer.awaits_checkpoints:
-            if await self._uncovered_waste_bytes() < enough_bytes:
+            if enough_bytes == math.inf or await self._uncovered_waste_bytes() < enough_bytes:
                 return freed
             self.sealer.want_covered(self._broker.applied_index)
         await self.sealer.cover_wanted(briefly=not self._broker.driver.ready)
@@ -245,10 +255,11 @@ class LogCleaner:
 
     async def _uncovered_waste_bytes(self) -> int:
         """Return the number of bytes that could be freed if the whole log were covered."""
-        covered_index = self.sealer.covered_index
-        uncovered = [info for info in self._store.segments() if info.end_index > covered_index]
-        export_bytes = self._broker.state.kv.live_bytes if self._disk.is_full() else None
-        return await trio.to_thread.run_sync(self._collector().waste_bytes, uncovered, export_bytes)
+        async with self._collecting:  # the store's cached counts are lost if it sees older log starts after newer ones
+            covered_index = self.sealer.covered_index
+            uncovered = [info for info in self._store.segments() if info.end_index > covered_index]
+            export_bytes = self._broker.state.kv.live_bytes if self._disk.is_full() else None
+            return await trio.to_thread.run_sync(self._collector().waste_bytes, uncovered, export_bytes)
 
     async def collect(self) -> int:
         """Delete, rewrite and merge the eligible segments, and return the number of bytes freed.
@@ -257,27 +268,34 @@ class LogCleaner:
         """
         if not self.eligibility.may_collect:
             return 0
-        async with self._collecting:
-            collector = self._collector()
-            freed = 0
-            async with self._disk.using_reserve():
-                wanted = await trio.to_thread.run_sync(collector.worth_collecting, self.eligibility.segments())
-                released = await self.eligibility.released(wanted)
-                for info in released:
-                    freed += await trio.to_thread.run_sync(collector.collect, info)
-                await self._export_kv_for([info for info in wanted if info not in released])
-                groups = await self._groups(collector.max_bytes)
-                collector = self._collector()  # these segments may hold partitions that did not exist before
-                for group in groups:
-                    freed += await trio.to_thread.run_sync(collector.join, group)
-            return freed
+        async with self._collecting, self._disk.using_reserve():
+            return await self._collect_eligible() + await self._merge_eligible()
+
+    async def _collect_eligible(self) -> int:
+        collector, freed = self._collector(), 0
+        wanted = await trio.to_thread.run_sync(collector.worth_collecting, self.eligibility.segments())
+        released = await self.eligibility.released(wanted)
+        for info in released:
+            freed += await trio.to_thread.run_sync(collector.collect, info)
+        collected = {info.segment_id for info in released}
+        await self._export_kv_for([info for info in wanted if info.segment_id not in collected])
+        return freed
+
+    async def _merge_eligible(self) -> int:
+        groups = await self._groups(self._max_merged_bytes())
+        collector, freed = self._collector(), 0  # created last, so that it knows every partition in those segments
+        for group in groups:
+            freed += await trio.to_thread.run_sync(collector.join, group)
+        return freed
+
+    def _max_merged_bytes(self) -> int:
+        segment_bytes, reserve = self._broker.config.storage.segment_bytes, reserve_of(self._store)
+        return segment_bytes if reserve is None else segment_limit(segment_bytes, reserve.free_bytes)
 
     def _collector(self) -> SegmentCollector:
         storage = self._broker.config.storage
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
-        reserve = reserve_of(self._store)
-        max_bytes = storage.segment_bytes if reserve is None else segment_limit(storage.segment_bytes, reserve.free_bytes)
-        return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, max_bytes)
+        return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._max_merged_bytes(), self._supervisor)
 
     async def _export_kv_for(self, held: Sequence[SegmentInfo]) -> None:
         """On a full disk, write a KV export file and request checkpoints, to free segments that only the KV store needs.
@@ -302,6 +320,8 @@ class LogCleaner:
         eligible = {info.segment_id: info for info in self.eligibility.segments() if info.end_index < self.collectable_index}
         segments = self._store.segments()
         wanted = [eligible[segment_id] for group in neighbours_to_join(segments, eligible, max_bytes) for segment_id in group]
+        if not wanted:
+            return []
         # Entries before the first complete segment are no longer readable anyway.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
         kept = {info.segment_id for info in whole} - {info.segment_id for info in await self.eligibility.released(whole)}

@@ -377,7 +377,7 @@ class KvConfig:
     export_bytes: int = size(
         64 * MIB,
         "size of the log kept only for KV recovery at which the store is written to an export file, so that this log "
-        "can be deleted; the log must also be larger than the store",
+        "can be deleted; the log must also be larger than the store and its history",
         at_least=MIB,
     )
 

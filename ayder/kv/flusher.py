@@ -88,6 +88,8 @@ class KvFlusher:
         self._exports = exports
         self._config, self._directory = log.config.kv, f"{log.config.storage.data_dir}/kv"
         self._export_bytes = log.config.kv.export_bytes
+        self._exported_history_bytes = 0
+        """The size of the history in the last export. With large values, that is most of the file."""
         self._flush_interval_s = log.config.kv.flush_interval_ms / 1000
         self._flushing = trio.Lock()
         self._exporting = trio.Lock()
@@ -270,7 +272,8 @@ class KvFlusher:
         else:
             held_bytes = sum(info.size_bytes for info in segments if info.end_index > newest)
             worth_bytes = 0 if self._store.backend.shortage else self._export_bytes
-            if held_bytes >= max(worth_bytes, self._store.live_bytes):
+            history_bytes = 0 if self._store.backend.shortage else self._exported_history_bytes
+            if held_bytes >= max(worth_bytes, self._store.live_bytes + history_bytes):
                 await self._try_export(limit)
             free = [info for info in segments if info.end_index <= base]
         if free and self._durable_index < max(info.end_index for info in free) and not await self._make_durable():
@@ -342,6 +345,7 @@ class KvFlusher:
             except KvDamaged as damage:
                 self._report_if_damaged(damage)
                 raise
+            self._exported_history_bytes = self._store.backend.history_bytes
             logger.info("exported the KV store", extra={"index": index, "keys": self._store.keys})
             return index
 

@@ -129,3 +129,12 @@ def test_on_a_full_disk_the_older_checkpoint_is_removed_to_fit_a_new_one(newest:
         with pytest.raises(StorageFull):
             store.write(7, b"seven")
         assert store.newest() == (5, b"five")
+
+
+def test_a_damaged_checkpoint_is_not_kept_in_place_of_an_intact_one() -> None:
+    files, name = two_checkpoints()
+    files.inodes[files.names[name]][-1] ^= 1
+    store = FileCheckpointStore("/c", files)
+    assert store.newest() == (1, b"old")
+    store.write(3, b"newer")
+    assert store.newest_until(2) == (1, b"old") and name not in files.names

@@ -5,12 +5,15 @@ One attempt takes these steps, and gives up at the first that cannot be complete
 1. If KV keys were erased, the KV store rewrites its files, and its older export files are deleted.
 2. Both checkpoints are moved past the erasure, so that no restart needs the original entries.
 3. Lagging followers get a moment to fetch those entries.
-4. The segments are searched for erased records, and those that have any are rewritten.
+4. The segments are searched for erased records, and those that have any are rewritten. Searching a long log
+   takes hours, so the results are kept for the next attempt.
 """
 
 from __future__ import annotations
 
 import logging
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 import trio
 
@@ -24,7 +27,8 @@ from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
 from ayder.storage.capabilities import erases_records
-from ayder.storage.interface import ErasingLogStore, StorageFull
+from ayder.storage.interface import ErasingLogStore, SegmentInfo, StorageFull
+from ayder.supervision import Supervisor
 
 __all__ = ["SegmentEraser"]
 
@@ -39,7 +43,7 @@ class SegmentEraser:
 
     def __init__(
         self, broker: Broker, kv: LogDependent | None, *, sealer: Sealer, eligibility: Eligibility, disk: DiskSpace,
-        collecting: trio.Lock,
+        collecting: trio.Lock, supervisor: Supervisor,
     ) -> None:  # fmt: skip
         self._broker = broker
         self._kv = kv
@@ -47,6 +51,11 @@ class SegmentEraser:
         self._eligibility = eligibility
         self._disk = disk
         self._collecting = collecting
+        self._supervisor = supervisor
+        self._holds_erased: dict[SegmentInfo, bool] = {}
+        """The result for each segment that has been searched. A merged segment has different metadata, so it has none."""
+        self._searched_for: tuple[Mask, int] | None = None
+        """The mask, and the number of times that the files had been replaced, for which those results hold."""
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Make one attempt to erase what matches ``mask`` up to log index ``until``, and return whether nothing remains."""
@@ -61,8 +70,8 @@ class SegmentEraser:
                 return False
             await self._wait_for_followers(end)
             return await self._rewrite_segments(store, mask, until)
-        except (CorruptLog, LookupError, StorageFull) as error:  # LookupError: the segment was collected concurrently
-            logger.warning("erased records are still in the log; will retry", extra={"reason": str(error)})
+        except (CorruptLog, StorageFull) as error:
+            _log_retry(error)
             return False
 
     async def _forget_deleted_keys(self, kv: LogDependent, until: LogIndex) -> bool:
@@ -93,10 +102,11 @@ class SegmentEraser:
             await trio.sleep(_FOLLOWER_POLL_S)
 
     async def _rewrite_segments(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> bool:
-        """Rewrite the segments up to ``until`` that contain erased records, and return whether all of them could be."""
+        """Rewrite the segments up to ``until`` that contain erased records, and return whether none is left."""
         replacements = self._broker.erased.replacements
-        infos = [info for info in store.segments() if info.first_index <= until and info.sealed]
-        found = await trio.to_thread.run_sync(lambda: [info for info in infos if store.holds_erased(info.segment_id, mask)])
+        if self._searched_for != (mask, replacements):
+            self._searched_for, self._holds_erased = (mask, replacements), {}
+        found = await self._search(store, mask, until)
         released = await self._eligibility.released(found)
         if len(released) < len(found) and self._kv is not None:
             if not await self._cover(await self._kv.export_changes(self._sealer.collectable_index)):
@@ -105,6 +115,42 @@ class SegmentEraser:
         async with self._collecting, self._disk.using_reserve():
             if self._broker.erased.replacements != replacements:
                 return False  # a snapshot was installed, and its segments reuse the same ids
-            for info in released:
-                await trio.to_thread.run_sync(store.erase_records, info.segment_id, by_uid(self._eligibility.log_starts()), mask)
-        return len(released) == len(found)
+            log_starts, released_ids = by_uid(self._eligibility.log_starts()), {info.segment_id for info in released}
+            for info in await self._search(store, mask, until):  # segments may have been merged since the first search
+                if info.segment_id in released_ids:
+                    with self._isolated(info):
+                        await trio.to_thread.run_sync(store.erase_records, info.segment_id, log_starts, mask)
+                        self._note_clean(info.segment_id)
+            return all(self._holds_erased.get(info) is False for info in self._sealed_until(until))
+
+    def _sealed_until(self, until: LogIndex) -> list[SegmentInfo]:
+        return [info for info in self._broker.store.segments() if info.first_index <= until and info.sealed]
+
+    async def _search(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> list[SegmentInfo]:
+        """Search the segments up to ``until`` that have not been searched yet, and return all that contain erased records."""
+        for info in self._sealed_until(until):
+            if info not in self._holds_erased:
+                with self._isolated(info):
+                    self._holds_erased[info] = await trio.to_thread.run_sync(store.holds_erased, info.segment_id, mask)
+        return [info for info in self._sealed_until(until) if self._holds_erased.get(info)]
+
+    def _note_clean(self, segment_id: int) -> None:
+        self._holds_erased.update((info, False) for info in self._broker.store.segments() if info.segment_id == segment_id)
+
+    @contextmanager
+    def _isolated(self, info: SegmentInfo) -> Iterator[None]:
+        """Report a failure for one segment, and let the attempt continue with the others. A full disk ends the attempt."""
+        try:
+            yield
+        except StorageFull:
+            raise
+        except CorruptLog as damage:
+            _log_retry(damage)
+        except Exception as error:
+            was_collected = isinstance(error, LookupError) and info not in self._broker.store.segments()
+            if not was_collected:
+                self._supervisor.report("erasure", f"segment {info.segment_id}", error)
+
+
+def _log_retry(error: Exception) -> None:
+    logger.warning("erased records are still in the log; will retry", extra={"reason": str(error)})

@@ -6,6 +6,14 @@ if one checkpoint is damaged. Only covered segments are collected or erased.
 To cover a recent entry, ``Sealer.cover_wanted`` rolls the open segment (closes it and starts a new one) early, as often as it
 takes. A checkpoint needs a segment that is not empty, so a leader appends a no-op entry, and a follower waits for one.
 
+A checkpoint holds the whole state, which can be far larger than a segment. Two rules bound the checkpoints' share of the bytes
+written (ADR 0005). Backups, erasures, an operator's request and a full disk override both.
+
+* At the end of a segment, the checkpoint is skipped unless the log since the previous checkpoint is ``_LOG_RATIO`` times as
+  large as that checkpoint. A restart replays at most that much log, plus the open segment.
+* After segments have been covered early, the log must grow by ``_LOG_RATIO`` times the size of the checkpoints that this takes
+  before it is done again (``may_cover_early``).
+
 Invariant: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
 entries from which to rebuild it.
 """
@@ -25,13 +33,17 @@ from ayder.model.commands import TrimPartitions
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.storage.capabilities import frees_space
-from ayder.storage.interface import CheckpointStore, StorageFull
+from ayder.storage.interface import CheckpointStore, SegmentInfo, StorageFull
 from ayder.supervision import fatal_on_error
 
 __all__ = ["Sealer"]
 
 logger = logging.getLogger("ayder.log_cleaner")
 
+_LOG_RATIO = 4
+"""Bytes of log that must be written for each byte of checkpoint."""
+_FREE_CHECKPOINT_BYTES = 4 << 10
+"""A checkpoint up to this size is never postponed, because it takes only one disk block."""
 _FULL_RETRY_S = 1.0
 _ENCODING_PAUSE_S = 0.001
 _SEALED_POLL_S = 0.02
@@ -61,12 +73,21 @@ class Sealer:
         self._checkpoint_index = collectable_index
         self.checkpoint_bytes = 0
         """The size of the newest checkpoint."""
+        self._knows_newest = False
+        """Whether the two values above have been read from the newest checkpoint, which is put off until they are needed."""
+        self._skipped: SegmentEnd | None = None
+        """The end of the newest sealed segment if it has no checkpoint, kept in case ``seal_until`` needs one there."""
+        self._sealed_bytes = 0
+        """The bytes of log, without footers, that have been sealed since the node started."""
+        self._covered_early_at: int | None = None
+        """The value of ``_written_bytes`` when segments were last covered early."""
         self._wanted_index: LogIndex = 0
         """The log index that must be covered before space can be freed or records erased."""
 
     def log_replaced(self, checkpoint_index: LogIndex) -> None:
         """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
         self.collectable_index, self._checkpoint_index, self._wanted_index = 0, checkpoint_index, 0
+        self._knows_newest, self._skipped, self._covered_early_at = False, None, None
 
     # -- full segments --------------------------------------------------------------------------------------------
     async def run(self) -> None:
@@ -78,8 +99,10 @@ class Sealer:
                 await trio.sleep(_FULL_RETRY_S)
                 self._broker.segment_ended.set()
 
-    async def seal_ended(self) -> bool:
-        """Seal every fully applied segment, then write a checkpoint at the end of the newest one.
+    async def seal_ended(self, required_index: LogIndex = 0) -> bool:
+        """Seal every fully applied segment, then write a checkpoint at the end of the newest one if it is due.
+
+        A checkpoint is always due if it is the first to include the entry at ``required_index``.
 
         Returns False if the disk is full. That does not stop the node (guarantee S-9): unsealed segments stay queued, and a
         restart replays more of the log until they are sealed.
@@ -87,25 +110,51 @@ class Sealer:
         async with self.lock:
             try:
                 with fatal_on_error(StorageFull):
+                    await self._read_newest_checkpoint()
                     while self._broker.segment_ends:
                         await self._seal_oldest()
+                    if self._skipped is not None and self._checkpoint_index < required_index <= self._skipped.applied_index:
+                        await self._checkpoint(self._skipped)
             except StorageFull as full:
                 logger.warning("not enough disk space to seal a segment; will retry", extra={"reason": str(full)})
                 return False
             return True
 
+    async def _read_newest_checkpoint(self) -> None:
+        if not self._knows_newest:
+            newest = await trio.to_thread.run_sync(self._checkpoints.newest)
+            if newest is not None:
+                self._checkpoint_index, self.checkpoint_bytes = newest[0], len(newest[1])
+            self._knows_newest = True
+
     async def _seal_oldest(self) -> None:
         ends = self._broker.segment_ends
         end = ends[0]
-        if self._is_unsealed(end.segment_id):
-            await trio.to_thread.run_sync(self._seal, end)
+        self._skipped = None
+        for info in self._unsealed():
+            if info.segment_id == end.segment_id:
+                await trio.to_thread.run_sync(self._seal, end)
+                self._sealed_bytes += info.size_bytes
         is_newest = len(ends) == 1 and end.applied_index > self._checkpoint_index
-        if is_newest:
-            if self._kv is not None:
-                await self._kv.flush_until(end.applied_index)
-            await trio.to_thread.run_sync(self._write_checkpoint, end)
-            self.collectable_index, self._checkpoint_index = self._checkpoint_index, end.applied_index
+        if is_newest and self._is_checkpoint_due(end):
+            await self._checkpoint(end)
+        elif is_newest:
+            self._skipped = end
         ends.popleft()
+
+    def _is_checkpoint_due(self, end: SegmentEnd) -> bool:
+        since = (info for info in self._store.segments() if self._checkpoint_index < info.end_index <= end.applied_index)
+        return sum(info.size_bytes for info in since) >= self._log_bytes_per_checkpoint()
+
+    def _log_bytes_per_checkpoint(self) -> int:
+        return _LOG_RATIO * self.checkpoint_bytes if self.checkpoint_bytes > _FREE_CHECKPOINT_BYTES else 0
+
+    async def _checkpoint(self, end: SegmentEnd) -> None:
+        if self._kv is not None:
+            await self._kv.flush_until(end.applied_index)
+        await trio.to_thread.run_sync(self._write_checkpoint, end)
+        self.collectable_index, self._checkpoint_index = self._checkpoint_index, end.applied_index
+        self._skipped = None
 
     def _seal(self, end: SegmentEnd) -> None:
         """Seal a segment. Runs in a worker thread and pauses like ``_write_checkpoint``."""
@@ -118,11 +167,11 @@ class Sealer:
     def _write_checkpoint(self, end: SegmentEnd) -> None:
         """Write a checkpoint in a worker thread, pausing between chunks so that the event loop can take the GIL."""
         state = end.state.encode(partial(time.sleep, _ENCODING_PAUSE_S))
-        self.checkpoint_bytes = len(state)
         self._checkpoints.write(end.applied_index, state, end.keys_mark)
+        self.checkpoint_bytes = len(state)
 
-    def _is_unsealed(self, segment_id: int) -> bool:
-        return any(info.segment_id == segment_id and not info.sealed for info in self._store.segments())
+    def _unsealed(self) -> list[SegmentInfo]:
+        return [info for info in self._store.segments() if not info.sealed]
 
     # -- early checkpoints ----------------------------------------------------------------------------------------
     async def seal_until(self, target: LogIndex) -> None:
@@ -135,9 +184,10 @@ class Sealer:
         self._roll()
         while True:
             broker.segment_rolled()
-            if not await self.seal_ended():
+            target = min(target, store.last_index)  # a new leader may have truncated the log
+            if not await self.seal_ended(target):
                 raise StorageFull("not enough disk space to seal a segment")
-            if all(info.sealed for info in store.segments() if info.last_index and info.first_index <= target):
+            if self._checkpoint_index >= target:
                 return
             if broker.shutting_down:
                 raise AyderError(ErrorCode.SHUTTING_DOWN, "the node is stopping")
@@ -162,9 +212,20 @@ class Sealer:
         """Whether an index passed to ``want_covered`` is not covered yet."""
         return self.covered_index < self._wanted_index
 
+    def may_cover_early(self) -> bool:
+        """Return whether enough log has been written since segments were last covered early to justify doing it again."""
+        if self._covered_early_at is None:
+            return True
+        checkpoints = 2 if self._broker.driver.alone else 3  # see covered_index
+        return self._written_bytes() - self._covered_early_at >= checkpoints * self._log_bytes_per_checkpoint()
+
+    def _written_bytes(self) -> int:
+        return self._sealed_bytes + sum(info.size_bytes for info in self._unsealed())
+
     def want_covered(self, index: LogIndex) -> None:
         """Note that the log up to ``index`` should be covered. ``cover_wanted`` does the work."""
         self._wanted_index = max(self._wanted_index, index)
+        self._covered_early_at = self._written_bytes()
 
     async def cover_wanted(self, *, briefly: bool = False) -> None:
         """Write checkpoints until the wanted index is covered, or time, log entries or disk space run out."""

@@ -62,6 +62,7 @@ class FileCheckpointStore:
         self._poison = Poison()
         self.damaged: list[str] = []
         """A description of each corrupt checkpoint that was skipped."""
+        self._damaged_indexes: set[LogIndex] = set()
         files.mkdir(self._directory)
         for name in files.listdir(self._directory):
             if name.endswith(TEMPORARY_SUFFIX):
@@ -89,6 +90,7 @@ class FileCheckpointStore:
             state = self._read(index)
             if state is not None:
                 return index, state
+            self._damaged_indexes.add(index)
         return None
 
     def _read(self, index: LogIndex) -> bytes | None:
@@ -158,7 +160,9 @@ class FileCheckpointStore:
                 if error.errno not in NO_SPACE or not self._remove_older():
                     raise
                 replace_file(self._files, self._directory, checkpoint_name(index), data)
-            for old in self._indexes()[KEPT:]:
+            self._damaged_indexes.discard(index)
+            # A damaged checkpoint must not take the place of an intact older one.
+            for old in sorted(self._indexes(), key=lambda at: at in self._damaged_indexes)[KEPT:]:
                 self._files.unlink(f"{self._directory}/{checkpoint_name(old)}")
         except OSError as error:
             if error.errno in NO_SPACE:
