@@ -18,10 +18,36 @@ from ayder.model.records import TopicPosition
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 
-__all__ = ["PartitionGroupReader", "TopicGroupReader", "hides_records"]
+__all__ = ["GroupTurns", "PartitionGroupReader", "TopicGroupReader", "hides_records"]
 
 _SCAN_RECORDS = 2000
 _SCAN_BYTES = 1 << 20
+_MAX_TURNS = 10_000
+
+
+class GroupTurns:
+    """Remembers with which partition each group's next page of a topic begins, because committed offsets do not say.
+
+    Without this, the first partitions would starve the others. The turn advances once the group has committed, so a repeated
+    read returns the same page. It is only a hint, and starts again at the first partition if it is lost.
+    """
+
+    def __init__(self) -> None:
+        self._turns: dict[tuple[int, str], tuple[int, int, int]] = {}
+        """By topic id and group: the sum of the last page's start offsets, its turn, and the turn after it."""
+
+    def position(self, topic_id: int, group: str, offsets: tuple[int, ...]) -> TopicPosition:
+        """Return the position at which a group with these next offsets continues."""
+        total, turn, next_turn = self._turns.get((topic_id, group), (0, 0, 0))
+        return TopicPosition(offsets, turn if total == sum(offsets) else next_turn)
+
+    def note_page(self, topic_id: int, group: str, start: TopicPosition, reached: TopicPosition) -> None:
+        """Record a page that was read for a group."""
+        self._turns.pop((topic_id, group), None)
+        if start.turn or reached.turn:
+            self._turns[topic_id, group] = sum(start.offsets), start.turn, reached.turn
+            if len(self._turns) > _MAX_TURNS:
+                del self._turns[next(iter(self._turns))]
 
 
 def hides_records(pages: Sequence[Page], group: str) -> bool:

@@ -6,7 +6,8 @@ that was next in line. However small the pages are, a busy partition is therefor
 served once.
 
 There is one exception. If more than ``SHARES`` partitions are waiting, a partition keeps its turn until the end of a stored
-batch that is too large to stay cached until its next turn. The batch would otherwise be read from disk again for every page.
+batch that is too large to stay cached until its next turn, and the partitions after it share those pages. The batch would
+otherwise be read from disk again for every page.
 
 Invariants: a page reflects the topic at the moment it is returned. A position never skips an unread record, except records
 removed by retention, which are reported. A page contains at least one record if any is available.
@@ -14,11 +15,9 @@ removed by retention, which are reported. A page contains at least one record if
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections import deque
 from collections.abc import Iterator, Sequence
-from itertools import compress
-from operator import lt
+from itertools import chain, islice
 from typing import Final, NamedTuple
 
 import attrs
@@ -99,14 +98,21 @@ class _PageBuilder:
         self._skipped: list[Skipped] = []
         self._keeps_turn: int | None = None
         """The first partition whose part ends inside an oversized run."""
-        starts, numbers = [partition.log_start_offset for partition in asked.partitions], range(len(asked.partitions))
-        for number in compress(numbers, map(lt, offsets, starts)) if any(starts) else ():
-            self._skipped.append(Skipped(number, offsets[number], starts[number]))
-            offsets[number] = starts[number]
-        waiting = list(compress(numbers, map(lt, offsets, asked.ends)))
-        self._is_wide = len(waiting) > SHARES
-        self._turns = deque(waiting)
-        self._turns.rotate(-bisect_left(waiting, asked.position.turn % len(numbers)))
+        count = len(asked.partitions)
+        for number in [
+            number for number, partition in enumerate(asked.partitions) if offsets[number] < partition.log_start_offset
+        ]:
+            start = asked.partitions[number].log_start_offset
+            self._skipped.append(Skipped(number, offsets[number], start))
+            offsets[number] = start
+        turn, known = asked.position.turn % count, min(count, len(asked.ends))
+        self._unvisited = (n for n in chain(range(turn, known), range(min(turn, known))) if offsets[n] < asked.ends[n])
+        """The partitions with records that are not in ``_turns`` yet. They are found lazily, because there may be thousands."""
+        self._turns = deque(islice(self._unvisited, SHARES + 1))
+        """The next partitions in line."""
+        self._served: deque[int] = deque()
+        """The partitions that have had their turn and have more records. They follow ``_unvisited``."""
+        self._is_wide = len(self._turns) > SHARES
         self._sharing = 0
         """Number of partitions that have yet to get their share in the current round."""
 
@@ -181,7 +187,13 @@ class _PageBuilder:
         self._bytes_left -= weight
         self._offsets[number] += count
         if self._offsets[number] < self._ends[number]:
-            self._turns.append(number)
+            self._served.append(number)
+        following = next(self._unvisited, None)
+        if following is not None:
+            self._turns.append(following)
+        elif self._served:
+            self._turns += self._served
+            self._served.clear()
 
     def page(self) -> TopicPage:
         """Return the page, once ``fill`` has succeeded."""

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Protocol
 
 import attrs
 
+from ayder.broker.group_reader import GroupTurns
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
@@ -143,6 +144,7 @@ class Context:
     webhooks: Webhooks
     follower_reads: FollowerReads
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
+    group_turns: GroupTurns = attrs.field(factory=GroupTurns)
 
 
 def require_ready(context: Context) -> None:

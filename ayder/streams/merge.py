@@ -25,6 +25,8 @@ _BATCH_BYTES: Final = 64 << 10
 _READ_RECORDS: Final = 1000
 """Number of records to read ahead, shared among all partitions."""
 _MIN_READ_RECORDS: Final = 16
+_MIN_SCAN_RECORDS: Final = 64
+"""The minimum instead of ``_MIN_READ_RECORDS`` if the budget allows that many records from every partition."""
 _READ_BYTES: Final = 256 << 10
 _MIN_READ_BYTES: Final = 16 << 10
 
@@ -102,7 +104,9 @@ class Merge:
         self._heap: list[tuple[int, int]] = []
         """Heap of ``(next record's log time, cursor index)`` for each cursor that has a chunk."""
         partitions = max(len(self._without_chunk), 1)
-        self._read_records = max(scale * _READ_RECORDS // partitions, _MIN_READ_RECORDS)
+        budget = min((cursor.budget.records for cursor in self.cursors), default=0)
+        minimum = max(_MIN_READ_RECORDS, min(_MIN_SCAN_RECORDS, budget // partitions))
+        self._read_records = max(scale * _READ_RECORDS // partitions, minimum)
         self._read_bytes = max(2 * _READ_BYTES // (partitions + 1), _MIN_READ_BYTES)
         self._taken_from = 0
         """Index of the cursor that supplied the last batch."""

@@ -33,6 +33,7 @@ DIAGNOSTIC = {
     "archive": "archive",
     "many_streams": "fan_out --subscribers 10000 --rate 8 --fronts 2",
     "cold_reads": "cold_reads --rates 10,40,0",
+    "wide_topics": "wide_topics",
     "history": "history",
     "queue_scaling": "queue_scaling",
     "rocket": "rocket",

@@ -30,7 +30,7 @@ from ayder.broker.queues.last_attempts import (
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
 from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter
 from ayder.broker.queues.page_source import CacheMiss
-from ayder.broker.queues.prefetcher import Prefetcher
+from ayder.broker.queues.prefetcher import PREFETCH_TASK, Prefetcher
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
@@ -63,7 +63,7 @@ class QueueCoordinator:
         self._broker = broker
         self._fetcher = fetcher
         self._levels = levels
-        self._prefetcher = Prefetcher(fetcher)
+        self._prefetcher = Prefetcher(fetcher, supervisor)
         self._dispatchers: dict[int, Dispatcher] = {}
         self._prune_at = 0
         """The number of dispatchers at which those of deleted queues are next removed."""
@@ -80,7 +80,7 @@ class QueueCoordinator:
         """Return the background tasks."""
         return [
             Task("queue_monitor", Policy.RESTART, self.monitor.run),
-            Task("queue_prefetch", Policy.RESTART, self._prefetcher.run),
+            Task(PREFETCH_TASK, Policy.RESTART, self._prefetcher.run),
         ]
 
     def leadership_changed(self) -> None:

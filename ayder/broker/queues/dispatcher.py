@@ -8,6 +8,9 @@ is pending.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from itertools import chain
+
 import trio
 
 from ayder.broker.broker import Broker
@@ -39,14 +42,17 @@ from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
+from ayder.broker.topic_reader import SHARES
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS
 
 __all__ = ["CacheMiss", "Dispatcher"]
 
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
+_MAX_MISSES = 4
 
 
 class Dispatcher:
@@ -156,13 +162,14 @@ class Dispatcher:
             return batch
         count, in_order = len(self.topic.partitions), self.queue.settings.order == BY_PARTITION
         select = self._from_exclusive if in_order else self._from_shared
-        bytes_left, being_read = options.max_bytes, None
-        for shift in range(count):
+        bytes_left, being_read, misses = options.max_bytes, None, list[int]()
+        for number in self._in_turn(batch, misses):
             if batch.count >= batch.limit or bytes_left <= 0 or self._skipped >= _MAX_SKIPPED:
                 break
             try:
-                bytes_left = select(batch, (self._next + shift) % count, options, bytes_left, now_ms)
+                bytes_left = select(batch, number, options, bytes_left, now_ms)
             except CacheMiss as cache_miss:
+                misses.append(number)
                 bytes_left = cache_miss.max_bytes  # the partition may have added records before it reached this page
                 if self.pages.is_being_read(cache_miss):
                     being_read = cache_miss
@@ -171,12 +178,35 @@ class Dispatcher:
         self.cache_miss = (earlier or self.cache_miss) if batch.count else (self.cache_miss or being_read)
         if self.cache_miss is not None or self.exhausted or self._skipped >= _MAX_SKIPPED:
             batch.stopped_early(Incomplete.SCAN)
-        if not batch.ops or self._submit(batch, settlement if batch.count else None):
-            # Rotate once per command: concurrent workers then share a partition, which is faster.
+        # Rotate once per command: concurrent workers then share a partition, which is faster.
+        is_new_command = not batch.ops or self._submit(batch, settlement if batch.count else None)
+        if is_new_command and not (count > SHARES and self._keeps_turn(batch, misses)):
             self._next = (self._next + 1) % count
         if self._capacity.error is not None and not batch.count and batch.incomplete < Incomplete.COMMIT:
             raise self._capacity.error
         return batch
+
+    def _in_turn(self, batch: LeasedBatch, misses: list[int]) -> Iterator[int]:
+        """Yield the partitions to select from. The caller appends those that are not in memory to ``misses``.
+
+        After a few misses it is cheaper to read from disk than to search a wide topic for cached records.
+        """
+        count = len(self.topic.partitions)
+        for number in chain(range(self._next, count), range(self._next)):
+            if len(misses) >= _MAX_MISSES and count > SHARES:
+                if self.pages.loaded is not None and not batch.count:  # it may have been read for this worker
+                    yield partition_of(self.pages.loaded.uid)
+                return
+            yield number
+
+    def _keeps_turn(self, batch: LeasedBatch, misses: list[int]) -> bool:
+        """Return whether the next partition is about to be read from disk, or has begun a run that would be evicted."""
+        if self._next in misses:
+            return True
+        if not batch.count or batch.may_redeliver or batch.ops[0].partition != self._next:
+            return False
+        first = batch.ops[0].first
+        return self.pages.is_within_oversized(self.topic.partitions[self._next], first, first + batch.count)
 
     def _prepare(self, batch: LeasedBatch) -> bool:
         """Bring the dispatch state up to date, and return whether records can be selected now."""
@@ -220,7 +250,7 @@ class Dispatcher:
         cached = self.pages.run_at(partition, offset)
         if cached is None or cached.run.flags & HEADERS:
             return None
-        self.pages.prefetch_after(cached, shared, partition, len(self.topic.partitions))
+        self.pages.prefetch_after(cached, shared, partition)
         return number, offset, cached
 
     def lease_unread(self, lease_ms: int, waiter: SingleRecordWaiter) -> None:
@@ -236,8 +266,11 @@ class Dispatcher:
         self._capacity.leases_left -= 1
         self._capacity.proposed += 1
         self._pending_leases += 1
-        if started_command:
-            self._next = (number + 1) % len(self.topic.partitions)
+        partitions = self.topic.partitions
+        if started_command and not (
+            len(partitions) > SHARES and self.pages.is_within_oversized(partitions[number], offset, offset + 1)
+        ):
+            self._next = (number + 1) % len(partitions)
 
     def lease_resolved(self, *, granted: bool, count: int = 1) -> None:
         """Record whether a proposed lease of ``count`` records was granted."""
@@ -354,7 +387,7 @@ class Dispatcher:
             page = self.pages.page(
                 partition, shared.next_unread, min(limit + self._skipped, end - shared.next_unread), bytes_left
             )
-            self.pages.prefetch_after(page.slices[-1].cached, shared, partition, len(self.topic.partitions))
+            self.pages.prefetch_after(page.slices[-1].cached, shared, partition)
             before = batch.count
             if shared.records.keyed or has_headers(page):
                 bytes_left -= self._offer(batch, shared, page, limit, options.lease_ms, now_ms)

@@ -46,6 +46,11 @@ class PageSource:
             return run
         return self._fetcher.run_in_memory(partition, offset)
 
+    def is_within_oversized(self, partition: Partition, first: int, end: int) -> bool:
+        """Return whether these offsets, and the next one, are in one batch that is too large to stay cached."""
+        run = self.run_at(partition, first)
+        return run is not None and end < run.end_offset and self._fetcher.is_oversized(partition, run)
+
     def page(self, partition: Partition, offset: int, limit: int, max_bytes: int) -> Page:
         """Return a page of records from memory, or raise ``CacheMiss``."""
         loaded = self.loaded
@@ -67,11 +72,11 @@ class PageSource:
             raise CacheMiss(partition, offset, limit, max_bytes)
         return page
 
-    def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition, partitions: int) -> None:
+    def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition) -> None:
         """Remember the batch that is being delivered, and prefetch the records after it, at most once per batch."""
         self._run, self._run_uid = cached, partition.uid
         end = cached.end_offset
         if end > shared.prefetched_to:
             shared.prefetched_to = end
             if end < partition.next_offset:
-                self._prefetcher.schedule(partition, end, partitions)
+                self._prefetcher.schedule(partition, cached)

@@ -6,20 +6,25 @@ other workers of its queue.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Final
 
 import trio
 
-from ayder.broker.record_reader import Fetcher
+from ayder.broker.record_reader import Fetcher, average_size
+from ayder.broker.run_cache import RUN_OVERHEAD_BYTES, CachedRun
 from ayder.broker.state.partition import Partition
 from ayder.model.errors import AyderError
+from ayder.model.records import topic_of
+from ayder.supervision import Supervisor
 
-__all__ = ["Prefetcher"]
+__all__ = ["PREFETCH_TASK", "Prefetcher"]
 
-_RECORDS: Final = 64_000
-"""Total records to prefetch across a topic's partitions: few enough to stay cached until each partition's turn."""
-_MAX_RECORDS_PER_PARTITION: Final = 4_000
-_BYTES: Final = 256 << 10
+PREFETCH_TASK: Final = "queue_prefetch"
+_MAX_RECORDS: Final = 4_000
+_MAX_BYTES: Final = 256 << 10
+_MIN_BYTES: Final = 32 << 10
+"""A partition with a smaller share of the cache is read on demand, because a prefetch would not save a disk read."""
 _MAX_PENDING: Final = 64
 """Maximum number of partitions awaiting a prefetch. Further requests are dropped, and those records are read on demand."""
 
@@ -27,28 +32,39 @@ _MAX_PENDING: Final = 64
 class Prefetcher:
     """Loads upcoming records into the cache, one range at a time. Nothing is read unless ``run`` is running."""
 
-    def __init__(self, fetcher: Fetcher) -> None:
+    def __init__(self, fetcher: Fetcher, supervisor: Supervisor) -> None:
         self._fetcher = fetcher
-        self.pending: dict[int, tuple[Partition, int, int]] = {}
-        """Prefetches that have not completed, as (partition, first offset, count), keyed by partition uid."""
+        self._supervisor = supervisor
+        self.pending: dict[int, tuple[Partition, int]] = {}
+        """Prefetches that have not completed, as (partition, first offset), keyed by partition uid."""
         self._added = trio.Event()
 
-    def schedule(self, partition: Partition, offset: int, partitions: int) -> None:
-        """Schedule a read from ``offset`` unless that record is cached. ``partitions`` is the topic's partition count."""
-        if len(self.pending) < _MAX_PENDING and self._fetcher.run_in_memory(partition, offset) is None:
-            self.pending[partition.uid] = partition, offset, min(_MAX_RECORDS_PER_PARTITION, _RECORDS // partitions)
+    def schedule(self, partition: Partition, current: CachedRun) -> None:
+        """Schedule a read of the records after ``current``, unless they are cached or would not stay cached until needed."""
+        fetcher = self._fetcher
+        if len(self.pending) >= _MAX_PENDING or fetcher.run_in_memory(partition, current.end_offset) is not None:
+            return
+        if fetcher.cache_share(partition) >= _MIN_BYTES and not fetcher.is_oversized(partition, current):
+            self.pending[partition.uid] = partition, current.end_offset
             self._added.set()
 
     async def run(self) -> None:
         """Perform the scheduled reads until cancelled."""
         while True:
-            await self._added.wait()
-            self._added = trio.Event()
             while self.pending:
-                uid, (partition, offset, count) = next(iter(self.pending.items()))
+                uid, (partition, offset) = next(iter(self.pending.items()))
+                topic = f"topic {topic_of(uid)}"
                 try:
-                    await self._fetcher.fetch(partition, offset, max(1, count), _BYTES)
-                except AyderError:
-                    pass  # the worker that needs these records will get the error
+                    if self._supervisor.is_due(PREFETCH_TASK, topic):
+                        # The worker that needs these records will get an ``AyderError`` itself.
+                        with self._supervisor.contain(PREFETCH_TASK, topic), suppress(AyderError):
+                            await self._read(partition, offset)
                 finally:
                     del self.pending[uid]
+            await self._added.wait()
+            self._added = trio.Event()
+
+    async def _read(self, partition: Partition, offset: int) -> None:
+        share = self._fetcher.cache_share(partition)
+        count = min(_MAX_RECORDS, 2 * share // (average_size(partition) + RUN_OVERHEAD_BYTES))
+        await self._fetcher.fetch(partition, offset, max(1, count), min(_MAX_BYTES, share))

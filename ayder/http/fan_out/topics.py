@@ -13,7 +13,7 @@ from ayder.model.records import TopicPosition, partition_of, whole_topic
 
 __all__ = ["TopicHub"]
 
-_MAX_ID_BYTES: Final = 64 << 10
+_MAX_ID_BYTES: Final = 256 << 10
 """Maximum total size of the event ids in a batch. With 1,000 partitions, a cursor is longer than most records."""
 
 

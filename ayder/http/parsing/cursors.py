@@ -22,6 +22,7 @@ from zlib import crc32
 from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.http.bounded_cache import BoundedCache
 from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition
@@ -32,6 +33,10 @@ _VERSION: Final = b"\1"
 _ID_BYTES: Final = 8
 _TEXT: Final = re.compile(rb"[A-Za-z0-9_-]+")
 _MAX_BITS: Final = 63
+_CACHED_NUMBERS: Final = 16_384
+_MANY_PARTITIONS: Final = 16
+_issued: Final[BoundedCache[bytes, tuple[bytes, TopicPosition]]] = BoundedCache(64)
+"""The header and position of recent long cursors. A reader sends back the cursor that it got, which then needs no decoding."""
 
 
 class TopicCursors:
@@ -50,8 +55,11 @@ class TopicCursors:
     def cursor(self, position: TopicPosition) -> bytes:
         """Encode a position as a cursor."""
         base = min(position.offsets)
-        numbers = (position.turn, base, *[offset - base for offset in position.offsets])
-        return _with_checksum(self._head + b"".join(map(_leb128, numbers)))
+        numbers = [_leb128[offset - base] for offset in position.offsets]
+        text = _with_checksum(b"".join((self._head, _leb128[position.turn], _leb128[base], *numbers)))
+        if len(numbers) > _MANY_PARTITIONS:
+            _issued.add(text, (self._head, position))
+        return text
 
     def after_each(self, offsets: Sequence[int], number: int, read: range) -> list[bytes]:
         """Return one cursor per offset in ``read``, positioned after that record of partition ``number``.
@@ -59,10 +67,10 @@ class TopicCursors:
         The other partitions keep their positions from ``offsets``.
         """
         base = min(offsets)
-        columns = [_leb128(offset - base) for offset in offsets]
-        before = self._head + _leb128(number) + _leb128(base) + b"".join(columns[:number])
+        columns = [_leb128[offset - base] for offset in offsets]
+        before = self._head + _leb128[number] + _leb128[base] + b"".join(columns[:number])
         after = b"".join(columns[number + 1 :])
-        return [_with_checksum(before + _leb128(offset + 1 - base) + after) for offset in read]
+        return [_with_checksum(before + _leb128[offset + 1 - base] + after) for offset in read]
 
     # -- reading --------------------------------------------------------------------------------------------------
     def position(self, text: bytes, name: str = "cursor", *, may_be_ahead: bool = False) -> TopicPosition:
@@ -72,6 +80,9 @@ class TopicCursors:
 
         Raises ``AyderError``: invalid_request if the cursor is malformed or belongs to another topic, or epoch_changed.
         """
+        head, issued = _issued.get(text, (b"", None))
+        if issued is not None and head == self._head and len(issued.offsets) <= len(self.partitions):
+            return issued
         identity, epoch, numbers = _decode(text, name)
         if identity != self._identity:
             raise AyderError(
@@ -96,15 +107,22 @@ def _with_checksum(data: bytes) -> bytes:
     return urlsafe_b64encode(data + (crc32(data) & 0xFFFF).to_bytes(2, "little")).rstrip(b"=")
 
 
-def _leb128(value: int) -> bytes:
-    if value < 0x80:
-        return bytes((value,))
-    groups = bytearray()
-    while value >= 0x80:
-        groups.append(value & 0x7F | 0x80)
-        value >>= 7
-    groups.append(value)
-    return bytes(groups)
+class _Leb128(dict[int, bytes]):
+    """Maps a number to its encoding. Results are cached, because most numbers of a cursor recur in the next one."""
+
+    def __missing__(self, number: int) -> bytes:
+        groups, rest = bytearray(), number
+        while rest >= 0x80:
+            groups.append(rest & 0x7F | 0x80)
+            rest >>= 7
+        groups.append(rest)
+        if len(self) >= _CACHED_NUMBERS:
+            self.clear()
+        self[number] = encoded = bytes(groups)
+        return encoded
+
+
+_leb128: Final = _Leb128()
 
 
 def _decode(text: bytes, name: str) -> tuple[str, str, list[int]]:

@@ -30,10 +30,11 @@ from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
 from ayder.node.node import Node
 from ayder.runtime import clocks
 
-__all__ = ["Delivery"]
+__all__ = ["WEBHOOKS_TASK", "Delivery", "subject_of"]
 
 logger = logging.getLogger("ayder.webhooks")
 
+WEBHOOKS_TASK: Final = "webhooks"
 _MAX_RESPONSE_BYTES: Final = 64 << 10
 _MAX_LEASED_BYTES: Final = 4 << 20
 _LEASE_MARGIN_MS: Final = 10_000
@@ -45,6 +46,11 @@ _MAX_BLOCKED_S: Final = 3600.0
 """Maximum time for which failing records keep their last attempt in an ordered queue, where they may block all others."""
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
+
+
+def subject_of(hook: OutboundHook) -> str:
+    """Return the name under which the supervisor tracks a hook's failures."""
+    return f"{hook.config.topic}/{hook.config.group}"
 
 
 @attrs.frozen(slots=True)
@@ -107,6 +113,7 @@ class Delivery:
                 del self._waits[scope]
 
     async def _work(self, worker: str) -> None:
+        supervisor, subject = self._node.supervisor, subject_of(self.hook)
         while not self._is_stopping:
             try:
                 await self._step(worker)
@@ -114,11 +121,11 @@ class Delivery:
                 continue
             except AyderError as error:
                 self.problem = error.message
-            except Exception:  # one hook must not stop the node
+            except Exception as error:
                 self.problem = "an unexpected error occurred; see the leader's log"
-                logger.exception("unexpected error while delivering a webhook", extra=self._labels)
+                supervisor.report(WEBHOOKS_TASK, subject, error)
             with self._until_stopped():
-                await trio.sleep(_RETRY_S)
+                await trio.sleep(max(_RETRY_S, supervisor.retry_delay(WEBHOOKS_TASK, subject)))
 
     async def _step(self, worker: str) -> None:
         if not self.health.is_down:

@@ -10,7 +10,7 @@ import attrs
 import trio
 
 from ayder.broker.rocket_topics import ROCKET
-from ayder.http.webhooks.delivery import Delivery
+from ayder.http.webhooks.delivery import WEBHOOKS_TASK, Delivery, subject_of
 from ayder.http.webhooks.secret_files import Hooks, InboundHook, OutboundHook
 from ayder.node.node import Node
 
@@ -98,14 +98,17 @@ class Webhooks:
             if wanted.get(key) != delivery.hook or delivery.term != node.driver.consensus.current_term:
                 delivery.stop()
         for key, hook in wanted.items():
-            if key not in self._deliveries:
-                self._deliveries[key] = Delivery(node, hook, self._counts[key])
-                nursery.start_soon(self._deliver, key)
+            if key not in self._deliveries and node.supervisor.is_due(WEBHOOKS_TASK, subject_of(hook)):
+                with node.supervisor.contain(WEBHOOKS_TASK, subject_of(hook)):
+                    self._deliveries[key] = Delivery(node, hook, self._counts[key])
+                    nursery.start_soon(self._deliver, key)
 
     async def _deliver(self, key: tuple[str, str]) -> None:
+        node, delivery = self._node, self._deliveries[key]
         try:
-            with self._node.broker.group_activity.reading(key[1]):  # also during an outage, or the queue could expire
-                await self._deliveries[key].run()
+            # The group counts as being read during an outage too, or its queue could expire.
+            with node.supervisor.contain(WEBHOOKS_TASK, subject_of(delivery.hook)), node.broker.group_activity.reading(key[1]):
+                await delivery.run()
         finally:
             self._deliveries.pop(key).finished.set()
             self._poke()

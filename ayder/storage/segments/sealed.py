@@ -177,12 +177,19 @@ class SealedSegment:
     # -- partitions -----------------------------------------------------------------------------------------------
     def partition(self, uid: int) -> PartitionEnd | None:
         """Return a partition's state at the end of this segment, or ``None`` if the partition did not exist then."""
-        total = self.trailer.parts[DIRECTORY].count
-        i = bisect_left(range(total), uid, key=lambda i: self.word(DIRECTORY, i, 0))
-        if i == total:
-            return None
-        end = PartitionEnd(*self.element(DIRECTORY, i))
-        return end if end.uid == uid else None
+        size = ELEMENT_BYTES[DIRECTORY] // _WORD_BYTES
+        low, high = 0, self.trailer.parts[DIRECTORY].count
+        while low < high:  # bisect the pages, because fetching a page costs more than searching it
+            page, first = self.page(DIRECTORY, (low + high) // 2)
+            uids = page[::size]
+            if uid < uids[0]:
+                high = first
+            elif uid > uids[-1]:
+                low = first + len(uids)
+            else:
+                at = bisect_left(uids, uid)
+                return PartitionEnd(*page[size * at : size * (at + 1)]) if uids[at] == uid else None
+        return None
 
     def directory(self) -> list[PartitionEnd]:
         """Return the state of every partition at the end of this segment."""

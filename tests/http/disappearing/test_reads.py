@@ -24,7 +24,22 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.streams import merge
 from ayder.streams.partition_reader import PartitionReader
 from tests.broker.segmented_node import SETTINGS
-from tests.http.disappearing.scene import ALL, CHANGES, ERASED_KEY, RECORDS, Scene, collect, delete, erase, key_of, trim
+from tests.http.disappearing.scene import (
+    ALL,
+    CHANGES,
+    ERASED_KEY,
+    RECORDS,
+    Scene,
+    collect,
+    delete,
+    delete_group_and_empty,
+    empty,
+    erase,
+    grow,
+    key_of,
+    recreate,
+    trim,
+)
 from tests.http.webhooks.hooks import SECRET, configured, entry, secret_file
 from tests.support.in_process import running
 from tests.support.sqs import Sqs
@@ -42,6 +57,7 @@ def small_steps(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(record_filter, "_STEP_RECORDS", 2)
     monkeypatch.setattr(merge, "_READ_RECORDS", 2)
     monkeypatch.setattr(merge, "_MIN_READ_RECORDS", 2)
+    monkeypatch.setattr(merge, "_MIN_SCAN_RECORDS", 2)
 
 
 @pytest.fixture(autouse=True)
@@ -363,24 +379,28 @@ def settings_for(change, directory) -> dict[str, object]:
     return (files if change in (collect, erase) else {}) | NO_CACHES
 
 
-def in_soak(changes):
-    """Leave the changes that are slow, or close to another one, to ``make soak``."""
-    return [pytest.param(one, marks=[pytest.mark.soak] * (one in (collect, delete))) for one in changes]
+QUICK = {
+    recreate: READS,
+    trim: READS,
+    empty: (partition_page, long_poll, event_stream, receive, receive_by_partition, sqs_receive),
+    collect: (topic_page,),
+    erase: (topic_page, event_stream, dead_letter),
+    grow: (topic_page, event_stream),
+    delete_group_and_empty: (receive, statistics),
+}
+"""The combinations that ``make test`` runs. ``make soak`` runs the others."""
 
 
-@pytest.mark.parametrize("change", in_soak(CHANGES))
-@pytest.mark.parametrize("read", READS)
+@pytest.mark.parametrize(
+    ("read", "change"),
+    [pytest.param(read, one, marks=[pytest.mark.soak] * (read not in QUICK.get(one, ()))) for read in READS for one in CHANGES],
+)
 async def test_records_disappear_during_a_read(read, change, tmp_path) -> None:
     async with running(**settings_for(change, tmp_path)) as client:
         await at_every_wait(client, read, change)
 
 
-async def test_segments_are_collected_during_a_page(tmp_path) -> None:
-    async with running(**settings_for(collect, tmp_path)) as client:
-        await at_every_wait(client, topic_page, collect)
-
-
-@pytest.mark.parametrize("change", in_soak(CHANGES))
+@pytest.mark.parametrize("change", [pytest.param(one, marks=[pytest.mark.soak] * (one in (collect, erase))) for one in CHANGES])
 async def test_records_disappear_during_a_webhook_delivery(change, tmp_path) -> None:
     async def deliver(scene: Scene) -> None:
         url, files = "http://127.0.0.1:1/", [secret_file(tmp_path, "secret", SECRET)]  # never contacted: ``_send`` is replaced

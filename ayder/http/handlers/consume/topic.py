@@ -9,12 +9,16 @@ continues after them and the response reports the gap in ``skipped``. See guaran
 
 from __future__ import annotations
 
+from itertools import compress
+from operator import gt
+
 import attrs
 import msgspec
 
 from ayder.broker.group_reader import TopicGroupReader, hides_records
 from ayder.broker.rocket import require_epoch
 from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.groups import AT_START
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
 from ayder.http.awaiting import response_of
@@ -37,7 +41,7 @@ from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import TopicPosition, check_name, partition_of
+from ayder.model.records import TopicPosition, check_name
 
 __all__ = ["ROUTES"]
 
@@ -94,44 +98,38 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
 
 def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, group: str) -> TopicPosition:
     """Return the position after the group's committed offsets. Partitions without a commit begin at the log start."""
+    if not group:
+        return start_of(cursors.partitions)
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
-    start = start_of(cursors.partitions)
-    committed = [groups.get(group, partition.uid) if group else None for partition in cursors.partitions]
-    return TopicPosition(
-        tuple([first if last is None else last + 1 for first, last in zip(start.offsets, committed, strict=True)])
-    )
+    committed = groups.committed.get(group, {})
+    offsets = [committed.get(one.uid, AT_START) + 1 or one.log_start_offset for one in cursors.partitions]
+    return context.group_turns.position(topic.topic_id, group, tuple(offsets))
 
 
 def _respond(reader: _Reader) -> Response | Work:
     context, start, options = reader.context, reader.start, reader.options
+    ends = end_of(reader.cursors.partitions)
     if start is not None and not options.local:
-        _require_not_beyond_end(reader.cursors, start)
+        _require_not_beyond_end(start, ends)
     if reader.accept and wants_stream(reader.accept):
         options.require_no_key()
         if not context.broker.driver.ready:
             raise context.broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
         return Work(lambda: _tail(reader))
     if start is not None and not options.key:
-        page = _read_from(reader, start).from_memory(context.fetcher)
+        page = TopicRead(reader.cursors.partitions, start, ends, options.limit, options.max_bytes).from_memory(context.fetcher)
         if page is not None and not (page.is_empty and options.wait_ms) and not hides_records(page.parts, reader.group):
             return _page(reader, page)
     return Work(lambda: _fetch(reader))
 
 
-def _require_not_beyond_end(cursors: TopicCursors, start: TopicPosition) -> None:
+def _require_not_beyond_end(start: TopicPosition, ends: tuple[int, ...]) -> None:
     """Raise ``AyderError`` if ``start`` is beyond the end of a partition. Waiting there would silently skip records."""
-    for partition, offset in zip(cursors.partitions, start.offsets, strict=False):
-        if offset > partition.next_offset:
-            number = partition_of(partition.uid)
-            raise AyderError(
-                ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}; records may have been lost",
-                partition=number, offset=offset, high_watermark=partition.next_offset,
-            )  # fmt: skip
-
-
-def _read_from(reader: _Reader, start: TopicPosition) -> TopicRead:
-    partitions, options = reader.cursors.partitions, reader.options
-    return TopicRead(partitions, start, end_of(partitions), options.limit, options.max_bytes)
+    for number in compress(range(len(ends)), map(gt, start.offsets, ends)):
+        raise AyderError(
+            ErrorCode.OFFSET_BEYOND_END, f"the cursor is beyond the end of partition {number}; records may have been lost",
+            partition=number, offset=start.offsets[number], high_watermark=ends[number],
+        )  # fmt: skip
 
 
 async def _start(reader: _Reader) -> TopicPosition:
@@ -170,6 +168,8 @@ async def _tail(reader: _Reader) -> Response:
 def _page(reader: _Reader, page: TopicPage) -> Response | Work:
     """Return the response for a page. Its metadata goes into the body for JSON, and into headers for other formats."""
     cursors, options = reader.cursors, reader.options
+    if reader.group and reader.start is not None:
+        reader.context.group_turns.note_page(reader.topic.topic_id, reader.group, reader.start, page.reached)
     metadata: dict[str, object] = {
         "count": page.count,
         "next_cursor": cursors.cursor(page.reached).decode(),
