@@ -125,7 +125,7 @@ class _PageBuilder:
             limit = min(max(1, self._records_left // sharing), self._ends[number] - offset)
             if self._is_wide:
                 cached = self._fetcher.run_in_memory(partition, offset)
-                if cached is not None and self._fetcher.is_oversized(partition, cached):
+                if cached is not None and cached.base_offset < offset and self._fetcher.is_oversized(partition, cached):
                     limit = min(limit, cached.end_offset - offset)  # the partition's turn ends with this run
             yield Read(partition, offset, limit, max(1, self._bytes_left // sharing))
 

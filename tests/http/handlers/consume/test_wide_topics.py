@@ -81,7 +81,8 @@ async def query(client: Client) -> range:
 async def test_each_record_is_loaded_about_once(read, shape: str) -> None:
     async with wide_topic(shape) as (client, records, loaded):
         assert len(await read(client)) == records
-        assert records <= sum(loaded) <= (2 if read is query else 1.3) * records  # a merge first reads the start of every batch
+        # A merge by time reads the start of every batch first, and a receive can end its turn just inside the next batch.
+        assert records <= sum(loaded) <= (2 if shape == "batched" and read in (query, receives) else 1.3) * records
 
 
 async def test_concurrent_readers_do_not_evict_each_others_records() -> None:
