@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 from contextlib import suppress
 
 import attrs
@@ -70,26 +70,29 @@ class RetentionEnforcer:
         self._store = broker.store
         self._clock_ms = clock_ms
         self._policy_version = -1
-        self._with_policy: list[tuple[Partition, Retention]] = []
-        """The partitions that have a retention limit, cached until ``_policy_version`` is out of date."""
+        self._with_policy: dict[int, tuple[Partition, Retention]] = {}
+        """The partitions that have a retention limit, by uid, cached until ``_policy_version`` is out of date."""
         self._oldest_run_ms: dict[int, tuple[int, int]] = {}
         """Cached (log start offset, log time of the run at that offset), by partition uid."""
 
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
         interval_s = self._broker.config.topics.retention_check_ms / 1000
-        measured_term = 0
+        measured_term, check_all_at = 0, next_wake(trio.current_time(), interval_s)
         while True:
-            with trio.move_on_at(next_wake(trio.current_time(), interval_s)):
+            with trio.move_on_at(check_all_at) as waiting:
                 await self._broker.retention_due.wait()
             self._broker.retention_due = trio.Event()
+            exceeded, self._broker.over_size_limit = self._broker.over_size_limit, set()
+            if waiting.cancelled_caught or trio.current_time() >= check_all_at:
+                exceeded, check_all_at = set(), next_wake(trio.current_time(), interval_s)
             if self._broker.state.applied_term != measured_term:  # the previous leader may have run an earlier release
                 measured_term = self._broker.state.applied_term
                 await self._measure_log_starts()
             if not self._broker.driver.ready:
                 continue  # only the leader enforces retention
             try:
-                await self.enforce()
+                await self.enforce(exceeded)
             except AyderError as error:  # rejected or timed out; the next check retries
                 logger.warning("could not enforce retention; will retry", extra={"reason": error.message})
                 await trio.sleep(interval_s)
@@ -108,9 +111,17 @@ class RetentionEnforcer:
                 position = await self._read_position(partition, partition.log_start_offset)
                 partition.measured_start = position or partition.measured_start
 
-    async def enforce(self) -> None:
-        """Trim every partition that is over a limit. Raises ``AyderError``."""
-        now_ms, limited = self._clock_ms(), self._limited()
+    async def enforce(self, exceeded: Collection[int] = ()) -> None:
+        """Trim every partition that is over a limit. Raises ``AyderError``.
+
+        If ``exceeded`` has any uids, only those partitions are checked, unless a policy has changed. Every write to a full
+        partition leads here, so it must not cost a check of all the others.
+        """
+        if exceeded and self._policy_version == self._broker.state.policy_version:
+            limited = [self._with_policy[uid] for uid in exceeded if uid in self._with_policy]
+        else:
+            limited = self._limited()
+        now_ms = self._clock_ms()
         due = self._due(limited[:_CHECKS_PER_YIELD], now_ms)
         for at in range(_CHECKS_PER_YIELD, len(limited), _CHECKS_PER_YIELD):
             await trio.lowlevel.checkpoint()
@@ -127,7 +138,7 @@ class RetentionEnforcer:
         if state.policy_version != self._policy_version:
             self._policy_version = state.policy_version
             self._refresh_policies()
-        return self._with_policy
+        return list(self._with_policy.values())
 
     def _due(self, limited: list[tuple[Partition, Retention]], now_ms: int) -> list[_Excess]:
         """Return the partitions in ``limited`` that may exceed their limit."""
@@ -159,7 +170,7 @@ class RetentionEnforcer:
 
     def _refresh_policies(self) -> None:
         catalogue = self._broker.state.catalogue
-        self._with_policy = []
+        self._with_policy = {}
         for topic in catalogue.by_id.values():
             common = merge_retention(catalogue.default_retention, topic.retention)
             if not (topic.partition_retention or common.ttl_ms or common.max_bytes):
@@ -168,9 +179,10 @@ class RetentionEnforcer:
                 own = topic.partition_retention.get(number)
                 retention = common if own is None else merge_retention(common, own)
                 if retention.ttl_ms or retention.max_bytes:
-                    self._with_policy.append((partition, retention))
-        self._broker.size_limits = {p.uid: r.max_bytes for p, r in self._with_policy if r.max_bytes}
-        self._oldest_run_ms.clear()
+                    self._with_policy[partition.uid] = (partition, retention)
+        self._broker.size_limits = {p.uid: r.max_bytes for p, r in self._with_policy.values() if r.max_bytes}
+        for uid in self._oldest_run_ms.keys() - self._with_policy.keys():
+            del self._oldest_run_ms[uid]
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
         """Return whether the oldest retained record may be older than ``horizon_ms``. This is True unless its time is cached."""

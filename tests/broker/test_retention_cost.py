@@ -1,0 +1,45 @@
+"""A write to a full partition, or a new topic, does not make retention examine every other partition."""
+
+from __future__ import annotations
+
+import trio
+
+from ayder.broker.retention import RetentionEnforcer
+from tests.support.in_process import running
+
+LIMITS = {"ttl_ms": 10**9, "max_bytes": 10}
+RARE_CHECKS = {"topics__retention_check_ms": 86_400_000}
+
+
+async def test_a_write_over_the_size_limit_checks_only_its_own_partition(monkeypatch):
+    checked, due = set(), RetentionEnforcer._due
+
+    def recording(enforcer, limited, now_ms):
+        checked.update(partition.uid for partition, _ in limited)
+        return due(enforcer, limited, now_ms)
+
+    async with running(**RARE_CHECKS) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 50, "retention": LIMITS})
+        await client.node.cleaner.retention.enforce()
+        monkeypatch.setattr(RetentionEnforcer, "_due", recording)
+        partition = client.node.broker.topic("t").partitions[7]
+        await client.produce("t", b"0123456789", b"0123456789", partition=7)
+        with trio.fail_after(30):
+            while partition.log_start_offset != 1:
+                await trio.sleep(0.01)
+    assert checked == {partition.uid}
+
+
+async def test_a_new_topic_does_not_cause_a_search_of_the_other_partitions(monkeypatch):
+    async with running(**RARE_CHECKS) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 5, "retention": LIMITS})
+        for number in range(5):
+            await client.produce("t", b"x", partition=number)
+        store, searches = client.node.broker.store, []
+        find_time = type(store).find_time
+        monkeypatch.setattr(type(store), "find_time", lambda *arguments: searches.append(1) or find_time(*arguments))
+        await client.node.cleaner.retention.enforce()
+        assert len(searches) == 5
+        await client.post("/broker/topics", {"name": "new", "partitions": 1})
+        await client.node.cleaner.retention.enforce()
+        assert len(searches) == 5
