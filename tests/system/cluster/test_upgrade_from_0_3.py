@@ -20,6 +20,9 @@ from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replac
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
+NEW = EAGER + "import ayder.node.member_directory as members\nmembers._REPORT_INTERVAL_S = 1.0\n"
+"""This release, with frequent peer reports, from which the leader learns that an erasure is complete."""
+
 
 def releases(cluster):
     return {cluster.client(name).get("/admin/checkup")["release"] for name in cluster.names}
@@ -106,7 +109,7 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
         assert releases(cluster) == {"0.3.0"}
         with Load(cluster) as load:
             load.wait_for_progress()
-            roll(cluster, load, EAGER)
+            roll(cluster, load, NEW)
             assert releases(cluster) == {__version__}
             use_features(cluster, client)
             expected = contents(client)
