@@ -66,7 +66,7 @@ def run_sigkill_loop(
     seconds: float | None = None,
     clients: int = 12,
     power: bool = False,
-    more_trouble: Callable[[Server], Awaitable[None]] | None = None,
+    more_trouble: Callable[[Traffic], Awaitable[None]] | None = None,
 ) -> Findings:
     """Kill the server ``rounds`` times, or repeatedly for ``seconds``. The history is saved in ``directory``.
 
@@ -97,7 +97,7 @@ class _Loop:
         rounds: int | None,
         seconds: float | None,
         clients: int,
-        more_trouble: Callable[[Server], Awaitable[None]] | None,
+        more_trouble: Callable[[Traffic], Awaitable[None]] | None,
     ) -> None:
         self._server = server
         self._disk = disk
@@ -124,7 +124,7 @@ class _Loop:
         async with trio.open_nursery() as nursery:
             for number in range(self._clients):
                 nursery.start_soon(traffic.client, number)
-            nursery.start_soon(self._trouble)
+            nursery.start_soon(self._trouble, traffic)
             for _ in self._turns(started):
                 await trio.sleep(self._chance.uniform(0.05, 1.0))
                 assert self._server.running, self._server.stderr
@@ -143,10 +143,10 @@ class _Loop:
         sealed = await _sealed_segments(traffic.port)
         return self._findings(recorder, traffic, sealed, started)
 
-    async def _trouble(self) -> None:
+    async def _trouble(self, traffic: Traffic) -> None:
         with self._calm:
             if self._more_trouble is not None:
-                await self._more_trouble(self._server)
+                await self._more_trouble(traffic)
 
     def _turns(self, started: float) -> range | list[None]:
         if self._rounds is not None:

@@ -10,6 +10,7 @@ import pytest
 
 from tests.support.server import Launch, by_hypercorn, by_serve
 from tests.system.chaos.disks import missing
+from tests.system.chaos.erasing_client import ErasingClient
 from tests.system.chaos.seeded import prove
 from tests.system.chaos.sigkill import Findings, run_sigkill_loop
 
@@ -20,10 +21,11 @@ ROUNDS = 5
 @pytest.mark.slow
 @pytest.mark.parametrize("launch", [by_serve, by_hypercorn], ids=lambda launch: launch.name)
 def test_nothing_acknowledged_is_lost_to_sigkill(launch: Launch, tmp_path: Path) -> None:
-    """Checks L1 … L14 on a standalone node."""
-    run = partial(run_sigkill_loop, launch=launch, rounds=ROUNDS)
+    """Checks L1 … L14 on a standalone node, while erasures rewrite its segments."""
+    eraser = ErasingClient()
+    run = partial(run_sigkill_loop, launch=launch, rounds=ROUNDS, more_trouble=eraser.run)
     findings = prove(tmp_path, lambda place, seed: run(place, seed=seed), Findings.check_worth)
-    assert findings.lives > ROUNDS
+    assert findings.lives > ROUNDS and eraser.erased_records_read
 
 
 @pytest.mark.chaos
