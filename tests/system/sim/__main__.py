@@ -4,8 +4,8 @@ Seeds count up from N, and a failing seed is printed with its knobs. ``--seed N 
 ``--keep NAME`` shrinks the failure and saves it in ``tests/system/sim/kept_runs`` as a regression test.
 
 ``--mutants`` runs mutation testing instead and reports how many seeds it took to detect each mutant. With ``--keep all``, it
-also saves a shrunk run for every mutant that no saved run detects. ``--founding`` simulates faults during cluster bootstrap
-instead of the general scenarios.
+also saves a shrunk run for every mutant that no saved run detects. ``--refresh`` finds a new seed for each saved run that
+no longer detects its mutant. ``--founding`` simulates faults during cluster bootstrap instead of the general scenarios.
 """
 
 from __future__ import annotations
@@ -69,6 +69,19 @@ def run_mutation_tests(seconds: float, keep: str) -> int:
     return escaped
 
 
+def refresh() -> int:
+    """Give each saved run a seed that detects its mutant, and return the number of runs for which none was found."""
+    mutants, missed = {mutant.name: mutant for mutant in MUTANTS}, 0
+    for name, script in corpus.load().items():
+        found = corpus.detecting(script, mutants[script.mutant], retries=300) if script.mutant else script
+        if found is None or (found != script and failure_of(found) is not None):
+            missed += 1
+            print(f"{name}: {'no seed detects the mutant' if found is None else f'seed {found.seed} fails without the mutant'}")
+        elif found != script:
+            print(f"{corpus.save(name, found)}: seed {found.seed}", flush=True)
+    return missed
+
+
 def detects_mutant(script: Script, mutant: Mutant) -> bool:
     """Return whether a saved run fails with the mutant applied and passes without it."""
     with applied(mutant):
@@ -95,7 +108,10 @@ def main() -> int:
     either.add_argument("--founding", action="store_true", help="inject faults during and right after cluster bootstrap")
     parser.add_argument("--mutants", action="store_true")
     parser.add_argument("--mutant-seconds", type=float, default=20.0)
+    parser.add_argument("--refresh", action="store_true", help="find new seeds for saved runs that miss their mutants")
     options = parser.parse_args()
+    if options.refresh:
+        return refresh()
     if options.mutants:
         return run_mutation_tests(options.mutant_seconds, options.keep)
     return soak(options.seed, options.minutes, options.keep, bootstrap_scenario.run if options.founding else run_seed)

@@ -374,10 +374,10 @@ class AofDisk:
             self.failed = isinstance(death, StoragePoisoned)
             raise Crash from death
 
-    def may_die_within(self, world: World) -> None:
+    def may_die_within(self, world: World, rng: random.Random) -> None:
         """Randomly arm a crash between two file operations of the worker-thread call that is about to run."""
-        if not world.nemesis.over and world.rng.random() < 0.1 * world.knobs.mid_step:
-            self.switch.countdown = world.rng.randrange(40)
+        if not world.nemesis.over and rng.random() < 0.1 * world.knobs.mid_step:
+            self.switch.countdown = rng.randrange(40)
 
     def lives_on(self) -> None:
         """Disarm the crash after the worker-thread call has returned."""

@@ -53,7 +53,7 @@ class Applying:
                 self._take_snapshot(core)
         assert node.driver is not None
         if not node.driver.ready and core.may_serve_reads and state.applied_index == core.commit_index:
-            node.driver.ready = True
+            node.driver.became_ready()
         node.world.clients.applied(node)
         node.world.key_clients.applied(node)
 

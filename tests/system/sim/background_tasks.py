@@ -1,58 +1,85 @@
-"""The background tasks of a simulated node: KV flushing and expiry, log cleaning, erasure and snapshot transfer.
+"""Assembles a simulated node as ``ayder.node.node`` does, and runs the node's own list of tasks in simulated time.
 
-The real coroutines run in simulated time, wired together as in a real node. On the model disk, only the KV and clock tasks
-run.
+Only the Raft driver and the peer network are replaced (``node.py`` and ``peers.py``). A task that is added to ``Node.tasks``
+therefore runs here too, unless it is listed in ``NOT_SIMULATED``. A failure that a real node would contain fails the run.
 """
 
 from __future__ import annotations
 
 import copy
-from collections.abc import Coroutine
+import functools
+from collections.abc import Callable, Coroutine
 from typing import TYPE_CHECKING, Any
 
 import attrs
 import trio
 
-from ayder.broker.erasure import Eraser
-from ayder.broker.feature_levels import FeatureLevels
-from ayder.broker.log_cleaner import LogCleaner
-from ayder.broker.timekeeping import Timekeeper
+import ayder.node.node as assembly
+from ayder import supervision
 from ayder.config.loading import load_config
 from ayder.config.settings import Config
-from ayder.kv.api import KvApi
-from ayder.kv.expiry_loop import ExpiryLoop
-from ayder.kv.flusher import KvFlusher
-from ayder.kv.snapshots import KvSnapshots
-from ayder.model.clocks import ClockReading, LogClock, log_time_at_start, next_wake
-from ayder.model.commands import CLOCK_LEVEL, CorrectClock, RaiseLevel
-from ayder.model.entries import LogIndex, NodeId
-from ayder.node.snapshots import stream_snapshots
+from ayder.model.entries import NodeId
+from ayder.model.errors import CorruptLog
+from ayder.node.data_directory import DataDirectory, StartingPoint
 from ayder.raft.messages import Message, Outbound
-from ayder.raft.snapshot_stream import SnapshotStreams
-from ayder.supervision import Supervisor
+from ayder.storage.clock_file import load_clock
+from ayder.storage.snapshots.checkpoints import MemoryCheckpointStore
 from tests.system.sim.data_directory_disk import DataDirectoryDisk
-from tests.system.sim.erasure_clients import SALT
-from tests.system.sim.simulated_trio import Task, Writer
+from tests.system.sim.knobs import Knobs
+from tests.system.sim.simulated_trio import Event, Task, Writer
 
 if TYPE_CHECKING:
     from tests.system.sim.node import SimNode
 
-__all__ = ["BackgroundTasks", "config_for"]
+__all__ = ["NOT_SIMULATED", "BackgroundTasks", "config_for"]
+
+_PEERS = "part of the peer network, which the simulator replaces"
+_HTTP = "started by the HTTP server, and simulated clients call the broker directly"
+NOT_SIMULATED = {
+    "raft": "the simulator has its own driver, which can crash between any two side effects",
+    "directory_watch": "watches a real directory",
+    "corruption_watch": "is woken through Trio's run loop by a real thread",
+    "archive": "its object store client does real I/O in its own threads",
+    **dict.fromkeys(("peer_network", "cluster_id", "member_directory", "member_file"), _PEERS),
+    **dict.fromkeys(("http_server", "frontends", "forwarding", "follower_reads", "webhooks"), _HTTP),
+    **dict.fromkeys(("credential_reload", "sighup", "gc_freeze"), _HTTP),
+}
+"""The tasks of a real node that no simulated node runs, with the reason."""
 
 _BASE: Config = load_config({"storage.log": "memory"}, {}, None)
 
 
-def config_for(name: NodeId, revisions: int, export_bytes: int) -> Config:
+def config_for(name: NodeId, knobs: Knobs) -> Config:
     """Return a configuration with limits below the allowed minimums, so that all maintenance occurs within seconds."""
-    config, kv, storage = copy.copy(_BASE), copy.copy(_BASE.kv), copy.copy(_BASE.storage)
+    config, kv, storage, topics = (copy.copy(part) for part in (_BASE, _BASE.kv, _BASE.storage, _BASE.topics))
     small: tuple[tuple[Any, str, Any], ...] = (
-        (kv, "flush_interval_ms", 60), (kv, "history_revisions", revisions), (kv, "export_bytes", export_bytes),
-        (kv, "history_memory_bytes", 2_000), (storage, "data_dir", f"/{name}"),
-        (storage, "follower_lag_bytes", 600), (storage, "gc_live_ratio", 2.0), (config, "kv", kv), (config, "storage", storage),
+        (kv, "flush_interval_ms", 60), (kv, "history_revisions", knobs.revisions), (kv, "export_bytes", knobs.export_bytes),
+        (kv, "history_memory_bytes", 2_000), (storage, "data_dir", f"/{name}"), (storage, "follower_lag_bytes", 600),
+        (storage, "gc_live_ratio", 2.0), (storage, "scrub_interval_hours", knobs.scrub_ms / 3_600_000),
+        (topics, "retention_check_ms", 100 if knobs.retention_bytes or knobs.retention_ms else 1_000),
+        (topics, "group_idle_ms", knobs.group_idle_ms),
+        (config, "kv", kv), (config, "storage", storage), (config, "topics", topics),
     )  # fmt: skip
     for target, field, value in small:
         object.__setattr__(target, field, value)
     return config
+
+
+class _StrictSupervisor(supervision.Supervisor):
+    """A supervisor that fails the run instead of containing a failure."""
+
+    def __init__(self, node: SimNode) -> None:
+        super().__init__()
+        self._node = node
+
+    def report(self, task: str, subject: str, error: Exception) -> None:
+        if supervision._is_fatal(error):
+            raise error
+        self._node.world.schedule(0.0, _fail, self._node, task, error)  # outside the task, where nothing can catch it
+
+
+def _fail(node: SimNode, task: str, error: Exception) -> None:
+    raise AssertionError("contained failure: a background task raised an exception", node, task, error) from error
 
 
 class BackgroundTasks:
@@ -60,111 +87,45 @@ class BackgroundTasks:
 
     def __init__(self, node: SimNode) -> None:
         self._node = node
-        broker = node.broker
-        now = ClockReading("the only one", node.monotonic_ns(), 0)
-        log_time_ms, counts_all = log_time_at_start(node.saved_clock, now, node.newest_entry_ms, node.wall_ms)
-        self.clock = LogClock(node.monotonic_ns, log_time_ms)
-        self._had_entries = node.newest_entry_ms > 0
-        self.timekeeper = Timekeeper(self.clock, self._correct, counts_all=counts_all)
-        self.kv = KvApi(broker)
-        self.tasks: list[Task] = []
-        self.streams: SnapshotStreams | None = None
         self._chunking: set[NodeId] = set()
-        disk = node.disk
-        exports = disk.exports if isinstance(disk, DataDirectoryDisk) else None
-        self.flusher = KvFlusher(broker, exports)
-        self.flusher._writer = Writer()  # type: ignore[assignment]
-        loops: list[Coroutine[Any, Any, Any]] = [
-            self.flusher._flush_loop(),
-            ExpiryLoop(broker, self.clock.now_ms).run(),
-            self._compare_clocks(),
-        ]
-        if isinstance(disk, DataDirectoryDisk):
-            loops += self._keep_files(disk)
-        self.tasks += [Task(node, loop) for loop in loops]
+        self.parts = _assemble(node)
+        """The real components."""
+        self.streams = node.broker.driver.snapshots
+        self.parts.eraser.done_listeners.append(lambda: node.world.erasing_clients.done(node))
+        if isinstance(node.disk, DataDirectoryDisk):
+            node.disk.captured = functools.partial(node.world.oracle.captured, node)
+            assert self.parts.snapshots is not None
+            self.parts.snapshots.prepare = functools.partial(self._prepare, self.parts.snapshots.prepare)  # type: ignore[method-assign]
+            node.disk.installer = None if self.streams is None else self.streams.install
+        self.tasks = [Task(node, self._run(), "node")]
 
-    def _keep_files(self, disk: DataDirectoryDisk) -> list[Coroutine[Any, Any, Any]]:
-        node = self._node
-        broker, world = node.broker, node.world
-        self.cleaner = LogCleaner(
-            broker=broker, checkpoints=disk.checkpoints, collectable_index=disk.collectable_index, clock_ms=self.clock.now_ms,
-            supervisor=Supervisor(), keys=self.flusher,
-        )  # fmt: skip
-        disk.captured = lambda index, state: world.oracle.captured(node, index, state)
-        network: Any = None if broker.driver.alone else self
-        holder = stream_snapshots(broker, self.cleaner, disk.checkpoints, network, node.founders)
-        assert holder is not None
-        holder.companions.append(KvSnapshots(broker.config.kv, f"{disk.directory}/kv", disk.exports, self.flusher, disk.index))
-        loops = [self.cleaner.sealer.run(), self.flusher._replace_damaged_export_loop()]
-        if world.knobs.collect:
-            loops.append(self.cleaner._collect_loop())
-        if world.knobs.erasures:
-            self.eraser = Eraser(
-                broker, self.cleaner, FeatureLevels(broker, dict), self._erased_elsewhere, new_salt=lambda: SALT,
-                directory=disk.directory,
-            )  # fmt: skip
-            self.eraser.done_listeners.append(lambda: world.erasing_clients.done(node))
-            loops.append(self._erase())
-        self.streams = broker.driver.snapshots
-        if self.streams is not None:
-            disk.installer = self.streams.install
-            loops += [self.streams.sender.run(), self.streams.receiver.run()]
-        return loops
+    async def _run(self) -> None:
+        """Start the tasks in the same order as ``open_node``."""
+        parts, knobs = self.parts, self._node.world.knobs
+        is_collecting = knobs.collect and knobs.segment_bytes  # the model disk has no segments, and truncates its own log
+        disabled = {*NOT_SIMULATED, *(() if is_collecting else ("log_collection",))}
+        async with trio.open_nursery() as nursery:
+            if self.streams is not None:
+                parts.supervisor.start_soon(nursery, supervision.Task("snapshots", supervision.Policy.FATAL, self.streams.run))
+            await parts.eraser.load()
+            parts.supervisor.start_soon(nursery, *(task for task in parts.tasks() if task.name not in disabled))
+            self._node.world.tasks_run.update(parts.supervisor.tasks)
 
-    async def _erase(self) -> None:
-        await self.eraser.load()
-        await self.eraser.run()
-
-    def _erased_elsewhere(self) -> dict[NodeId, LogIndex]:
-        """Return the erasure progress of every running node, without simulating the requests that would fetch it."""
-        return {name: one.broker.erased.clean_index for name, one in self._node.world.nodes.items() if one.core is not None}
-
-    def start(self, work: Coroutine[Any, Any, Any]) -> None:
+    def start(self, work: Coroutine[Any, Any, Any], name: str) -> None:
         """Start an additional task, which is closed when the node crashes."""
-        self.tasks.append(Task(self._node, work))
-
-    def entry_received(self, log_time_ms: int) -> None:
-        """Update the log clock from a replicated entry, as ``NodeClocks.entry_received`` does."""
-        if self._had_entries:
-            self.clock.entry_received(log_time_ms)
-        else:
-            self.clock.follow(log_time_ms)
-            self._had_entries = True
-
-    async def _compare_clocks(self) -> None:
-        """Periodically compare log time with the voters' wall clocks, as ``NodeClocks.run`` does."""
-        broker, nodes = self._node.broker, self._node.world.nodes
-        while True:
-            self._had_entries = self._had_entries or broker.driver.ready
-            log_time_ms = self.clock.now_ms() if self._had_entries or broker.driver.alone else 0
-            self._node.saved_clock = ClockReading("the only one", self._node.monotonic_ns(), log_time_ms)
-            voters = broker.driver.consensus.membership.voters
-            clocks = [nodes[name].wall_ms for name in voters if name in nodes]
-            if broker.driver.ready:
-                self.timekeeper.check(broker.state.timestamps, clocks, len(voters), 0)
-            else:
-                self.timekeeper.observe(broker.state.timestamps, clocks, len(voters))
-            await trio.sleep_until(next_wake(trio.current_time(), 0.25))
-
-    def _correct(self, command: CorrectClock) -> None:
-        self._node.world.corrections += 1
-        self._node.broker.proposals.put_first((RaiseLevel(CLOCK_LEVEL), command))
+        if len(self.tasks) > 50:
+            self.tasks = [task for task in self.tasks if not task.over]
+        self.tasks.append(Task(self._node, work, f"{name} {self._node.world.now}"))
 
     def close(self) -> None:
         """Close all tasks, because the simulated process has ended."""
         for task in self.tasks:
             task.close()
+        self._node.world.corrections += self.parts.clocks._corrections
         if self.streams is not None:
             self._node.world.transfers.update(attrs.asdict(self.streams.counts))
 
-    # -- Network ------------------------------------------------------------------------------------------------------
-    def send(self, to: NodeId, message: Message) -> None:
-        """Send a snapshot transfer message over the simulated network."""
-        self._node.send(Outbound(to, message))
-
-    def wake(self, to: NodeId) -> None:
-        """Do nothing, because a simulated node checks for work after every step."""
-
+    # -- snapshot transfers -------------------------------------------------------------------------------------------
     def takes(self, message: Message) -> bool:
         """Pass a message to the snapshot streams, and return whether they consumed it or deferred it until after a transfer."""
         return self.streams is not None and self.streams.take(message.sender, message)
@@ -176,9 +137,7 @@ class BackgroundTasks:
         for peer, asked in self.streams.sender._requests.items():
             if asked and peer not in self._chunking:
                 self._chunking.add(peer)
-                self.tasks.append(Task(self._node, self._send_chunk(peer)))
-        if len(self.tasks) > 50:
-            self.tasks = [task for task in self.tasks if not task.over]
+                self.start(self._send_chunk(peer), f"chunk for {peer}")
 
     async def _send_chunk(self, peer: NodeId) -> None:
         assert self.streams is not None
@@ -186,9 +145,19 @@ class BackgroundTasks:
         self._chunking.discard(peer)
         if chunk is not None:
             self._node.world.chunks += 1
-            self.send(peer, chunk)
+            self._node.send(Outbound(peer, chunk))
 
     # -- invariant checks ---------------------------------------------------------------------------------------------
+    def _prepare(self, prepare: Callable[..., None], *snapshot: Any) -> None:
+        """Check that a received snapshot is usable, unless bits were flipped. A real node would only wait for the next one."""
+        world = self._node.world
+        try:
+            prepare(*snapshot)
+        except CorruptLog as error:
+            may_be_damaged = world.spoils or world.key_losses or (world.knobs.rot and world.knobs.wipe < 1)
+            assert may_be_damaged, ("R-15: an undamaged snapshot was rejected", self._node, error)
+            raise
+
     def check_bounds(self) -> None:
         """Check that the memory used by the KV store and by snapshot transfers stays within its limits."""
         store = self._node.state.kv
@@ -202,3 +171,20 @@ class BackgroundTasks:
                 self._node,
             )
             assert len(self.streams.receiver._arriving.items) <= 4, ("buffered chunks exceed the window", self._node)  # type: ignore[attr-defined]
+
+
+def _assemble(node: SimNode) -> assembly.Node:
+    """Create the real components on top of the node's broker, disk and driver."""
+    broker, disk = node.broker, node.disk
+    if isinstance(disk, DataDirectoryDisk):
+        data = DataDirectory(broker.store, disk.checkpoints, broker.state.kv, disk.exports)
+    else:
+        data = DataDirectory(broker.store, MemoryCheckpointStore(), broker.state.kv, None)
+    start = StartingPoint(broker.applied_index, getattr(disk, "collectable_index", 0), [], None, node.founders)
+    with Task.acting_as(node):
+        saved = load_clock(broker.config.storage.data_dir, disk.switch)
+        parts = assembly._assemble(broker, data, start, saved, _StrictSupervisor(node))
+        assembly._connect_components(parts, {})
+    parts.kv_flusher._writer = Writer()  # type: ignore[assignment]
+    parts.streams._poked, parts.streams._task_ended = Event(), Event()  # their factories are bound to the real Trio
+    return parts

@@ -29,6 +29,7 @@ from ayder.model.runs import encode_values
 from ayder.raft.consensus import ReadReady
 from tests.system.sim.node import SimNode
 from tests.system.sim.operations import Fact, Operation
+from tests.system.sim.simulated_trio import SimulatedTrio
 
 if TYPE_CHECKING:
     from tests.system.sim.world import World
@@ -108,6 +109,11 @@ class Clients:
             delay = self._rng.uniform(0, 200)
             if client not in self.silent:
                 self._world.schedule(delay, self._begin, client)
+
+    def started(self, node: SimNode) -> None:
+        """Keep a read of the clients' consumer group open on a node, so that the group must never expire as idle."""
+        if node.house is not None and self._world.knobs.group_idle_ms:
+            node.house.start(_long_poll(node.broker), "long poll")
 
     # -- generating requests ------------------------------------------------------------------------------------------
     def _begin(self, client: int) -> None:
@@ -326,6 +332,11 @@ class Clients:
             if operation.kind != "clash":
                 self._acked.append(operation)
         self._next(operation, self._think())
+
+
+async def _long_poll(broker: Broker) -> None:
+    with broker.group_activity.reading(GROUP):
+        await SimulatedTrio.sleep_forever()
 
 
 def registers(state: StateMachine) -> dict[tuple[str, int], int]:

@@ -16,15 +16,17 @@ from typing import Any
 import attrs
 
 from tests.system.sim.knobs import Knobs
+from tests.system.sim.mutant import Mutant, applied
 from tests.system.sim.world import Failure, Outcome, World
 
-__all__ = ["CORPUS", "Script", "ddmin", "load", "run_script", "save", "shrink"]
+__all__ = ["CORPUS", "Script", "ddmin", "detecting", "load", "run_script", "save", "shrink"]
 
 CORPUS = Path(__file__).parent / "kept_runs"
 DEFAULT_KNOBS = Knobs()
 _OFF = (
     "loss", "duplicate", "ghosts", "stall", "fsync_error", "rot", "crash_every_ms", "crash_all", "mid_step", "partition_every_ms",
     "pause_every_ms", "hunt", "membership_every_ms", "transfer_every_ms", "clock_jumps", "full_every_ms", "lose", "fifo", "torn",
+    "retention_bytes", "retention_ms", "group_idle_ms", "scrub_ms",
 )  # fmt: skip
 
 
@@ -75,6 +77,16 @@ def failure_of(script: Script) -> Failure | None:
         run_script(script)
     except Failure as failure:
         return failure
+    return None
+
+
+def detecting(script: Script, mutant: Mutant, retries: int = 60) -> Script | None:
+    """Return ``script`` if it fails with the mutant applied, or else the same knobs with the next seed that does."""
+    others = (attrs.evolve(script, seed=script.seed + more, muted=frozenset(), silent=frozenset()) for more in range(retries))
+    with applied(mutant):
+        for candidate in dict.fromkeys((script, *others)):
+            if (failure := failure_of(candidate)) is not None:
+                return script if candidate is script else attrs.evolve(candidate, rule=failure.rule)
     return None
 
 

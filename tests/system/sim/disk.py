@@ -21,6 +21,7 @@ import attrs
 
 from ayder.broker.broker import Broker
 from ayder.model.entries import EntryKind, HardState, LogEntry, LogIndex, NodeId, Placement, Term
+from ayder.model.errors import FatalError
 from ayder.raft.membership import Membership
 from ayder.raft.messages import Snapshot, SnapshotMeta
 from ayder.storage.interface import StorageFull
@@ -31,11 +32,13 @@ if TYPE_CHECKING:
 __all__ = ["Crash", "Disk", "Refused"]
 
 _PLACE = Placement(1, 0)
-_SEGMENT = SimpleNamespace(segment_id=_PLACE.segment_id, sealed=False, first_index=1, last_index=0, end_index=0, size_bytes=0)
+_SEGMENT = SimpleNamespace(
+    segment_id=_PLACE.segment_id, sealed=False, first_index=1, last_index=0, end_index=0, size_bytes=0, first_time_ms=0
+)
 _ALL = 1 << 40
 
 
-class Crash(Exception):
+class Crash(FatalError):
     """Raised to crash a simulated node in the middle of a step."""
 
 
@@ -183,7 +186,7 @@ class Disk:
     def idle(self) -> None:
         """Do nothing, because the model has no idle work."""
 
-    def may_die_within(self, world: World) -> None:
+    def may_die_within(self, world: World, rng: random.Random) -> None:
         """Do nothing, because the model has no file operations to crash between."""
 
     def lives_on(self) -> None:

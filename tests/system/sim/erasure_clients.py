@@ -3,6 +3,9 @@
 The oracle remembers every record and the log entry that erased it, and checks two invariants. A node that has applied that
 entry returns an empty record at the erased offset and all other records unchanged. Once a node reports that an erasure is
 complete, none of its files contains the erased data, even after a power cut.
+
+Depending on the knobs, their topic has retention limits, and they commit for consumer groups that they then abandon.
+``retention_model.py`` checks the resulting deletions.
 """
 
 from __future__ import annotations
@@ -14,10 +17,10 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from ayder.broker import record_reader
-from ayder.model.commands import CreateTopic, Retention
+from ayder.model.commands import CommitOffset, CommitOffsets, CreateTopic, Retention
 from ayder.model.entries import LogIndex, NodeId
 from ayder.model.erasure import Erasure, digest_of
-from ayder.model.errors import AyderError
+from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records
 from tests.system.sim.aof_disk import AofDisk
@@ -93,13 +96,17 @@ class ErasingClients:
         world.schedule(rng.expovariate(1 / world.knobs.think_ms), self._go_on)
 
     def _call(self, node: SimNode) -> None:
-        broker, rng = node.broker, self._rng
+        broker, rng, knobs = node.broker, self._rng, self._world.knobs
         topic = broker.state.catalogue.by_name.get(TOPIC)
         try:
             if topic is None:
-                broker.proposals.admit(600).add_command(CreateTopic(TOPIC, 2, "sealed", Retention(), None, 10, 10**9), _Waiter())
+                retention = Retention(knobs.retention_ms or None, knobs.retention_bytes or None)
+                broker.proposals.admit(600).add_command(CreateTopic(TOPIC, 2, "sealed", retention, None, 10, 10**9), _Waiter())
             elif rng.random() < 0.12 and node.house is not None and node.driver_ready:
-                node.house.start(self._erase(node, rng.choice(PEOPLE), topic.topic_id))
+                node.house.start(self._erase(node, rng.choice(PEOPLE), topic.topic_id), "erase")
+            elif knobs.group_idle_ms and rng.random() < 0.1:
+                group = self._world.retention.abandoned_group()
+                broker.propose(CommitOffsets((CommitOffset(topic.topic_id, 0, group, 0),)))
             else:
                 values = [PERSON + b"%08d/" % (self._sent + n) for n in range(rng.randrange(1, 4))]
                 records = [Record(value, rng.choice((b"", *PEOPLE))) for value in values]
@@ -111,7 +118,7 @@ class ErasingClients:
 
     async def _erase(self, node: SimNode, key: bytes, topic_id: int) -> None:
         assert node.house is not None
-        eraser = node.house.eraser
+        eraser = node.house.parts.eraser
         before = {uid: len(held) for uid, held in self._held.items()}
         try:
             eraser.prepare()
@@ -129,7 +136,8 @@ class ErasingClients:
                         offset,
                         one,
                     )
-                    self.read(node, uid, offset)
+                    if offset >= node.state.catalogue.by_id[topic_id].partitions[uid & 0xFFFF].log_start_offset:
+                        self.read(node, uid, offset)
 
     # -- invariant checks ---------------------------------------------------------------------------------------------
     def appended(self, run: Run) -> None:
@@ -162,10 +170,10 @@ class ErasingClients:
     def _look_at(self, node: SimNode) -> None:
         """If the leader reports a new erasure as complete, check the files of every member."""
         if node.house is not None and node.driver_ready:
-            until = min(node.house.eraser.reached().values())
+            until = min(node.house.parts.eraser.reached().values())
             if until > self._confirmed:
                 self._confirmed = until
-                for name in node.house.eraser.reached():
+                for name in node.house.parts.eraser.reached():
                     self._judge_files(self._world.nodes[name], until, but="")
 
     def done(self, node: SimNode) -> None:
@@ -197,7 +205,9 @@ def _seen(node: SimNode, uid: int, offset: int) -> tuple[bytes, bytes] | None:
     cached = broker.tail.find(uid, offset)
     if cached is None:
         read: Any = partial(broker.store.read_runs, uid, offset, max_records=1, max_bytes=1)
-        runs = record_reader._visible(read, broker.erased.mask, ())
+        (runs,) = record_reader._read_each([read], broker.erased.mask, ())
+        if isinstance(runs, CorruptLog):
+            raise runs
         cached = next((one for one in runs if one.base_offset <= offset < one.end_offset), None)
     if cached is None:
         return None

@@ -78,11 +78,18 @@ class Knobs:
     transactions: int = 0
     """Number of transaction clients. Never generated from the seed; tests set it explicitly."""
     erasures: int = 0
-    """Number of erasure clients, which need ``collect`` and ``segment_bytes``. Never generated from the seed."""
+    """Number of erasure clients, which need ``collect`` and ``segment_bytes``."""
+    retention_bytes: int = 0
+    """Size limit of each partition of the erasure clients' topic."""
+    retention_ms: int = 0
+    """Age limit of the records of that topic."""
+    group_idle_ms: int = 0
+    scrub_ms: int = 0
+    """Interval between passes of the scrubber."""
 
     @property
     def housed(self) -> bool:
-        """Whether nodes run the KV store and the background tasks of ``House``."""
+        """Whether nodes run the KV store and the background tasks."""
         return bool(self.keys or self.collect)
 
     @classmethod
@@ -98,7 +105,7 @@ class Knobs:
             return rng.uniform(low, high) if rng.random() < share else 0.0
 
         storm = rng.random() < 0.35
-        return cls(
+        drawn = cls(
             nodes=rng.choice((1, 3, 3, 3, 3, 5, 5, 7)),
             spares=2 if storm else 0,
             election_ms=rng.choice((150, 150, 150, 300)),
@@ -138,6 +145,22 @@ class Knobs:
             heal_all=rng.random() < 0.5,
             wipe=rng.choice((0.0, 0.5, 1.0)),
             **cls._draw_house(rng),
+        )
+        return drawn.aging(rng) if drawn.collect and drawn.segment_bytes and rng.random() < 0.6 else drawn
+
+    def aging(self, rng: random.Random) -> Knobs:
+        """Return these knobs with erasure, and with a random subset of retention, idle-group expiry and scrubbing."""
+        return attrs.evolve(
+            self,
+            collect=True,
+            segment_bytes=self.segment_bytes or 4_096,
+            batch=max(self.batch, 8),  # erasure adds its own entries to the clients' load
+            inflight=4,
+            erasures=rng.choice((1, 2)),
+            retention_bytes=rng.choice((0, 40, 150, 400)),
+            retention_ms=rng.choice((0, 0, 300, 1_200)),
+            group_idle_ms=rng.choice((0, 400)),
+            scrub_ms=rng.choice((0, 0, 1_500)),
         )
 
     @staticmethod

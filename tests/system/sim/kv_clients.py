@@ -107,7 +107,7 @@ class KeyClients:
 
     def _call(self, node: SimNode, call: KeyCall) -> None:
         assert node.core is not None and node.house is not None
-        keys, once = node.house.kv, b"r%d" % call.number if call.once else b""
+        keys, once = node.house.parts.kv, b"r%d" % call.number if call.once else b""
         try:
             if call.kind == "get":
                 node.core.read_index((call, 0))
@@ -127,7 +127,7 @@ class KeyClients:
         store = node.state.kv
         assert store.revision <= oracle.keys.revision, ("K-2: a revision that is not committed", node, store.revision)
         try:
-            found = node.house.kv.changes(SPACE, since, limit=20)
+            found = node.house.parts.kv.changes(SPACE, since, limit=20)
         except AyderError as error:
             behind = error.code is ErrorCode.INVALID_REQUEST and store.revision < since
             gone = error.code is ErrorCode.REVISION_COMPACTED and store.oldest_revision > since + 1
@@ -213,7 +213,7 @@ class KeyClients:
         assert node.house is not None
         found: KvFound | None = None
         try:
-            found = node.house.kv.get(SPACE, call.key)
+            found = node.house.parts.kv.get(SPACE, call.key)
         except AyderError as error:
             if error.code is ErrorCode.KEYS_DAMAGED and node.disk.keys_rotten:
                 self.failed(call, error)

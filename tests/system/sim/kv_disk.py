@@ -17,6 +17,7 @@ from ayder.kv.overlay import merged
 from ayder.kv.recovery import fill
 from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogIndex
+from tests.support.disks import RecordingFiles
 from tests.system.sim.disk import Crash, Disk
 from tests.system.sim.kv_backend import SimLmdb
 
@@ -52,6 +53,8 @@ class KeyedDisk(Disk):
         self._history_revisions = history_revisions
         self.store = self._new_store()
         self.rebuilds = 0
+        self.switch = RecordingFiles()
+        """The small files that background tasks write, such as the clock reading. They suffer no faults."""
 
     def _new_store(self) -> SimLmdb:
         return SimLmdb(self._history_revisions, lambda: self.full)
@@ -105,6 +108,7 @@ class KeyedDisk(Disk):
 
     def wipe(self) -> None:
         super().wipe()
+        self.switch = RecordingFiles()
         self.store = self._new_store()
 
     def lose_keys(self, choose: random.Random) -> bool:

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Any
 
 import attrs
 
-__all__ = ["Mutant", "Patch"]
+__all__ = ["Mutant", "Patch", "applied"]
 
 Patch = tuple[Any, str, Any]
 """A class or module, the name of one of its attributes, and the replacement value."""
@@ -29,3 +31,19 @@ class Mutant:
     def slug(self) -> str:
         """The name in a form that is usable as a file name."""
         return "".join(letter if letter.isalnum() else "_" for letter in self.name)
+
+
+@contextmanager
+def applied(mutant: Mutant) -> Iterator[None]:
+    """Apply a mutant's patches for the duration of the ``with`` block."""
+    saved = [(cls, name, cls.__dict__.get(name)) for cls, name, _ in mutant.patches]
+    try:
+        for cls, name, value in mutant.patches:
+            setattr(cls, name, value)
+        yield
+    finally:
+        for cls, name, value in saved:
+            if value is None:
+                delattr(cls, name)  # the original was inherited
+            else:
+                setattr(cls, name, value)

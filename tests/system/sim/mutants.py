@@ -9,8 +9,7 @@ nothing within 20 seconds. A surviving mutant indicates a gap in the test suite.
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from typing import Any
 
 import attrs
@@ -29,30 +28,15 @@ from tests.system.sim.component_mutants import PART_MUTANTS, unchained
 from tests.system.sim.corpus import Script, run_script
 from tests.system.sim.disk import Disk, Frame
 from tests.system.sim.kv_mutants import KEY_MUTANTS, cut_segment, mixed_set, rotten_export
-from tests.system.sim.mutant import Mutant
+from tests.system.sim.mutant import Mutant, applied
 from tests.system.sim.node import SimNode
+from tests.system.sim.retention_mutants import RETENTION_MUTANTS
 from tests.system.sim.world import Failure
 
 __all__ = [
     "MUTANTS", "Mutant", "applied", "cut_segment", "joint_commit", "kill", "mixed_set", "rotten_export", "splice",
     "stories_that_notice", "unchained",
 ]  # fmt: skip
-
-
-@contextmanager
-def applied(mutant: Mutant) -> Iterator[None]:
-    """Apply a mutant's patches for the duration of the ``with`` block."""
-    saved = [(cls, name, cls.__dict__.get(name)) for cls, name, _ in mutant.patches]
-    try:
-        for cls, name, value in mutant.patches:
-            setattr(cls, name, value)
-        yield
-    finally:
-        for cls, name, value in saved:
-            if value is None:
-                delattr(cls, name)  # the original was inherited
-            else:
-                setattr(cls, name, value)
 
 
 def kill(mutant: Mutant, seeds: range) -> tuple[int, Failure] | None:
@@ -554,4 +538,5 @@ MUTANTS: tuple[Mutant, ...] = (
     Mutant("hand-over takes the lead without an election", ((Consensus, "step", _stale_timeout_now),), seeds=1, story="transfer"),
     *PART_MUTANTS,
     *KEY_MUTANTS,
+    *RETENTION_MUTANTS,
 )

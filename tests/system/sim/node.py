@@ -4,13 +4,15 @@ The disk is either a model or the real log store. Pending commands are proposed 
 messages that depend on a write are sent only after its sync. Replication is in ``follower_streams.py``, and applying
 committed entries is in ``applier.py``.
 
-The code mirrors ``ayder.raft.driver`` and ``ayder.node.node`` with one method per responsibility, so that a mutant can break
-exactly one of them.
+The code mirrors ``ayder.raft.driver`` with one method per responsibility, so that a mutant can break exactly one of them.
+``background_tasks.py`` adds the rest of a real node.
 """
 
 from __future__ import annotations
 
 import random
+from collections.abc import Callable
+from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any, cast
 
 from ayder.broker.broker import Broker
@@ -18,7 +20,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import load_config
 from ayder.config.settings import Config
 from ayder.kv.state_machine import KvStateMachine
-from ayder.model.clocks import ClockReading
+from ayder.model.clocks import LogClock
 from ayder.model.entries import EntryKind, NodeId
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus, Ready, Role
@@ -36,7 +38,7 @@ from tests.system.sim.disk import Crash, Disk, Refused
 from tests.system.sim.follower_streams import FollowerStreams
 from tests.system.sim.kv_disk import KeyedDisk
 from tests.system.sim.kv_requests import KeyCall
-from tests.system.sim.simulated_trio import Lock
+from tests.system.sim.simulated_trio import Event, Lock, SimulatedTrio
 
 if TYPE_CHECKING:
     from tests.system.sim.world import World
@@ -50,29 +52,50 @@ INITIAL_WALL_CLOCK_MS = 10**9
 
 
 class SimDriver:
-    """The subset of ``Driver`` that a broker uses."""
+    """The subset of ``Driver`` that a broker and the node's other components use."""
 
     refuse_until_ns = 0
+    poller = SimpleNamespace(call_at_end=None)
 
     def __init__(self, core: Consensus, node: SimNode) -> None:
         self.consensus = core
-        self._node = node
+        self.node = node
         self.ready = False
         self.alone = node.world.knobs.nodes == 1 and not node.world.knobs.spares
         self.snapshots: SnapshotStreams | None = None
         self.applying = Lock()
         self.step = node.step_core
+        self._caught_up = Event()
+        self.log_clock: LogClock | None = None
+        """The source of log time, in runs with background tasks."""
+        self.entry_received: Callable[[int], None] = lambda log_time_ms: None
+        self.answerable_listeners: list[Callable[[], None]] = []
+        self.role_listeners: list[Callable[[], None]] = []
+        self.membership_listeners: list[Callable[[], None]] = []
+        """Never called, because their work is to keep the peer network up to date."""
 
     def exchange_snapshots(self, streams: SnapshotStreams) -> None:
         self.snapshots = streams
 
-    def poke(self) -> None:
-        """Do nothing, because a simulated node checks for work after every step."""
+    def poke(self, *_arguments: Any, **_keywords: Any) -> None:
+        """Do nothing, because a simulated node checks for work after every step and is always connected."""
 
-    request_maintenance = poke
+    request_maintenance = advance = connect = poke
+
+    def became_ready(self) -> None:
+        self.ready = True
+        self._caught_up.set()
+        for listener in self.answerable_listeners:
+            listener()
+
+    async def wait_ready(self) -> None:
+        await self._caught_up.wait()
+
+    async def wait_moved(self) -> None:
+        await SimulatedTrio.sleep(self.node.world.tick_ms / 1000)
 
     def clock_ms(self) -> int:
-        return self._node.clock_ms
+        return self.node.clock_ms
 
 
 class SimNode:
@@ -82,7 +105,7 @@ class SimNode:
         self.world = world
         self.name = name
         self.founders = founders
-        self.config = config_for(name, world.knobs.revisions, world.knobs.export_bytes) if world.knobs.housed else CONFIG
+        self.config = config_for(name, world.knobs) if world.knobs.housed else CONFIG
         self.disk: Disk | AofDisk = self.make_disk()
         self.core: Consensus | None = None
         self.broker = Broker(config=CONFIG, store=cast(Any, Disk().index))
@@ -101,8 +124,6 @@ class SimNode:
         self.calls: list[Any] = []
         """Client requests that arrived while the node was paused."""
         self.clock_offset_ms = INITIAL_WALL_CLOCK_MS if world.knobs.clock_jumps else 0
-        self.saved_clock: ClockReading | None = None
-        """The clock reading that the node last saved, which survives a restart."""
         self.rate = world.rng.uniform(0.99, 1.01)
         self.effects_left = -1
         """Number of side effects before the node crashes in the middle of a step, or -1 for no crash."""
@@ -183,6 +204,7 @@ class SimNode:
         self.house = BackgroundTasks(self) if knobs.housed else None
         self._standing = (0, False)
         self.world.oracle.started(self)
+        self.world.clients.started(self)
         self.world.schedule(rng.uniform(0, self.world.tick_ms), self.tick, self.life)
 
     def make_broker(self) -> Broker:
@@ -204,7 +226,7 @@ class SimNode:
             self.state.restore(snapshot.data)
         elif isinstance(self.disk, KeyedDisk):
             self.state.restore(KeyedDisk.state_in(snapshot.data))
-            self.house.flusher.swap(self.disk.fill_from(snapshot.data))
+            self.house.parts.kv_flusher.swap(self.disk.fill_from(snapshot.data))
         else:
             assert self.house.streams is not None
             self.house.streams.installed()
@@ -271,8 +293,8 @@ class SimNode:
         before = (core.current_term, core.voted_for)
         newest_ms = core.last_time_ms
         core.step(message)
-        if self.house is not None and core.last_time_ms != newest_ms:
-            self.house.entry_received(core.last_time_ms)
+        if self.driver is not None and core.last_time_ms != newest_ms:
+            self.driver.entry_received(core.last_time_ms)
         if isinstance(message, RequestVote) and message.pre_vote:
             assert before == (core.current_term, core.voted_for), ("R-11", self, message)
 
@@ -321,11 +343,15 @@ class SimNode:
         core.check_invariants()
 
     def notice_standing(self, core: Consensus) -> None:
-        """Notify the pending proposals if the node has lost leadership."""
+        """Notify the listeners of a new term or role, and the pending proposals if the node has lost leadership."""
         assert self.driver is not None
         standing = (core.current_term, core.role is Role.LEADER)
         before, self._standing = self._standing, standing
-        if before[1] and standing != before:
+        if standing == before:
+            return
+        for listener in self.driver.role_listeners:
+            listener()
+        if before[1]:
             self.driver.ready = False
             self.broker.proposals.leadership_lost()
 
@@ -373,18 +399,17 @@ class SimNode:
         """The node's wall-clock time in milliseconds, including injected jumps."""
         return int(self.world.now) + self.clock_offset_ms
 
-    @property
-    def newest_entry_ms(self) -> int:
-        """Log time of the node's newest entry."""
-        assert self.core is not None
-        return self.core.last_time_ms
+    def log_clock_ms(self) -> int:
+        """Return the node's log time, in a run with background tasks."""
+        assert self.driver is not None and self.driver.log_clock is not None
+        return self.driver.log_clock.now_ms()
 
     @property
     def clock_ms(self) -> int:
         """The time that the node assigns to new entries."""
         if self.house is None:
             return self.wall_ms
-        stamp_ms = self.house.clock.now_ms()
+        stamp_ms = self.log_clock_ms()
         self.world.oracle.stamps(self, stamp_ms)
         return stamp_ms
 

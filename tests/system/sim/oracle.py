@@ -39,7 +39,7 @@ class Oracle:
         self.leaders: dict[Term, NodeId] = {}
         self.committed: dict[LogIndex, tuple[Term, bytes]] = {}
         self.max_committed: LogIndex = 0
-        self.reference = Reference(world.clients.history, world.erasing_clients)
+        self.reference = Reference(world.clients.history, world.erasing_clients, world.retention)
         self.keys = KeyModel()
         self._first_ahead_ms: float | None = None
         """How far log time was ahead of simulated time when the first leader started."""
@@ -194,7 +194,8 @@ class Oracle:
         ahead_ms = stamp_ms - self._world.now
         if self._first_ahead_ms is None or (not node.core.last_time_ms and ahead_ms > self._first_ahead_ms):
             self._first_ahead_ms = ahead_ms  # until an entry has a timestamp, each leader starts from its wall clock
-        allowed_ms = self._first_ahead_ms + 2 + self._world.corrections  # each correction adds a millisecond
+        running = [one.house.parts.clocks._corrections for one in self._world.nodes.values() if one.house is not None]
+        allowed_ms = self._first_ahead_ms + 2 + self._world.corrections + sum(running)  # each correction adds a millisecond
         assert ahead_ms <= allowed_ms, ("TTL-5: log time runs ahead", node, stamp_ms, ahead_ms, self._first_ahead_ms)
 
     def offers(self, node: SimNode, core: Consensus, offer: InstallSnapshot, peer: NodeId) -> None:

@@ -16,6 +16,7 @@ from ayder.model.runs import Run
 from ayder.storage.interface import RunEntry
 from tests.system.sim.erasure_clients import PERSON, ErasingClients
 from tests.system.sim.operations import Operation
+from tests.system.sim.retention_model import RetentionModel
 from tests.system.sim.transaction_clients import GROUP, MARK, TOPIC, Transacted
 
 __all__ = ["Reference"]
@@ -29,9 +30,10 @@ class Reference:
     ``operations`` is the client history, indexed by operation number, and grows during the run.
     """
 
-    def __init__(self, operations: Sequence[Operation], people: ErasingClients) -> None:
+    def __init__(self, operations: Sequence[Operation], people: ErasingClients, retention: RetentionModel) -> None:
         self._operations = operations
         self._people = people
+        self._retention = retention
         self.machine = StateMachine(self)
         self.hashes: dict[LogIndex, bytes] = {0: self.machine.state_hash}
         self.key_facts: dict[LogIndex, KvStats] = {0: self.machine.kv.stats}
@@ -47,6 +49,7 @@ class Reference:
     def apply(self, entry: LogEntry) -> None:
         """Apply the next committed entry."""
         self.machine.apply(entry, _PLACE)
+        self._retention.applied(self.machine)
         self.hashes[entry.index] = self.machine.state_hash
         self.key_facts[entry.index] = self.machine.kv.stats
 
@@ -65,6 +68,7 @@ class Reference:
         held += values
         if values[0].startswith(PERSON):
             self._people.appended(run)
+            self._retention.appended(run, entry.log_time_ms)
             return
         if values[0].startswith(MARK):
             number, _, part = values[0][len(MARK) :].partition(b"/")

@@ -1,30 +1,33 @@
 """A minimal, deterministic implementation of Trio that runs a node's real background coroutines in simulated time.
 
-It provides tasks, events, locks, cancel scopes, memory channels and worker threads. ``substitutes.py`` patches it into the
-modules under test in place of ``trio``.
+It provides tasks, nurseries, events, locks, cancel scopes, memory channels and worker threads. ``substitutes.py`` patches it
+into the modules under test in place of ``trio``.
 
 It differs from Trio in that the simulator decides when a worker-thread call runs and how long it takes, and tasks resume in
-the order in which they were woken. When a node crashes, its coroutines are closed, and their clean-up code cannot write to
-disk.
+the order in which they were woken. An exception that ends a task crashes the node or fails the run at once, without reaching
+the parent task. When a node crashes, its coroutines are closed, and their clean-up code cannot write to disk.
 """
 
 from __future__ import annotations
 
+import functools
 import math
+import random
 import types
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Generator
+from collections.abc import Awaitable, Callable, Coroutine, Generator, Iterator
+from contextlib import contextmanager
 from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar
 
 from ayder.kv.backend import KvDamaged
-from ayder.model.errors import StoragePoisoned
+from ayder.model.errors import LostBytes, StoragePoisoned
 from tests.support.disks import Killed
 from tests.system.sim.disk import Crash
 
 if TYPE_CHECKING:
     from tests.system.sim.node import SimNode
 
-__all__ = ["SimulatedTrio", "Task", "WouldBlock", "Writer"]
+__all__ = ["Event", "Lock", "SimulatedTrio", "Task", "WouldBlock", "Writer"]
 
 T = TypeVar("T")
 
@@ -56,9 +59,14 @@ class Task:
     """A coroutine that runs on a node until it returns or the node crashes."""
 
     current: Task | None = None
+    acting: SimNode | None = None
+    """The node whose task, worker-thread call or assembly is running."""
 
-    def __init__(self, node: SimNode, coroutine: Coroutine[Any, Any, Any]) -> None:
+    def __init__(self, node: SimNode, coroutine: Coroutine[Any, Any, Any], name: str) -> None:
         self.node = node
+        self.name = name
+        self.nurseries: list[Nursery] = []
+        self.on_exit: Callable[[], None] = lambda: None
         self.world = node.world
         self.scopes: list[Scope] = []
         self._coroutine = coroutine
@@ -69,9 +77,27 @@ class Task:
         self.over = False
         self._later(0.0, self._turn, None, None)
 
+    @staticmethod
+    @contextmanager
+    def acting_as(node: SimNode) -> Iterator[None]:
+        """Set ``acting`` inside the context."""
+        before, Task.acting = Task.acting, node
+        try:
+            yield
+        finally:
+            Task.acting = before
+
+    @functools.cached_property
+    def _rng(self) -> random.Random:
+        """Decides this task's latencies and crashes, so that a change to one task does not shift the choices for the others."""
+        return random.Random(f"task {self.world.seed} {self.node.name} {self._life} {self.name}")
+
     def close(self) -> None:
-        """Close the coroutine, because the simulated process has ended."""
+        """Close the coroutine and those of its child tasks, because the simulated process has ended."""
         self.over = True
+        for nursery in self.nurseries:
+            for child in nursery.children:
+                child.close()
         try:
             self._coroutine.close()
         except (RuntimeError, Killed):
@@ -97,22 +123,23 @@ class Task:
             self.world.act(self.node, self._step, value, error)
 
     def _step(self, value: Any, error: BaseException | None) -> None:
-        before, Task.current = Task.current, self
+        Task.current, Task.acting = self, self.node
         try:
             request = self._coroutine.send(value) if error is None else self._coroutine.throw(error)
-        except StopIteration:
+        except (StopIteration, Cancelled):
             self.over = True
+            self.on_exit()
             return
         except StoragePoisoned as death:
             self.node.disk.failed = True
             raise Crash from death
-        except KvDamaged as damage:
+        except (KvDamaged, LostBytes) as damage:
             assert self.node.disk.keys_rotten, ("S-6: KV store is damaged, but no damage was injected", self.node, damage)
             raise Crash from damage
         finally:
-            Task.current = before
+            Task.current = Task.acting = None
         if request is not None:
-            self.world.schedule(self.world.disk_latency() / 4, self._work, self._turn, request)
+            self.world.schedule(self.world.disk_latency(self._rng) / 4, self._work, self._turn, request)
 
     def _work(self, turn: int, request: _Call) -> None:
         """Run a worker-thread call, or postpone it if the node is paused."""
@@ -124,10 +151,11 @@ class Task:
         self.world.act(self.node, self._do, turn, request)
 
     def _do(self, turn: int, request: _Call) -> None:
-        self.node.disk.may_die_within(self.world)
+        self.node.disk.may_die_within(self.world, self._rng)
         value, error = None, None
         try:
-            value = request.call()
+            with Task.acting_as(self.node):
+                value = request.call()
         except (Killed, StoragePoisoned) as death:
             self.node.disk.failed = isinstance(death, StoragePoisoned)
             raise Crash from death
@@ -136,7 +164,7 @@ class Task:
         finally:
             self.node.disk.lives_on()
         self._turn += 1
-        self._later(self.world.disk_latency() / 4, self._turn, value, error)
+        self._later(self.world.disk_latency(self._rng) / 4, self._turn, value, error)
 
     # -- waiting and cancellation -------------------------------------------------------------------------------------
     async def pause(self, abort: Callable[[], None]) -> Any:
@@ -184,30 +212,69 @@ class Scope:
         self._seconds = seconds
         self.shield = shield
         self.cancel_called = self.cancelled_caught = False
-        self._task: Task | None = None
+        self.tasks: list[Task] = []
+        """The task that entered the scope, and the tasks of the nurseries inside it."""
 
     def __enter__(self) -> Self:
-        task = self._task = _current_task()
+        task = _current_task()
+        self.tasks.append(task)
         task.scopes.append(self)
         if self._seconds < math.inf:
             task.world.schedule(1000 * self._seconds, self._expire)
         return self
 
     def _expire(self) -> None:
-        if self._task is not None:
+        if self.tasks:
             self.cancel()
 
     def __exit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
-        if self._task is not None:
-            self._task.scopes.remove(self)
-        self._task = None
+        self.tasks[0].scopes.remove(self)
+        self.tasks = []
         self.cancelled_caught = isinstance(error, Cancelled) and error.scope is self
         return self.cancelled_caught
 
     def cancel(self) -> None:
         self.cancel_called = True
-        if self._task is not None:
-            self._task.interrupt()
+        for task in self.tasks:
+            task.interrupt()
+
+
+class Nursery:
+    """A substitute for ``trio.Nursery`` and ``trio.open_nursery``."""
+
+    def __init__(self) -> None:
+        self.cancel_scope = Scope()
+        self.children: list[Task] = []
+        self._parent = _current_task()
+        self._scopes: list[Scope] = []
+        self._child_exited = _Waiters()
+
+    async def __aenter__(self) -> Self:
+        self.cancel_scope.__enter__()
+        self._scopes = list(self._parent.scopes)
+        self._parent.nurseries.append(self)
+        return self
+
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> bool:
+        if error is None or isinstance(error, Cancelled):  # any other exception ends the process or the run
+            with Scope(shield=True):
+                while self.children:
+                    await self._child_exited.wait()
+            self._parent.nurseries.remove(self)
+        return self.cancel_scope.__exit__(kind, error, trace)
+
+    def start_soon(self, function: Callable[..., Coroutine[Any, Any, Any]], *arguments: Any, name: str = "") -> None:
+        child = Task(self._parent.node, function(*arguments), name or f"{self._parent.name} {self._parent.world.now}")
+        child.scopes, child.on_exit = list(self._scopes), functools.partial(self._exited, child)
+        self.children.append(child)
+        for scope in self._scopes:
+            scope.tasks.append(child)
+
+    def _exited(self, child: Task) -> None:
+        self.children.remove(child)
+        for scope in self._scopes:
+            scope.tasks.remove(child)
+        self._child_exited.wake_one()
 
 
 class _Waiters:
@@ -337,9 +404,17 @@ class SimulatedTrio:
     WouldBlock = WouldBlock
     to_thread = _Threads()
     open_memory_channel = _OpenChannel()
+    open_nursery = Nursery
+    Cancelled = Cancelled
+    CapacityLimiter = staticmethod(lambda tokens: None)
 
     def __init__(self, now_ms: Callable[[], float]) -> None:
         self._now_ms = now_ms
+        self.lowlevel = types.SimpleNamespace(checkpoint=functools.partial(_sleep, 0.0), current_clock=lambda: self)
+
+    @staticmethod
+    async def sleep_forever() -> None:
+        await _current_task().pause(lambda: None)
 
     def current_time(self) -> float:
         return self._now_ms() / 1000

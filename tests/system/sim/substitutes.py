@@ -1,4 +1,4 @@
-"""Patches that replace Trio, threads and the file system in ayder's modules for the duration of a simulated run.
+"""Patches that replace Trio, clocks, the Raft driver and the file system in ayder's modules for the duration of a simulated run.
 
 The first component of a path names the node whose disk it is on. Patching modules globally is safe because a run is a single
 synchronous call on one thread.
@@ -6,32 +6,49 @@ synchronous call on one thread.
 
 from __future__ import annotations
 
+import functools
 import posixpath
-from collections.abc import Iterable, Iterator, Mapping
+import sys
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
-from types import SimpleNamespace
+from types import ModuleType, SimpleNamespace
 from typing import Any
 
-import ayder.broker.broker as broker
+import trio
+
 import ayder.broker.cleaning.erasing as erasing
 import ayder.broker.cleaning.full_disk as full_disk
 import ayder.broker.cleaning.sealing as sealing
 import ayder.broker.erasure as eraser
+import ayder.broker.idle_groups as idle_groups
 import ayder.broker.log_cleaner as log_cleaner
-import ayder.kv.command_waiter as command_waiter
+import ayder.broker.queues.health as queue_health
 import ayder.kv.expiry_loop as expiry_loop
 import ayder.kv.flusher as kv_flusher
 import ayder.kv.recovery as kv_recovery
+import ayder.kv.repair_loop as kv_repair
 import ayder.kv.snapshots as kv_companion
+import ayder.node.clocks as node_clocks
+import ayder.node.node as assembly
+import ayder.node.peer_releases as peer_releases
 import ayder.node.snapshots as snapshots
-import tests.system.sim.background_tasks as house
+import ayder.runtime.clocks as system_clocks
 from ayder.kv.exports import ExportReader
+from ayder.model.clocks import LogClock
 from ayder.raft import snapshot_stream
+from ayder.storage.clock_file import save_clock
 from ayder.storage.erasure import forget_erased, load_erased, save_erased
+from ayder.storage.peers_file import save_peer_versions
 from ayder.storage.segments.sealed_entries import sealed_entries
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, has_received, prepare_switch
 from ayder.storage.snapshots.snapshot_set import SnapshotSets, pinned_files
-from tests.system.sim.simulated_trio import SimulatedTrio
+from tests.system.sim import background_tasks
+from tests.system.sim.erasure_clients import SALT
+from tests.system.sim.knobs import Knobs
+from tests.system.sim.node import SimDriver
+from tests.system.sim.peers import SimDirectory
+from tests.system.sim.simulated_trio import SimulatedTrio, Task
 
 __all__ = ["simulated"]
 
@@ -93,16 +110,44 @@ class _Disks:
         return sealed_entries(directory, names, after, self.files(directory))
 
 
-def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[tuple[Any, str, Any]]:
-    no_time = SimpleNamespace(sleep=lambda seconds: None, monotonic_ns=None)
-    yield from (
-        (module, "trio", trio)
-        for module in (broker, command_waiter, eraser, expiry_loop, kv_flusher, log_cleaner, snapshot_stream, house)
-    )
-    yield from ((module, "trio", trio) for module in (erasing, full_disk, sealing))
-    yield from ((module, "time", no_time) for module in (kv_flusher, sealing))
+@functools.cache
+def _modules_importing(library: ModuleType) -> list[ModuleType]:
+    """Return the loaded modules of ayder that use ``library``. Importing ``ayder.node.node`` loads all that a node needs."""
+    ours = [module for name, module in sys.modules.items() if name.startswith("ayder.")]
+    return [module for module in (*ours, background_tasks) if vars(module).get(library.__name__) is library]
+
+
+def _driver(broker: Any, _data: Any, _consensus: Any, clock: LogClock, *_rest: Any) -> SimDriver:
+    """Return the driver that the simulated node has already attached to its broker."""
+    driver: SimDriver = broker.driver
+    driver.log_clock = clock
+    return driver
+
+
+def _wall_clock_ms() -> int:
+    assert Task.acting is not None
+    return Task.acting.wall_ms
+
+
+def _patches(now_ms: Callable[[], float], disks: _Disks, knobs: Knobs) -> Iterable[tuple[Any, str, Any]]:
+    def now_ns() -> int:
+        return int(now_ms() * 1_000_000)
+
+    simulated_trio = SimulatedTrio(now_ms)
+    seconds = simulated_trio.current_time
+    simulated_time = SimpleNamespace(sleep=lambda _: None, monotonic_ns=now_ns, monotonic=seconds, perf_counter=seconds)
+    yield from ((module, "trio", simulated_trio) for module in _modules_importing(trio))
+    yield from ((module, "time", simulated_time) for module in _modules_importing(time))
+    yield system_clocks, "wall_clock_ms", _wall_clock_ms
+    yield system_clocks, "boot_clock_ns", now_ns
+    yield system_clocks, "boot_id", lambda: "the only boot"
+    yield assembly, "_consensus", lambda broker, *_: broker.driver.consensus
+    yield assembly, "_driver", _driver
+    yield assembly, "MemberDirectory", SimDirectory
+    yield assembly, "_new_salt", lambda: SALT
+    yield assembly, "memory_limit", lambda: 1 << 30
     # Shorten all intervals and timeouts, so that every kind of maintenance occurs within a short run.
-    yield snapshot_stream, "CHUNK_BYTES", chunk_bytes
+    yield snapshot_stream, "CHUNK_BYTES", knobs.chunk_bytes
     yield snapshot_stream, "CHUNK_TIMEOUT_S", 0.12
     yield snapshot_stream, "PIN_IDLE_S", 0.6
     yield snapshot_stream, "KEEP_S", 2.0
@@ -115,13 +160,19 @@ def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[t
     yield sealing, "_ENTRY_POLL_S", 0.02
     yield erasing, "_FOLLOWER_POLL_S", 0.02
     yield log_cleaner, "_MIN_WASTE_BYTES", 1
+    yield node_clocks, "_CHECK_INTERVAL_S", 0.25
+    yield idle_groups, "_INTERVAL_S", 0.2
+    yield idle_groups, "_CATCH_UP_S", 0.1
+    yield queue_health, "_INTERVAL_S", 1.0
+    yield kv_repair, "_RETRY_S", 0.1
+    yield kv_repair, "_TRANSFER_LEADERSHIP_AFTER_S", 0.02
     yield expiry_loop, "_TICK_MS", 60
     yield kv_flusher, "_IDLE_POLL_S", 0.08
     yield kv_flusher, "_IDLE_FLUSH_S", 0.5
     yield kv_flusher, "_FULL_RETRY_S", 0.1
     yield kv_flusher, "_EXPORT_CHECK_INTERVAL_S", 0.3
     yield expiry_loop, "_EXPIRY_TIMEOUT_MS", 500
-    yield eraser, "_POLL_INTERVAL_S", 0.1
+    yield eraser, "_POLL_INTERVAL_S", 0.1 if knobs.erasures else 1.0
     yield eraser, "_RETRY_S", 0.1
     yield eraser, "load_erased", lambda directory: load_erased(directory, disks.files(directory))
     yield eraser, "save_erased", lambda directory, until: save_erased(directory, until, disks.files(directory))
@@ -130,6 +181,13 @@ def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[t
     yield eraser, "_KEPT_PARTS_S", 0.5
     yield eraser, "has_received", lambda directory: has_received(directory, disks.files(directory))
     yield eraser, "pinned_files", lambda directory: pinned_files(directory, disks.files(directory))
+    yield node_clocks, "save_clock", lambda directory, reading: save_clock(directory, reading, disks.files(directory))
+    yield (
+        peer_releases,
+        "save_peer_versions",
+        lambda directory, known: save_peer_versions(directory, known, disks.files(directory)),
+    )
+    yield snapshots, "forget_erased", lambda directory: forget_erased(directory, disks.files(directory))
     yield kv_recovery, "LmdbKv", disks
     yield kv_recovery, "os", disks
     yield kv_recovery, "shutil", disks
@@ -146,9 +204,9 @@ def _patches(trio: SimulatedTrio, disks: _Disks, chunk_bytes: int) -> Iterable[t
 
 
 @contextmanager
-def simulated(now_ms: Any, nodes: Mapping[str, Any], chunk_bytes: int) -> Iterator[None]:
+def simulated(now_ms: Callable[[], float], nodes: Mapping[str, Any], knobs: Knobs) -> Iterator[None]:
     """Run the background tasks of ``nodes`` (a mapping by name) in simulated time and on their simulated disks."""
-    patches = list(_patches(SimulatedTrio(now_ms), _Disks(nodes), chunk_bytes))
+    patches = list(_patches(now_ms, _Disks(nodes), knobs))
     saved = [(module, name, getattr(module, name)) for module, name, _ in patches]
     try:
         for module, name, value in patches:

@@ -26,7 +26,8 @@ def erasures(seeds: Iterable[int]) -> tuple[int, int]:
         drawn = Knobs.of_seed(seed)
         wanted = {"collect": True, "segment_bytes": drawn.segment_bytes or 4096, "erasures": 3, "safety_ms": 2_500}
         quick = {"batch": 8, "inflight": 4}  # erasure adds its own entries to the clients' load
-        world = World(seed, attrs.evolve(drawn, lose_keys=0.0, spoil_every_ms=0.0, **wanted, **quick))
+        off = {"lose_keys": 0.0, "spoil_every_ms": 0.0, "retention_bytes": 0, "retention_ms": 0}
+        world = World(seed, attrs.evolve(drawn, **wanted, **quick, **off))
         world.run()
         answered += world.erasing_clients.erasures
         done += world.erasing_clients.cleaned

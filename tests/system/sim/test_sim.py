@@ -26,9 +26,9 @@ from tests.system.sim.operations import Fact, Operation, check_history
 from tests.system.sim.world import Failure, Outcome, World, run_seed
 
 SCRIPTS = corpus.load()
-RETRIES = 60
 SEEDS_THAT_SEAL = (34, 42, 45, 49)
 SEEDS_THAT_LOSE_KEYS = (130,)
+SEED_THAT_AGES = 51
 SEEDS_WITH_SNAPSHOTS = (184, 2075)
 FAULTS = (
     "loss", "duplicate", "ghosts", "stall", "fsync_error", "rot", "crash_every_ms", "mid_step", "partition_every_ms",
@@ -43,16 +43,14 @@ def test_a_saved_run_passes_and_detects_its_mutant(name: str) -> None:
     """After a change to the code, the same knobs may need another seed to detect the mutant.
 
     The search for that seed is slow. If this test shows up in ``--durations``, refresh the kept runs with
-    ``python -m tests.system.sim --mutants --keep all``.
+    ``python -m tests.system.sim --refresh``.
     """
     script = SCRIPTS[name]
     run_script(script)
     if not script.mutant:
         return
     (mutant,) = [one for one in MUTANTS if one.name == script.mutant]
-    candidates = [script, *(Script(seed=script.seed + more, knobs=script.knobs) for more in range(RETRIES))]
-    with applied(mutant):
-        assert any(failure_of(candidate) is not None for candidate in candidates)
+    assert corpus.detecting(script, mutant) is not None
 
 
 # -- seeds ----------------------------------------------------------------------------------------------------------------
@@ -69,6 +67,8 @@ def test_fixed_seeds_satisfy_every_invariant_and_are_not_vacuous() -> None:
     assert totals["elections"] > 60 and totals["crashes"] > 80 and totals["changes"] > 15 and totals["snapshots"] > 15
     assert totals["records_read"] > 1_500 and totals["lost"] > 4
     assert totals["key_writes"] > 400 and totals["key_reads"] > 200 and totals["mismatches"] > 200 and totals["expiries"] > 20
+    assert totals["erasures"] > 10 and totals["groups_expired"] > 3
+    assert totals["trimmed_by_size"] > 50 and totals["trimmed_by_time"] > 50
     assert totals["changes_watched"] > 300 and totals["key_losses"] > 1 and totals["corrections"] > 3
     assert (
         totals["recoveries"] > 40 and totals["seals"] > 100 and totals["checkpoints_used"] > 3 and totals["recovery_crashes"] > 4
@@ -110,7 +110,8 @@ def test_the_oracle_detects_conditions_that_ignore_pending_transactions(monkeypa
 @short_and_long("seeds", 3, 8)
 def test_a_seed_always_produces_the_same_run(seeds: int) -> None:
     """Two processes with different hash seeds produce equal traces."""
-    program = f"from tests.system.sim.world import run_seed\nprint([run_seed(seed).trace for seed in range({seeds})])"
+    chosen = [*range(seeds - 1), SEED_THAT_AGES]
+    program = f"from tests.system.sim.world import run_seed\nprint([run_seed(seed).trace for seed in {chosen}])"
     command = [sys.executable, "-c", program]
     processes = [
         subprocess.Popen(command, env={**os.environ, "PYTHONHASHSEED": hash_seed}, stdout=subprocess.PIPE, text=True)

@@ -35,6 +35,7 @@ from tests.system.sim.network import Network
 from tests.system.sim.node import Crash, Refused, SimNode
 from tests.system.sim.operations import check_history
 from tests.system.sim.oracle import Oracle
+from tests.system.sim.retention_model import RetentionModel
 from tests.system.sim.substitutes import simulated
 from tests.system.sim.transaction_clients import TransactionClients
 
@@ -43,7 +44,7 @@ __all__ = ["Failure", "Outcome", "World", "run_seed"]
 
 KEY_CLIENTS = 3
 EXPIRY_MS = 700
-"""Time within which an undisturbed leader must remove expired keys."""
+"""Time within which an undisturbed leader must remove expired keys and enforce retention."""
 
 
 class Failure(AssertionError):
@@ -93,6 +94,10 @@ class Outcome:
     chunks: int
     corrections: int
     spoils: int
+    erasures: int
+    trimmed_by_size: int
+    trimmed_by_time: int
+    groups_expired: int
 
 
 class World:
@@ -111,6 +116,8 @@ class World:
         self.key_losses = self.spoils = self.chunks = self.corrections = 0
         self.transfers: collections.Counter[str] = collections.Counter()
         """Snapshot transfer statistics (``TransferCounts``), summed over the node processes that have ended."""
+        self.tasks_run: set[str] = set()
+        """The names of the real background tasks that any node has started."""
         self._heap: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._sequence = 0
         self.tick_ms = self.knobs.election_ms / 10
@@ -123,6 +130,7 @@ class World:
         self.key_clients = KeyClients(self, random.Random(f"key clients {seed}"))
         self.transaction_clients = TransactionClients(self, random.Random(f"transactions {seed}"))
         self.erasing_clients = ErasingClients(self, random.Random(f"erasures {seed}"))
+        self.retention = RetentionModel(self.knobs, lambda: self.now)
         self.oracle = Oracle(self)
         self.nemesis = Nemesis(self, random.Random(f"nemesis {seed}"))
         self.nodes = {name: node_class(self, name, founders) for name in self.names}
@@ -173,12 +181,12 @@ class World:
         """Return a random network delay between a client and a node."""
         return self.rng.expovariate(1 / self.knobs.delay_ms)
 
-    def disk_latency(self) -> float:
+    def disk_latency(self, rng: random.Random | None = None) -> float:
         """Return a random duration for a write and its sync, including occasional stalls."""
-        knobs = self.knobs
-        if knobs.stall and not self.network.quiet and self.rng.random() < knobs.stall:
-            return self.rng.uniform(1, 20) * knobs.election_ms
-        latency = self.rng.expovariate(1 / knobs.disk_ms) + 0.1
+        knobs, rng = self.knobs, rng or self.rng
+        if knobs.stall and not self.network.quiet and rng.random() < knobs.stall:
+            return rng.uniform(1, 20) * knobs.election_ms
+        latency = rng.expovariate(1 / knobs.disk_ms) + 0.1
         return min(latency, knobs.election_ms / 10) if self.network.quiet else latency
 
     # -- nodes --------------------------------------------------------------------------------------------------------
@@ -270,7 +278,7 @@ class World:
     # -- the run ------------------------------------------------------------------------------------------------------
     def run(self) -> Outcome:
         """Run both phases and the final checks. Raise ``Failure`` if an invariant is violated."""
-        house = simulated(lambda: self.now, self.nodes, self.knobs.chunk_bytes) if self.knobs.housed else nullcontext()
+        house = simulated(lambda: self.now, self.nodes, self.knobs) if self.knobs.housed else nullcontext()
         try:
             with house:
                 try:
@@ -289,7 +297,7 @@ class World:
         if self.knobs.keys:
             self.key_clients.start(KEY_CLIENTS)
         self.transaction_clients.start(self.knobs.transactions)
-        self.erasing_clients.start(self.knobs.erasures)
+        self.erasing_clients.start(self.knobs.erasures if self.knobs.collect and self.knobs.segment_bytes else 0)
         self.nemesis.start()
         self.schedule(500, self._check_logs)
         self.run_until(self.knobs.safety_ms)
@@ -327,10 +335,12 @@ class World:
         end = self.now + 7 * timeout
         self.run_until(end - EXPIRY_MS)
         leading = self.nodes[self.current_leader() or self.names[0]]
-        house, then_ms = leading.house, 0 if leading.house is None else leading.house.clock.now_ms()
+        house, then_ms = leading.house, 0 if leading.house is None else leading.log_clock_ms()
+        overdue = self.retention.deletable(then_ms)
         self.run_until(end)
         if house is not None and leading.house is house and self.current_leader() == leading.name and leading.driver_ready:
             self.oracle.expired_in_time(leading, then_ms)
+            self.retention.trimmed_in_time(leading, overdue)
         if any(self.nodes[name].life != life for name, life in rotten.items()):
             return  # a core node restarted to repair its KV store, so the majority was not always up
         # Nodes outside the core come and go, and may win elections. Leadership must stabilise once a core node leads.
@@ -467,6 +477,10 @@ class World:
             chunks=self.chunks,
             corrections=self.corrections,
             spoils=self.spoils,
+            erasures=self.erasing_clients.erasures,
+            trimmed_by_size=self.retention.trimmed_by_size,
+            trimmed_by_time=self.retention.trimmed_by_time,
+            groups_expired=self.retention.groups_expired,
         )
 
 
