@@ -34,7 +34,7 @@ from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, encode_hard_state, encode_header
 from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.lookup import View, Views, read_from
-from ayder.storage.segments.retained import Retained, RetainedCounts, count_retained
+from ayder.storage.segments.retained import Retained, RetainedCounts
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SegmentHeader, SegmentWriter, UnsealedSegment
 from ayder.storage.segments.verification import scrub_segment
@@ -519,7 +519,7 @@ class AofLogStore:
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         """Count from the segment's index, never from the cache, because a result of 0 has the segment deleted."""
         return self._look(
-            lambda view: 0 if segment_id in view.copied else count_retained(view.sealed_segment(segment_id), log_starts).run_bytes
+            lambda view: 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)
         )
 
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:

@@ -35,12 +35,12 @@ from ayder.model.runs import Run
 from ayder.storage.files import Files, write_exactly
 from ayder.storage.segments.footer import BLOCKS, COMPACTED, DIRECTORY, ELEMENT_BYTES, RUNS, TRAILER_BYTES, FooterWriter, Trailer
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
-from ayder.storage.segments.retained import Retained
+from ayder.storage.segments.retained import Retained, count_retained
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
 from ayder.storage.segments.segment import PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
 
-__all__ = ["compacted_bytes", "dead_bytes", "holds_erased", "rewrite_into"]
+__all__ = ["compacted_bytes", "dead_bytes", "holds_erased", "live_bytes", "rewrite_into"]
 
 _BLOCK_HEADER = struct.Struct("<B3xI")
 _COMMAND_HEADER = struct.Struct("<BBHI")
@@ -48,6 +48,11 @@ _STEP = RUN_ENTRY_WORDS
 _NO_MASK = Mask()
 _PAUSE_BYTES = 256 << 10
 assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAND_HEADER_BYTES)
+
+
+def live_bytes(segment: SealedSegment, log_starts: Mapping[int, int]) -> int:
+    """Return the size in bytes of the segment's record runs (batches) that are still retained."""
+    return count_retained(segment, log_starts).run_bytes
 
 
 def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> int:
