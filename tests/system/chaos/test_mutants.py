@@ -12,12 +12,8 @@ from tests.system.chaos.mutations import ANSWERS_TOO_EARLY, FORGETS_COMMITS, FOR
 from tests.system.chaos.seeded import assert_detected
 from tests.system.chaos.sigkill import run_sigkill_loop
 
-pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.slow,
-    pytest.mark.soak,
-    pytest.mark.contained_failures,
-]  # a mutated node may fail anywhere
+# A mutated node may fail anywhere.
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.contained_failures]
 
 
 @pytest.mark.parametrize(

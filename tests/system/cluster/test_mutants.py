@@ -30,12 +30,8 @@ from tests.system.cluster.local import Cluster
 from tests.system.cluster.scenarios import a_leader_without_followers_claims_nothing, a_stale_node_does_not_win
 from tests.system.cluster.test_stale_directory import a_stale_directory_does_not_vote
 
-pytestmark = [
-    pytest.mark.chaos,
-    pytest.mark.slow,
-    pytest.mark.soak,
-    pytest.mark.contained_failures,
-]  # a mutated node may fail anywhere
+# A mutated node may fail anywhere.
+pytestmark = [pytest.mark.chaos, pytest.mark.slow, pytest.mark.soak, pytest.mark.contained_failures]
 needs_disks = pytest.mark.skipif(bool(missing()), reason=missing())
 
 
