@@ -81,7 +81,7 @@ async def page_1000(client: Client, wanted: int) -> int:
 
 
 async def three_readers(client: Client, wanted: int) -> int:
-    """Read default pages at the start, the middle and the last quarter of the topic at once."""
+    """Read default pages from three different positions at once."""
     retained = client.node.broker.topic("t").partitions[0].next_offset
     starts = [f"tail:{retained * quarters // 4}" for quarters in (4, 3, 2)]
     cursors = [(await client.get(f"/broker/topics/t/records?limit=1&from={start}"))["next_cursor"] for start in starts]
@@ -144,7 +144,15 @@ async def filter_query(client: Client, _wanted: int) -> int:
     return (await client.post("/broker/query", {"query": "t where user = 0", "max_ms": 60_000}))["source"]["consumed"]
 
 
-READS = (page, page_1000, three_readers, group, export, events, receive, receive_10, aggregate, filter_query)
+async def query_pages(client: Client, _wanted: int) -> int:
+    """Continue a query of 1,000 records from its next offsets."""
+    source = {"topic": "t", "partitions": "all", "limit": 1000}
+    for _ in range(8):
+        source["offsets"] = (await client.post("/broker/query", {"source": source}))["source"]["next_offsets"]
+    return 8000
+
+
+READS = (page, page_1000, three_readers, group, export, events, receive, receive_10, aggregate, filter_query, query_pages)
 
 
 async def measure(directory: Path, shape: str, partitions: int, names: list[str]) -> dict[str, float]:

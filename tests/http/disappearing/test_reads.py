@@ -380,11 +380,11 @@ def settings_for(change, directory) -> dict[str, object]:
 
 
 QUICK = {
-    recreate: READS,
-    trim: READS,
+    recreate: set(READS) - {aggregate, join, partition_event_stream, receive_by_key},
+    trim: set(READS) - {aggregate, export_from_time, receive_by_key},
     empty: (partition_page, long_poll, event_stream, receive, receive_by_partition, sqs_receive),
     collect: (topic_page,),
-    erase: (topic_page, event_stream, dead_letter),
+    erase: (topic_page,),
     grow: (topic_page, event_stream),
     delete_group_and_empty: (receive, statistics),
 }
@@ -400,7 +400,9 @@ async def test_records_disappear_during_a_read(read, change, tmp_path) -> None:
         await at_every_wait(client, read, change)
 
 
-@pytest.mark.parametrize("change", [pytest.param(one, marks=[pytest.mark.soak] * (one in (collect, erase))) for one in CHANGES])
+@pytest.mark.parametrize(
+    "change", [pytest.param(one, marks=[pytest.mark.soak] * (one in (collect, erase, delete, grow))) for one in CHANGES]
+)
 async def test_records_disappear_during_a_webhook_delivery(change, tmp_path) -> None:
     async def deliver(scene: Scene) -> None:
         url, files = "http://127.0.0.1:1/", [secret_file(tmp_path, "secret", SECRET)]  # never contacted: ``_send`` is replaced
@@ -446,5 +448,9 @@ async def test_a_continuous_query_fails_if_retention_overtakes_its_read(monkeypa
 
 @pytest.mark.parametrize("read", [query, aggregate, join, export])
 async def test_a_rocket_topic_is_deleted_during_a_scan(read) -> None:
+    async def delete_and_free(scene: Scene) -> None:
+        await delete(scene)
+        client.node.rocket._follow_catalogue()  # as the next periodic sweep would
+
     async with running(topics__default_storage="rocket") as client:
-        await at_every_wait(client, read, delete)
+        await at_every_wait(client, read, delete_and_free)

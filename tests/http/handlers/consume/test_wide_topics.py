@@ -76,11 +76,23 @@ async def query(client: Client) -> range:
     return range((await client.post("/broker/query", {"query": "t where n = 0"}))["source"]["consumed"])
 
 
+def assert_in_order_and_fair(messages: list[dict], per_partition: int) -> None:
+    """Check that every partition is read in order, and gets a turn before any other is exhausted."""
+    seen = Counter()
+    for message in messages:
+        assert message["offset"] == seen[message["partition"]]
+        seen[message["partition"]] += 1
+        assert seen[message["partition"]] < per_partition or len(seen) == PARTITIONS
+
+
 @pytest.mark.parametrize("shape", SHAPES)
 @pytest.mark.parametrize("read", [pages, large_pages, group_pages, export, receives, query])
 async def test_each_record_is_loaded_about_once(read, shape: str) -> None:
     async with wide_topic(shape) as (client, records, loaded):
-        assert len(await read(client)) == records
+        found = await read(client)
+        assert len(found) == records
+        if read in (pages, group_pages, receives):
+            assert_in_order_and_fair(found, records // PARTITIONS)
         # A merge by time reads the start of every batch first, and a receive can end its turn just inside the next batch.
         assert records <= sum(loaded) <= (2 if shape == "batched" and read in (query, receives) else 1.3) * records
 
@@ -97,17 +109,6 @@ async def test_a_page_takes_one_call_to_a_worker_thread() -> None:
     async with wide_topic("single") as (client, _, _):
         assert (await client.get("/broker/topics/t/records?limit=1000"))["count"] == 1000
         assert client.node.fetcher.cold_reads == 1
-
-
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("read", [pages, group_pages, receives])
-async def test_every_partition_gets_a_turn_before_any_is_exhausted(read, shape: str) -> None:
-    async with wide_topic(shape) as (client, records, _):
-        messages, seen = await read(client), Counter()
-        for message in messages:
-            assert message["offset"] == seen[message["partition"]]
-            seen[message["partition"]] += 1
-            assert seen[message["partition"]] < records // PARTITIONS or len(seen) == PARTITIONS
 
 
 async def test_a_group_gets_the_same_page_until_it_commits() -> None:
