@@ -278,7 +278,12 @@ class LogCleaner:
         for info in released:
             freed += await trio.to_thread.run_sync(collector.collect, info)
         collected = {info.segment_id for info in released}
-        await self._export_kv_for([info for info in wanted if info.segment_id not in collected])
+        held = [info for info in wanted if info.segment_id not in collected]
+        if self._kv is not None and held and not self.sealer.awaits_checkpoints:
+            if self._disk.is_full():
+                await self._export_kv_for(self._kv, held)
+            else:
+                await self._cover_kv_export(self._kv, held)
         return freed
 
     async def _merge_eligible(self) -> int:
@@ -297,16 +302,24 @@ class LogCleaner:
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._max_merged_bytes(), self._supervisor)
 
-    async def _export_kv_for(self, held: Sequence[SegmentInfo]) -> None:
+    async def _cover_kv_export(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
+        """Request checkpoints after the newest KV export file, if that frees enough of the segments that the KV store holds.
+
+        An export replaces the log only once it is covered, and an idle node would not write further checkpoints by itself.
+        """
+        exported_index = await kv.exported_index()
+        replaced_bytes = sum(info.size_bytes for info in held if info.end_index <= exported_index)
+        if replaced_bytes >= max(_MIN_WASTE_BYTES, self.sealer.log_bytes_per_cover()):
+            self.sealer.want_covered(exported_index)
+
+    async def _export_kv_for(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
         """On a full disk, write a KV export file and request checkpoints, to free segments that only the KV store needs.
 
         Otherwise those segments would wait for checkpoints that only new writes trigger, and new writes are being rejected.
         """
-        if self._kv is None or not held or not self._disk.is_full() or self.sealer.awaits_checkpoints:
-            return
         if await trio.to_thread.run_sync(self._collector().waste_bytes, held, self._broker.state.kv.live_bytes):
             try:
-                self.sealer.want_covered(await self._kv.export_changes(self.collectable_index))
+                self.sealer.want_covered(await kv.export_changes(self.collectable_index))
             except StorageFull as full:
                 logger.warning("cannot export the KV store, so log segments are retained", extra={"reason": str(full)})
 

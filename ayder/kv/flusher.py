@@ -319,6 +319,10 @@ class KvFlusher:
             return exports.newest_intact(), 0, _UNKNOWN_HASH
 
     # -- exports --------------------------------------------------------------------------------------------------
+    async def exported_index(self) -> LogIndex:
+        """Return the log index of the newest intact KV export file, or 0 if there is none."""
+        return 0 if self._exports is None else await trio.to_thread.run_sync(self._exports.newest_intact)
+
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Write a KV export file unless the newest one is still current, and return the current export's log index.
 

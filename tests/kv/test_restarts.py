@@ -118,6 +118,20 @@ async def test_segments_with_keys_stay_until_an_export_covers_them(tmp_path: Pat
     await assert_goes_on(tmp_path, before)
 
 
+async def test_an_idle_node_frees_the_segments_that_an_export_has_replaced(tmp_path: Path) -> None:
+    async with living(tmp_path) as client:
+        await put(client, b"k", b"v")
+        for _ in range(8):
+            await client.post("/broker/topics/bulk/produce", b"x" * (256 << 10))
+        await client.call("DELETE", "/broker/topics/bulk", ok=200)
+        for _ in range(2):  # the export may be written at the end of the first pass
+            await client.node.cleaner.reclaim(256 << 10)
+        assert sum(info.size_bytes for info in client.node.broker.store.segments()) < 300 << 10
+        before = seen(client)
+    remove_lmdb(tmp_path)
+    await assert_goes_on(tmp_path, before)
+
+
 @pytest.mark.parametrize("harm", [lambda path: None, remove_lmdb, flip_lmdb], ids=["none", "removed", "flipped"])
 async def test_an_export_allows_log_removal_and_lmdb_is_rebuilt_from_it(tmp_path: Path, harm: Callable[[Path], None]) -> None:
     async with living(tmp_path) as client:

@@ -214,10 +214,12 @@ class Sealer:
 
     def may_cover_early(self) -> bool:
         """Return whether enough log has been written since segments were last covered early to justify doing it again."""
-        if self._covered_early_at is None:
-            return True
+        return self._covered_early_at is None or self._written_bytes() - self._covered_early_at >= self.log_bytes_per_cover()
+
+    def log_bytes_per_cover(self) -> int:
+        """Return the bytes of log that justify the checkpoints needed to cover segments early."""
         checkpoints = 2 if self._broker.driver.alone else 3  # see covered_index
-        return self._written_bytes() - self._covered_early_at >= checkpoints * self._log_bytes_per_checkpoint()
+        return checkpoints * self._log_bytes_per_checkpoint()
 
     def _written_bytes(self) -> int:
         return self._sealed_bytes + sum(info.size_bytes for info in self._unsealed())
