@@ -53,6 +53,7 @@ __all__ = ["CacheMiss", "Dispatcher"]
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
 _MAX_MISSES = 4
+"""Number of uncached partitions at which one call stops searching a wide topic."""
 
 
 class Dispatcher:
@@ -201,9 +202,9 @@ class Dispatcher:
 
     def _keeps_turn(self, batch: LeasedBatch, misses: list[int]) -> bool:
         """Return whether the next partition is about to be read from disk, or has begun a run that would be evicted."""
-        if self._next in misses:
-            return True
-        if not batch.count or batch.may_redeliver or batch.ops[0].partition != self._next:
+        if not batch.ops or batch.ops[0].partition != self._next:
+            return self._next in misses
+        if not batch.count or batch.may_redeliver:
             return False
         first = batch.ops[0].first
         return self.pages.is_within_oversized(self.topic.partitions[self._next], first, first + batch.count)

@@ -52,13 +52,13 @@ async def fill(client: Client, rng: random.Random, partitions: int) -> dict[tupl
     return produced
 
 
-@pytest.mark.parametrize("seed", range(24))
+@pytest.mark.parametrize("seed", range(26))
 async def test_every_record_is_delivered_and_redelivered(seed: int) -> None:
     rng = random.Random(seed)
     order = ("none", "key", "partition")[seed % 3]
     tail, read = rng.choice((0, 0, 400_000)), rng.choice((0, 0, 250_000, 16 << 20))
     async with running(storage__tail_cache_bytes=tail, storage__read_cache_bytes=read) as client:
-        produced = await fill(client, rng, rng.choice((1, 3)))
+        produced = await fill(client, rng, rng.choice((1, 3)) if seed < 24 else 12)
         await client.call("PUT", QUEUE, {"order": order}, ok=200)
         done: list[tuple[int, int]] = []
 
