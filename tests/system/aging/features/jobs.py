@@ -1,74 +1,48 @@
-"""A random application that combines features through the public client, and checks every result against the model."""
+"""One topic with three queues, two groups, dead letters, transactions and a continuous query, used through the client."""
 
 import contextlib
-import itertools
 import json
-import random
 from collections import Counter
 
 import pytest
-import trio
 
 from ayder.client import Conflict, Invalid, Message, NotFound, Refused
-from tests.client.combined import model
-from tests.client.combined.model import Entry
+from tests.system.aging.application import HALF_HOUR_MS, HOUR_MS, Feature
+from tests.system.aging.features import job_model as model
+from tests.system.aging.features.job_model import Entry
+from tests.system.aging.log_model import described
 
 TOPIC, DEAD = "jobs", "jobs.dead"
 PATH = f"/broker/topics/{TOPIC}"
 QUEUES = {"unordered": "none", "by-key": "key", "by-partition": "partition"}
 KEYS = ("ann", "bob", "cy", "dee", "")
-HOUR_MS = 3_600_000
 DELAY_S = 1800
-"""Duration of every lease and delay: shorter than one step of the mock clock, and too long for the client to renew a lease."""
+"""Duration of every lease and delay: shorter than one step of log time, and too long for the client to renew a lease."""
 
 
 class HandlerError(Exception):
     pass
 
 
-class Application:
-    """``nodes`` has the ``url`` to connect to, and a ``restart`` method. ``new_client`` is called like ``AsyncClient``."""
-
-    def __init__(self, nodes, clocks, seed, new_client):
-        self.new_client = new_client
-        self.nodes, self.clocks, self.random = nodes, clocks, random.Random(seed)
-        self.client = self.connect()
-        self.history = []
-        self.numbers = itertools.count()
+class Jobs(Feature):
+    async def start(self):
+        self.numbers, self.connect, self.wait_for = self.app.numbers, self.app.connect, self.app.wait_for
         self.dead_letters = {group: [] for group in QUEUES}
         """Each queue's dead letters that have not been redriven. They outlive the topic."""
         self.dead_cursor = self.erasure = None
+        self.seen_dead_letters = set()
         self.results = []
         """The values that transactions have written to the topic ``results``."""
+        self.app.groups.update(QUEUES, ["cursor-reader", "group-reader"])
+        await self.client.topic("results").create(1)
+        await self.create()
 
-    def connect(self):
-        return self.new_client(self.nodes.url, token="dev", timeout=120)
-
-    @property
-    def now(self):
-        return self.clocks.wall_ms
-
-    async def api(self, method, path, body=b"", **parameters):
-        given = {name: value for name, value in parameters.items() if value is not None}
-        return (await self.client.api(method, path, body, parameters=given, repeatable=True)).json()
-
-    def note(self, *what):
-        self.history.append(" ".join(map(str, what)))
-
-    async def run(self, steps):
-        weights = {
+    def steps(self):
+        return {
             self.produce: 10, self.work: 12, self.crash_a_worker: 3, self.redrive: 4, self.read_with_cursor: 3,
-            self.read_as_group: 2, self.pass_time: 3, self.add_partitions: 1.5, self.erase: 1, self.delete_before: 1,
-            self.expire_records: 0.5, self.check_query: 0.5, self.recreate: 0.7, self.restart: 0.5,
+            self.read_as_group: 2, self.add_partitions: 1.5, self.erase: 1, self.delete_before: 1, self.expire_records: 0.5,
+            self.limit_size: 0.5, self.check_query: 0.5, self.recreate: 0.7, self.drain: 0.5, self.manage_a_queue: 0.5,
         }  # fmt: skip
-        async with self.client:
-            await self.client.topic("results").create(1)
-            await self.create()
-            for step in self.random.choices(list(weights), list(weights.values()), k=steps):
-                self.note(step.__name__)
-                await step()
-            await self.restart()
-            await self.finish()
 
     async def interrupt(self, *more):
         """Sometimes let another feature act between two requests of a consumer."""
@@ -77,13 +51,16 @@ class Application:
             self.note("  meanwhile:", step.__name__)
             await step()
 
-    async def finish(self):
+    async def drain(self):
         for queue in self.queues:
-            await self.pass_time()
+            await self.app.pass_time(1)
             await self.work(queue, is_reliable=True)
             path = f"/broker/queue/{TOPIC}/{queue.group}"
             await self.wait_for(path, lambda info: info["ready"] == info["in_flight"] == info["delayed"] == 0)
+
+    async def check(self):
         await self.check_query()
+        assert described(await self.api("GET", PATH)) == self.topic.described()
         stored = [record async for record in self.client.topic(TOPIC).read()]
         assert len(stored) == len(self.topic.entries)
         for record in stored:
@@ -174,42 +151,39 @@ class Application:
         self.topic.entries = [one for one in self.topic.entries if one.partition != partition or one.offset >= offset]
 
     async def expire_records(self):
-        ttl_ms = self.random.randrange(3) * HOUR_MS + HOUR_MS // 2
+        ttl_ms = self.random.randrange(3) * HOUR_MS + HALF_HOUR_MS
         await self.before_retention()
         await self.api("POST", "/broker/retention", {"topic": TOPIC, "ttl_ms": ttl_ms})
         self.topic.entries = [one for one in self.topic.entries if one.stored_at > self.now - ttl_ms]
         await self.wait_for(PATH, lambda info: [one["log_start_offset"] for one in info["partitions"]] == self.topic.starts())
         await self.api("POST", "/broker/retention", {"topic": TOPIC, "ttl_ms": 0})
 
+    async def limit_size(self):
+        max_bytes = self.random.choice([30, 100, 300])
+        await self.before_retention()
+        await self.api("POST", "/broker/retention", {"topic": TOPIC, "max_bytes": max_bytes})
+        self.topic.keep_newest(max_bytes)
+        await self.wait_for(PATH, lambda info: described(info) == self.topic.described())
+        await self.api("POST", "/broker/retention", {"topic": TOPIC, "max_bytes": 0})
+
     async def before_retention(self):
         await self.collect_dead_letters()
         await self.check_query()  # a continuous query fails if retention overtakes it
 
-    async def wait_for(self, path, condition):
-        found = None
-        try:
-            while not condition(found := await self.api("GET", path)):
-                await trio.sleep(0.03)
-            return found
-        finally:
-            self.note("  waited for", path, found)
+    async def cluster_replaced(self):
+        self.dead_cursor = self.reader_cursor = None
+        self.tail_cursor = (await self.api("GET", f"{PATH}/records?from=latest"))["next_cursor"]
 
-    async def pass_time(self):
-        self.clocks.pass_ms(HOUR_MS)
+    async def time_passed(self):
         for queue in self.queues:
             queue.expire_leases(self.now)
-        await self.client.kv("app").put("now", self.now)
-
-    async def restart(self):
-        if self.random.random() < 0.5:
-            await self.api("POST", "/admin/snapshot")
-        await self.nodes.restart()
 
     async def check_query(self):
         status = await self.wait_for("/streams/counts", lambda status: status["state"] == "failed" or not status["lag"])
         assert status["state"] != "failed", status
         if self.erasure:  # a query drops erased keys in the background
-            await self.wait_for(f"/broker/erase/{self.erasure.id}", lambda progress: progress["done"])
+            await self.app.wait_until_erased(self.erasure.id)
+            self.erasure = None
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         counts = {row["group"]["user"]: row["count"] for row in rows}
         assert counts == self.topic.counts, f"the query counted {counts}, not {self.topic.counts}: {status}"
@@ -256,7 +230,7 @@ class Application:
 
     async def handle(self, client, job, queue, entry, outcome, is_reliable):
         if not is_reliable:
-            await self.interrupt(self.restart)
+            await self.interrupt(self.app.restart)
         if outcome in ("retry", "later", "raise"):
             delay_s = DELAY_S if outcome == "later" else 0
             queue.fail(entry, self.now + 1000 * delay_s)
@@ -299,14 +273,35 @@ class Application:
             for entry in entries:
                 queue.fail(entry, self.now)
         elif queue.order == "partition":  # take over now: after a restart, the dead worker would count as active again
-            await self.pass_time()
+            await self.app.pass_time(1)
             await self.work(queue)
+
+    async def manage_a_queue(self):
+        """Change the settings of a new queue, extend a lease, purge the queue and delete it."""
+        path = f"/broker/queue/{TOPIC}/temporary"
+        await self.api("PUT", path, {})
+        assert (await self.api("PATCH", path, {"backoff_ms": [5]}))["backoff_ms"] == [5]
+        listed = (await self.api("GET", "/broker/queues", topic=TOPIC))["queues"]
+        assert {queue["group"] for queue in listed} == {*QUEUES, "temporary"}
+        await self.expect_sent(Entry(next(self.numbers), ""))
+        receipts = [one["receipt"] for one in (await self.api("POST", f"{path}/receive", limit=1))["messages"]]
+        assert not (await self.api("POST", f"{path}/extend", {"receipts": receipts, "lease_ms": HOUR_MS}))["refused"]
+        await self.api("POST", f"{path}/purge")
+        assert not (await self.api("POST", f"{path}/receive"))["messages"]
+        assert (await self.api("DELETE", "/broker/groups/temporary"))["queues"] == 1
+
+    async def expect_sent(self, entry):
+        await self.client.topic(TOPIC).send_batch([Message(entry.value, partition=0, timestamp_ms=entry.timestamp_ms)])
+        await self.expect_appended([entry])
 
     async def collect_dead_letters(self):
         """Read the new dead letters. Each must be the only one of a record that has failed its last attempt."""
         page = await self.api("GET", f"/broker/topics/{DEAD}/records", cursor=self.dead_cursor, limit=10_000)
         self.dead_cursor = page["next_cursor"]
         for message in page["messages"]:
+            if (place := (message["partition"], message["offset"])) in self.seen_dead_letters:
+                continue
+            self.seen_dead_letters.add(place)
             headers = message["headers"]
             (queue,) = [one for one in self.queues if one.group == headers["ayder-dead-group"]]
             entry = self.topic.at(int(headers["ayder-dead-partition"]), int(headers["ayder-dead-offset"]))

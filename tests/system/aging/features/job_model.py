@@ -1,5 +1,6 @@
 """A model of one topic and its queues, written from the guarantees in the manual. It shares no code with the node."""
 
+import json
 from collections import Counter
 from dataclasses import dataclass, field
 
@@ -25,6 +26,10 @@ class Entry:
     @property
     def value(self):
         return {"number": self.number, "user": self.key or "nobody"}
+
+    @property
+    def size(self):
+        return len(self.key) + len(json.dumps(self.value, separators=(",", ":")))
 
     @property
     def timestamp_ms(self):
@@ -58,6 +63,18 @@ class Topic:
 
     def starts(self):
         return [min((one.offset for one in self.entries if one.partition == at), default=end) for at, end in enumerate(self.ends)]
+
+    def described(self):
+        sizes = [sum(one.size for one in self.entries if one.partition == at) for at in range(len(self.ends))]
+        return list(zip(self.starts(), self.ends, sizes, strict=True))
+
+    def keep_newest(self, max_bytes):
+        sizes, kept = Counter(), []
+        for entry in reversed(self.entries):
+            sizes[entry.partition] += entry.size
+            if sizes[entry.partition] <= max_bytes:
+                kept.insert(0, entry)
+        self.entries = kept
 
     def unread(self, group, positions):
         """Return the intact records that a consumer group has not read, given its next offset in each partition."""

@@ -1,0 +1,79 @@
+"""Gives work to the background tasks that no request waits for, and waits for their results."""
+
+import trio
+
+from tests.system.aging.application import HOUR_MS, Feature
+
+BULK_BYTES = 2 << 20
+SMALL_WINDOW = 8
+"""The number of idempotency keys that stands in for the default, beyond which keys are kept for only two minutes."""
+
+
+class Housekeeping(Feature):
+    def steps(self):
+        steps = [self.fill_and_empty, self.outlive_idempotency_keys, self.misconfigure_a_queue, self.set_the_clock, self.idle]
+        return dict.fromkeys(steps, 0.3)
+
+    async def wait_for_metric(self, name, condition):
+        self.note("  waiting for", name)
+        pause_s = 0.5
+        while not condition((await self.app.metrics())[name]):
+            await trio.sleep(pause_s := min(2 * pause_s, 20))
+
+    async def fill_and_empty(self):
+        if self.app.nodes.settings["kv.export_bytes"] > BULK_BYTES:
+            return  # the node may keep that much of the log for the KV store
+        await self.app.nodes.start()
+        before = await self.app.metrics()
+        for _ in range(8):
+            await self.api("POST", "/broker/topics/bulk/produce", b"x" * (BULK_BYTES // 8), partition=0)
+        await self.wait_for_metric("ayder_log_collectable_index", lambda index: index > before["ayder_log_collectable_index"])
+        await self.api("DELETE", "/broker/topics/bulk")
+        await self.wait_for_metric("ayder_log_bytes", lambda size: size < before["ayder_log_bytes"] + BULK_BYTES * 3 // 4)
+        self.app.effects.update(["seal", "log_collection"])
+
+    async def outlive_idempotency_keys(self):
+        """The keys of a burst must also expire in a partition and a namespace that nothing writes to any more."""
+        if self.app.nodes.settings.get("topics.idempotency_window_entries") != SMALL_WINDOW:
+            return
+        await self.api("POST", "/broker/topics", {"name": "once", "partitions": 1})
+        await self.api("POST", "/broker/topics/once/produce", "a job")
+        (job,) = (await self.api("POST", "/broker/queue/once/once/receive"))["messages"]
+        await self.api("POST", "/broker/queue/once/once/release", {"receipts": [job["receipt"]]})  # raises the feature level
+        for _ in range(4 * SMALL_WINDOW):
+            await self.client.topic("once").send("x")
+            await self.client.kv("once").put("key", "x")
+        before = await self.app.metrics()
+        assert before["ayder_idempotency_excess_bytes"]
+        await self.app.pass_time(1)
+        await self.wait_for_metric("ayder_idempotency_excess_bytes", lambda size: size < before["ayder_idempotency_excess_bytes"])
+        await self.wait_for_metric("ayder_kv_keys", lambda count: count < before["ayder_kv_keys"] - 2 * SMALL_WINDOW)
+        await self.api("DELETE", "/broker/topics/once")
+        self.app.effects.update(["topic_idempotency", "kv_idempotency"])
+
+    async def misconfigure_a_queue(self):
+        """Delay a record for longer than its topic keeps it."""
+        await self.api("POST", "/broker/topics", {"name": "brief", "partitions": 1, "retention": {"ttl_ms": HOUR_MS}})
+        await self.api("POST", "/broker/topics/brief/produce", "a job", deliver_after_ms=2 * HOUR_MS)
+        assert not (await self.api("POST", "/broker/queue/brief/brief/receive"))["messages"]
+        await self.wait_for_metric("ayder_queues_misconfigured", bool)
+        await self.api("DELETE", "/broker/topics/brief")
+        await self.wait_for_metric("ayder_queues_misconfigured", lambda count: count == 0)
+        self.app.effects.add("queue_monitor")
+
+    async def set_the_clock(self):
+        """A wall clock that is wrong for a while changes neither retention nor expiry."""
+        for change_ms in (50 * HOUR_MS, -50 * HOUR_MS):
+            self.app.clocks.wall_ms += change_ms
+            await self.wait_for_metric("ayder_log_clock_behind_seconds", lambda behind: behind == 0)
+        self.app.effects.add("clocks")
+
+    async def idle(self):
+        await self.wait_for_metric("ayder_kv_overlay_bytes", lambda size: size == 0)
+        self.app.effects.add("kv_flush")
+        await self.app.wait_for("/metrics/history", lambda history: history["figures"]["time_ms"])
+        self.app.effects.add("traffic_history")
+        if self.app.nodes.settings["storage.scrub_interval_hours"]:
+            await self.wait_for_metric("ayder_scrub_last_pass_seconds", bool)
+            assert not (await self.app.metrics())["ayder_scrub_damages_total"]
+            self.app.effects.add("scrub")

@@ -1,0 +1,208 @@
+"""What operators and machines do: restarts, maintenance, monitoring, failovers, lost disks and restores that carry on."""
+
+import shutil
+from functools import partial
+
+import pytest
+import trio
+from prometheus_client.parser import text_string_to_metric_families
+
+from ayder.client import NotFound
+from ayder.node.point_in_time import restore_from_archive
+from ayder.node.restore import restore
+from tests.system.aging.application import Feature
+from tests.system.aging.nodes import ENTRY
+
+EXPECTED_WARNINGS = ("queue", "continuous query", "the clock was set")
+"""The application does let queues and queries fall behind, and does set the clock."""
+
+
+class Restarts(Feature):
+    def steps(self):
+        return {self.app.restart: 2, self.restart_all: 0.7, self.reboot: 0.3}
+
+    async def restart_all(self):
+        await self.app.nodes.start()
+        await self.app.nodes.stop_all(is_orderly=self.random.random() < 0.5)
+        await self.app.nodes.start()
+        self.app.leader_changed()
+
+    async def reboot(self):
+        await self.app.nodes.start()
+        await self.app.nodes.stop_all(is_orderly=True)
+        self.app.clocks.reboot(0)
+        await self.app.nodes.start()
+        self.app.leader_changed()
+        assert (await self.api("POST", "/admin/clock/confirm"))["counted_ms"] == 0
+
+
+class Maintenance(Feature):
+    def steps(self):
+        return {self.reclaim: 1.5, self.snapshot: 1, self.wait: 2, self.check: 1.5}
+
+    def some_node(self):
+        return self.random.choice(sorted(self.app.nodes.running))
+
+    async def call(self, method, path, body=b"", node=None):
+        response = await self.app.request(method, path, body, node=node or self.some_node())
+        assert response.status == 200, (path, response)
+        return response
+
+    async def reclaim(self):
+        node = self.some_node()
+        for path in ("/admin/sealed/gc", "/admin/compact", "/admin/sealed/release"):
+            await self.call("POST", path, {}, node)
+
+    async def snapshot(self):
+        await self.app.nodes.settle()
+        await self.call("POST", "/admin/snapshot", node=self.app.nodes.leader)
+
+    async def wait(self):
+        """Give the background tasks time to run."""
+        await trio.sleep(self.random.choice([3, 12, 65]))
+
+    async def check(self):
+        await self.app.nodes.settle()
+        node = self.some_node()
+        for path in ("/health", "/admin/checkup", "/admin/sealed/status", "/metrics/history", "/console/console.js"):
+            await self.call("GET", path, node=node)
+        for path in ("/metrics", "/metrics_ha"):
+            families = list(text_string_to_metric_families((await self.call("GET", path, node=node)).body.decode()))
+            negative = [one for family in families for one in family.samples if one.value < 0 and "clock" not in one.name]
+            assert families and not negative, negative
+        assert "/health" in (await self.call("GET", "/openapi.json", node=node)).json()["paths"]
+        assert 300 < (await self.app.request("GET", "/console", node=node)).status < 400
+        warnings = (await self.call("GET", "/ready", node=node)).json()["warnings"]
+        assert all(any(subject in warning for subject in EXPECTED_WARNINGS) for warning in warnings), warnings
+        assert len((await self.api("GET", "/ha/nodes"))["nodes"]) == len(self.app.nodes.names)
+
+
+class Members(Feature):
+    """Faults and changes of the members other than the client's. A standalone node has none."""
+
+    def steps(self):
+        if not self.app.nodes.is_cluster:
+            return {}
+        return {self.transfer: 1.5, self.stop_or_start_a_member: 2, self.lose_a_disk: 0.5, self.replace_a_member: 0.3}
+
+    async def transfer(self):
+        nodes = self.app.nodes
+        await nodes.settle()
+        target = self.random.choice(sorted(set(nodes.running) - {nodes.leader}))
+        await self.api("POST", "/ha/transfer", {"node_id": target})
+        await nodes.settle()
+        assert nodes.leader == target
+        follower = self.random.choice(sorted(set(nodes.running) - {target}))
+        assert (await self.app.request("GET", "/ha/nodes?forward=1", node=follower)).json()["leader"] == target
+        self.app.effects.update(["raft", "peer_network", "forwarding"])
+        self.app.leader_changed()
+
+    async def stop_a_member(self):
+        nodes = self.app.nodes
+        await self.app.nodes.start()
+        name = self.random.choice([one for one in nodes.names if one != ENTRY])
+        was_leader = name == nodes.leader
+        self.note("  stopping", name, "leader:", was_leader)
+        await nodes.stop(name, is_orderly=self.random.random() < 0.5)
+        await nodes.settle()
+        if was_leader:
+            self.app.leader_changed()
+        return name
+
+    async def stop_or_start_a_member(self):
+        """The member stays down for later steps, until one needs it, so it may have to catch up from a snapshot."""
+        if len(self.app.nodes.running) < len(self.app.nodes.names):
+            await self.app.nodes.start()
+            await self.app.check_state_hashes()
+        elif self.app.nodes.settings["cluster.write_mode"] != "sync-all":
+            await self.stop_a_member()
+
+    async def lose_a_disk(self):
+        self.app.nodes.lose_disk(await self.stop_a_member())
+        await self.app.nodes.start()
+        await self.app.check_state_hashes()
+
+    async def replace_a_member(self):
+        nodes, name = self.app.nodes, await self.stop_a_member()
+        await self.api("POST", "/ha/membership/remove", {"node_id": name})
+        nodes.lose_disk(name)
+        await nodes.start_one(name)
+        await self.api("POST", "/ha/membership/add", {"node_id": name})
+        await nodes.settle()
+        await self.api("POST", "/ha/membership/promote", {"node_id": name})
+        await self.app.check_state_hashes()
+
+
+class Restores(Feature):
+    """Replaces all nodes by restored ones. The application carries on, and only what it wrote after the backup is gone."""
+
+    def steps(self):
+        return {self.restore_a_backup: 0.6, self.restore_a_data_directory: 0.3}
+
+    async def prepare(self):
+        await self.app.nodes.start()
+        await self.app.check()  # lets the continuous queries and webhooks finish
+        await self.app.nodes.settle()
+
+    async def restore_a_backup(self):
+        await self.prepare()
+        path = self.app.nodes.directory / "backup.tar"
+        backup = await self.app.request("GET", "/admin/backup", node=self.random.choice(self.app.nodes.names))
+        assert backup.status == 200 and backup.is_complete, backup.body[:500]
+        path.write_bytes(backup.body)
+        await self.api("POST", "/broker/topics/after-the-backup/produce", "lost", partition=0)
+        await self.app.nodes.stop_all(is_orderly=False)
+        await self.carry_on(partial(restore, str(path)), as_new_cluster=self.random.random() < 0.5)
+        with pytest.raises(NotFound):
+            await self.api("GET", "/broker/topics/after-the-backup")
+
+    async def restore_a_data_directory(self):
+        await self.prepare()
+        nodes = self.app.nodes
+        survivor = nodes.directory / "survivor"
+        await nodes.stop_all(is_orderly=False)
+        nodes.data_dir(self.random.choice(nodes.names)).rename(survivor)
+        await self.carry_on(partial(restore, str(survivor)), as_new_cluster=True)
+        shutil.rmtree(survivor)
+
+    async def carry_on(self, restore_into, *, as_new_cluster):
+        nodes = self.app.nodes
+        as_new_cluster |= nodes.is_cluster  # only a standalone node can be restored as itself
+        self.note("  as a new cluster:", as_new_cluster)
+        shutil.rmtree(nodes.directory / "data")
+        nodes.settings["cluster.name"] = f"restored-{next(self.app.numbers)}"
+        for name in nodes.names:
+            restore_into(nodes.config(name), new_cluster=as_new_cluster, incarnation=nodes.next_incarnation())
+        await nodes.start()
+        self.app.leader_changed()
+        for feature in self.app.features if as_new_cluster else ():
+            await feature.cluster_replaced()
+        await self.app.check()
+        await self.app.pass_time(1)  # the archive orders the events of two histories by their times
+
+
+class Archive(Restores):
+    async def configure(self, nodes):
+        (nodes.directory / "archive").mkdir()
+        nodes.settings |= {
+            "archive.url": (nodes.directory / "archive").as_uri(),
+            "archive.encryption_key": self.random.choice(["", "ab" * 32]),
+            "archive.interval_ms": self.random.choice([1000, 5000]),
+            "archive.keep_hours": self.random.choice([24, 400]),
+            "archive.copy_interval_hours": self.random.choice([24, 300]),
+        }
+
+    def steps(self):
+        return {self.restore_the_archive: 0.8}
+
+    async def restore_the_archive(self):
+        await self.prepare()
+        while (await self.app.metrics())["ayder_archive_lag_entries"]:
+            await trio.sleep(0.5)
+        await self.app.nodes.stop_all(is_orderly=self.random.random() < 0.5)
+
+        def restore_into(config, **options):
+            restore_from_archive(config.archive.url, config, until_ms=None, on_progress=lambda size: None, **options)
+
+        await self.carry_on(restore_into, as_new_cluster=self.random.random() < 0.5)
+        self.app.effects.add("archive")

@@ -1,0 +1,93 @@
+"""Continuous queries that are paused, overtaken by deletions and replaced, and a one-off join."""
+
+import json
+from collections import Counter
+
+from tests.system.aging.application import Feature
+
+USERS = ("p", "q", "r")
+STREAMS = ("clicks-by-user", "large-clicks")
+
+
+class Queries(Feature):
+    async def start(self):
+        self.ends, self.retained = [0, 0], [[], []]
+        self.large = []
+        await self.api("POST", "/broker/topics", {"name": "clicks", "partitions": 2})
+        await self.api("POST", "/broker/topics", {"name": "people", "partitions": 1})
+        for user in USERS:
+            await self.client.topic("people").send({"user": user, "at": 0})
+        large = {"filter": {"field": "size", "op": "gt", "value": 5}, "into": {"topic": "clicks.large"}}
+        await self.api("PUT", "/streams/large-clicks", {"source": {"topic": "clicks"}, **large})
+        await self.create_aggregate()
+
+    def steps(self):
+        return {self.produce: 5, self.overtake: 1.5, self.replace_aggregate: 0.5, self.join: 1, self.check: 2}
+
+    async def create_aggregate(self):
+        self.table = f"clicks-{next(self.app.numbers)}"
+        self.counts = Counter(click["user"] for clicks in self.retained for click in clicks)
+        query = {"source": {"topic": "clicks"}, "aggregate": {"group_by": ["user"]}, "into": {"kv": self.table}}
+        await self.api("PUT", "/streams/clicks-by-user", query)
+
+    async def replace_aggregate(self):
+        await self.api("DELETE", "/streams/clicks-by-user")
+        await self.create_aggregate()
+
+    async def write(self, partition):
+        clicks = [
+            {"id": next(self.app.numbers), "user": self.random.choice(USERS), "size": self.random.randrange(10), "at": 0}
+            for _ in range(self.random.randint(1, 8))
+        ]
+        await self.api("POST", "/broker/topics/clicks/produce-ndjson", "\n".join(map(json.dumps, clicks)), partition=partition)
+        self.ends[partition] += len(clicks)
+        self.retained[partition] += clicks
+        return clicks
+
+    async def produce(self):
+        clicks = await self.write(self.random.randrange(2))
+        self.counts.update(click["user"] for click in clicks)
+        self.large += [click["id"] for click in clicks if click["size"] > 5]
+
+    async def overtake(self):
+        """Delete records before the queries have read them. The skip over them must hold, whatever happens next."""
+        await self.check()
+        partition = self.random.randrange(2)
+        await self.control("pause")
+        await self.write(partition)
+        deletion = {"topic": "clicks", "partition": partition, "before_offset": self.ends[partition]}
+        await self.api("POST", "/broker/delete-before", deletion)
+        self.retained[partition] = []
+        await self.control("resume", skip_lost=1)
+        if self.random.random() < 0.3:
+            await self.app.restart()
+        else:
+            await self.control("pause")
+            await self.control("resume")
+        await self.check()
+
+    async def control(self, action, **parameters):
+        for stream in STREAMS:
+            await self.api("POST", f"/streams/{stream}/{action}", **parameters)
+
+    async def join(self):
+        join = {
+            "left": {"topic": "clicks", "limit": 100_000}, "right": {"topic": "people"},
+            "on": {"left_key": "user", "right_key": "user"}, "window": {"left_time_field": "at", "right_time_field": "at"},
+            "emit": {"left_fields": ["id"], "max_rows": 100_000},
+        }  # fmt: skip
+        rows = (await self.api("POST", "/broker/join", join))["rows"]
+        assert sorted(row["left"]["id"] for row in rows) == sorted(click["id"] for clicks in self.retained for click in clicks)
+
+    async def check(self):
+        for stream in STREAMS:
+            status = await self.app.wait_for(
+                f"/streams/{stream}", lambda status: status["state"] == "failed" or not status["lag"]
+            )
+            assert status["state"] == "running", f"a continuous query failed: {status}"
+        assert set(STREAMS) <= {one["stream"] for one in (await self.api("GET", "/streams"))["streams"]}
+        rows = [entry.json() async for entry in self.client.kv(self.table).items()]
+        assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
+        assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
+        if rows:
+            self.app.effects.add("continuous_queries")

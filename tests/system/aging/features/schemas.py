@@ -1,0 +1,71 @@
+"""A topic of Avro values whose schema evolves, and schemas that come and go."""
+
+import io
+import json
+
+import fastavro
+import pytest
+
+from ayder.client import Invalid
+from tests.system.aging.application import Feature
+
+PATH = "/broker/topics/trips"
+
+
+def schema_with(extra_fields):
+    added = [{"name": f"extra{number}", "type": "long", "default": 0} for number in range(extra_fields)]
+    return {"type": "record", "name": "Trip", "fields": [{"name": "id", "type": "long"}, *added]}
+
+
+def registration(extra_fields):
+    return {"type": "avro", "schema": json.dumps(schema_with(extra_fields))}
+
+
+class Schemas(Feature):
+    async def start(self):
+        self.ids, self.trips, self.highest_id = [], [], 0
+        await self.evolve()
+        await self.api("POST", "/broker/topics", {"name": "trips", "partitions": 1})
+        await self.enforce_schema()
+
+    def steps(self):
+        return {self.produce: 4, self.evolve: 1, self.register_and_delete: 1, self.suspend_validation: 0.5, self.check: 1}
+
+    async def enforce_schema(self):
+        await self.api("PUT", f"{PATH}/schema", {"name": "trip", "encoding": "binary", "framing": "confluent"})
+
+    async def register(self, name, extra_fields):
+        registered = await self.api("PUT", f"/schemas/{name}", registration(extra_fields))
+        assert registered["created"] and registered["id"] > self.highest_id, f"a schema id was reused: {registered}"
+        self.highest_id = registered["id"]
+        return registered["id"]
+
+    async def evolve(self):
+        if self.ids:
+            assert (await self.api("POST", "/schemas/trip/check", registration(len(self.ids))))["compatible"]
+        self.ids.append(await self.register("trip", len(self.ids)))
+
+    async def register_and_delete(self):
+        await self.register("draft", 0)
+        assert (await self.api("DELETE", "/schemas/draft"))["versions"] == [1]
+
+    async def suspend_validation(self):
+        assert (await self.api("DELETE", f"{PATH}/schema"))["changed"]
+        await self.enforce_schema()
+
+    async def produce(self):
+        version, value = self.random.randrange(len(self.ids)), io.BytesIO()
+        self.trips.append(next(self.app.numbers))
+        fastavro.schemaless_writer(value, schema_with(version), {"id": self.trips[-1]})
+        await self.client.topic("trips").send(b"\0" + self.ids[version].to_bytes(4) + value.getvalue())
+        with pytest.raises(Invalid):
+            await self.client.topic("trips").send(b"not Avro")
+
+    async def check(self):
+        export = await self.app.request("GET", f"{PATH}/export")
+        assert export.is_complete and [line["id"] for line in export.lines()] == self.trips
+        assert "id" in (await self.api("GET", f"{PATH}/value-type"))["type"]["struct"]
+        assert [one["name"] for one in (await self.api("GET", "/schemas"))["schemas"]] == ["trip"]
+        assert [one["id"] for one in (await self.api("GET", "/schemas/trip/versions"))["versions"]] == self.ids
+        for path, version in [("trip", len(self.ids)), ("trip/versions/1", 1), (f"ids/{self.ids[0]}", 1)]:
+            assert json.loads((await self.api("GET", f"/schemas/{path}"))["schema"]) == schema_with(version - 1)

@@ -1,0 +1,73 @@
+"""Seeded runs that age real nodes by months, with random combinations of features and settings.
+
+The soak tests take their seeds from ``AGING_SEEDS``, a range such as ``1000-1299``, or else start at ``CHAOS_SEED``, which
+``make soak`` draws. A seed fixes the features and settings. The steps also depend on the timing of threads, so a failure may
+need several attempts to reproduce.
+"""
+
+import os
+
+import pytest
+
+from ayder.http import routes
+from tests.support.soak import in_soak
+from tests.system.aging import swarm
+from tests.system.aging.features.housekeeping import SMALL_WINDOW
+from tests.system.aging.features.jobs import Jobs
+from tests.system.aging.features.operations import Restarts
+from tests.system.aging.run import Plan, run
+
+pytestmark = pytest.mark.slow
+
+_START = int(os.environ.get("CHAOS_SEED", "200"))
+FIRST_SEED, LAST_SEED = map(int, os.environ.get("AGING_SEEDS", f"{_START}-{_START + 29}").split("-"))
+SOAK_SEEDS = range(FIRST_SEED, LAST_SEED + 1)
+
+EVERYTHING = Plan(
+    seed=3,
+    steps=40,
+    node_count=3,
+    features=swarm.FEATURES,
+    settings={
+        "topics.idempotency_window_entries": SMALL_WINDOW, "kv.export_bytes": 1 << 20, "storage.scrub_interval_hours": 24,
+        "storage.follower_lag_bytes": 1, "cluster.write_mode": "sync-majority", "cluster.forward": True,
+    },
+    takes_each_step=True,
+)  # fmt: skip
+"""Has the settings that some steps need."""
+
+ENDPOINTS_LEFT_OUT = {}
+"""The reason for each endpoint that the aging test does not call."""
+
+_ONLY_AFTER_DAMAGE = "acts only on damaged or missing files, which the chaos tests cause"
+TASKS_WITHOUT_CHECKED_WORK = {
+    "corruption_watch": _ONLY_AFTER_DAMAGE,
+    "directory_watch": _ONLY_AFTER_DAMAGE,
+    "kv_export": _ONLY_AFTER_DAMAGE,
+    "kv_repair": _ONLY_AFTER_DAMAGE,
+    "cluster_id": "acts only on a node that joins a cluster that was a standalone node",
+    "member_directory": "acts only on a node that missed a change of addresses",
+    "peer_releases": "matters only if the members run different releases",
+    "queue_prefetch": "changes only how soon a receive is answered",
+    "rocket_release": "changes only how soon a write is answered",
+}
+"""These tasks run like the others, and their failures are errors, but no step waits for their work."""
+
+
+@pytest.mark.parametrize("seed", [1, 2, *map(in_soak, SOAK_SEEDS)])
+def test_a_random_combination(seed, tmp_path):
+    run(Plan(seed), tmp_path)
+
+
+def test_all_features_together_exercise_every_endpoint_and_task(tmp_path):
+    """A new endpoint or background task needs a step in ``features/``, or a reason above."""
+    coverage = run(EVERYTHING, tmp_path)
+    endpoints = {f"{route.method} {route.template}" for route in routes.table()}
+    assert endpoints - coverage.endpoints == set(ENDPOINTS_LEFT_OUT)
+    assert coverage.tasks - coverage.effects == set(TASKS_WITHOUT_CHECKED_WORK)
+    assert coverage.effects <= coverage.tasks
+
+
+@pytest.mark.parametrize(("seed", "steps"), [(107, 40), *(in_soak(seed, 160) for seed in SOAK_SEEDS[::5])])
+def test_the_blocking_client(seed, steps, tmp_path):
+    run(Plan(seed, steps, features=(Jobs, Restarts), uses_blocking_client=True), tmp_path)

@@ -1,0 +1,95 @@
+"""A Trio clock that skips the time during which the nodes and their client have nothing to do.
+
+The nodes' timers (Raft ticks, sweeps, retries, timeouts) follow this clock, so a minute of waiting costs only the CPU time of
+those timers, and a slow machine causes no timeout or election. Log time is separate: see ``tests/support/clocks.py``.
+"""
+
+import math
+import time
+from functools import partial
+
+import trio
+
+from ayder.storage.writer_thread import Job, LogWriter, WriterThread
+
+
+class VirtualTime(trio.abc.Clock, trio.abc.Instrument):
+    """Pass an instance to ``trio.run`` as both the clock and an instrument."""
+
+    def __init__(self, monkeypatch):
+        self.rate_while_threads_run = 0.02
+        """Time does not stop completely for a thread, because the thread may itself be waiting for a timer."""
+        self.thread_delay_s = lambda: 0
+        """Returns how long the next call in a worker thread takes to start. A slow disk makes races easier to hit."""
+        self.in_thread = lambda call: call()
+        """Runs each call in its worker thread."""
+        self._now = 0.0
+        self._busy = set()
+        """An object for each call that is running in a thread."""
+        self._has_polled = False
+        """Whether the event loop has looked for I/O since a task last ran."""
+        self._waiting_since = None
+        self._watch_threads(monkeypatch)
+
+    def start_clock(self):
+        pass
+
+    def current_time(self):
+        return self._now
+
+    def before_task_step(self, task):
+        self._has_polled = False
+
+    def deadline_to_sleep_time(self, deadline):
+        if deadline <= self._now:
+            return 0
+        if self._busy:
+            self._waiting_since = time.perf_counter()
+            return (deadline - self._now) / self.rate_while_threads_run
+        if not self._has_polled:
+            self._has_polled = True
+            return 0
+        if deadline == math.inf:
+            return math.inf
+        self._now = deadline
+        return 0
+
+    def after_io_wait(self, timeout):
+        if self._waiting_since is not None:
+            self._now += (time.perf_counter() - self._waiting_since) * self.rate_while_threads_run
+            self._waiting_since = None
+
+    def _watch_threads(self, monkeypatch):
+        run_sync = trio.to_thread.run_sync
+
+        async def run_in_worker(function, *args, **options):
+            if delay_s := self.thread_delay_s():
+                await trio.sleep(delay_s)
+            self._busy.add(call := partial(function, *args))
+            try:
+                return await run_sync(self.in_thread, call, **options)
+            finally:
+                self._busy.remove(call)
+
+        begin, start = LogWriter.begin, WriterThread.start
+
+        def begin_append(writer, call):
+            self._busy.add(writer)
+            begin(writer, call)
+
+        def start_job(thread, call):
+            self._busy.add(job := start(thread, call))
+            return job
+
+        def ending(method):
+            def end(worker, *args):
+                self._busy.discard(worker)
+                return method(worker, *args)
+
+            return end
+
+        monkeypatch.setattr(trio.to_thread, "run_sync", run_in_worker)
+        monkeypatch.setattr(LogWriter, "begin", begin_append)
+        monkeypatch.setattr(WriterThread, "start", start_job)
+        for owner, name in [(LogWriter, "result"), (LogWriter, "close"), (Job, "finished")]:
+            monkeypatch.setattr(owner, name, ending(getattr(owner, name)))
