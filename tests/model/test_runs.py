@@ -8,6 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ayder.model.erasure import emptied
 from ayder.model.errors import CorruptLog
 from ayder.model.records import Record
 from ayder.model.runs import (
@@ -158,11 +159,14 @@ def test_every_truncation_and_bit_flip_is_detected(data: bytes) -> None:
         Run(data + b"\0").verify()
 
 
+BEFORE_ERASURE = [Record(b"home", b"ann"), Record(b"shop", b"bob"), Record(b"checkout", b"ann", timestamp_ms=5)]
 GOLDEN_RUNS = {
     "run-values.bin": encode_values(1, 0, [b"a", b"", b"\x00\xff", b"longer"]),
     "run-lines.bin": gapped([b"one", b"", b"three"]),
     "run-producer.bin": encode_values(1, 3, [b"x"], producer=bytes(range(16)) + b"retry-1"),
     "run-records.bin": encode_records(7, 1023, SAMPLE, producer=b"d" * 16 + b"key"),
+    "run-erased.bin": emptied(Run(encode_records(7, 1, BEFORE_ERASURE, producer=b"d" * 16 + b"key")), {0, 2}),
+    "run-erased-without-keys.bin": emptied(Run(encode_records(7, 1, BEFORE_ERASURE[:1])), {0}),
 }
 
 
@@ -177,6 +181,13 @@ def test_version_1_matches_the_golden_files(name: str) -> None:
 def test_golden_records_read_back() -> None:
     assert_holds(Run((GOLDEN / "run-records.bin").read_bytes()), SAMPLE)
     assert Run((GOLDEN / "run-lines.bin").read_bytes()).values(0, 3) == [b"one", b"", b"three"]
+
+
+def test_golden_erased_records_keep_their_sizes() -> None:
+    run = Run((GOLDEN / "run-erased.bin").read_bytes())
+    assert (run.keys(0, 3), run.values(0, 3)) == ([b"", b"bob", b""], [b"", b"shop", b""])
+    assert (run.erased_sizes(), run.record_bytes) == ({0: 7, 2: 11}, 25)
+    assert Run((GOLDEN / "run-erased-without-keys.bin").read_bytes()).erased_sizes() == {0: 7}
 
 
 def test_another_version_is_refused() -> None:

@@ -1,4 +1,4 @@
-"""Retention by size on data that release 0.3.0 erased and trimmed, and that release on data that this one erased."""
+"""Retention by size on data that release 0.3.0 erased and trimmed, and earlier releases on data that this one erased."""
 
 import sys
 from contextlib import suppress
@@ -100,9 +100,12 @@ def test_a_data_directory_that_stops_release_0_3_starts_and_serves_every_record(
         trio.run(recover, server)
 
 
-def test_release_0_3_serves_the_records_that_this_release_has_rewritten(tmp_path, old, monkeypatch):
+@pytest.mark.parametrize("release", ["0.2.0", "0.3.0"])
+def test_an_earlier_release_serves_the_records_that_this_one_has_rewritten(tmp_path, tmp_path_factory, monkeypatch, release):
+    old = [sys.executable, "-c", old_code(released_source(release, tmp_path_factory.mktemp("old")))]
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.02)
-    targets = [f"/broker/topics/t/0/records?{query}" for query in ("", "key=bob", "offset=1&max_bytes=150")]
+    queries = ["", "offset=1&max_bytes=150"] + ([] if release == "0.2.0" else ["key=bob"])  # 0.2.0 has no filters
+    targets = [f"/broker/topics/t/0/records?{query}" for query in queries]
     requests = [(target, accept) for target in targets for accept in ("application/json", "application/octet-stream")]
 
     async def rewrite(server):
