@@ -3,6 +3,10 @@
 The leader decides by its own clock, but each trim goes through the log like any other command. Every node therefore has the
 same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
 disk space afterwards. ``model/sizes.py`` defines the sizes and byte positions of records.
+
+A node may have many thousands of partitions with a limit, so all of them are examined only every ``_LOOKAHEAD_MS``, or when a
+policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
+examine only those. A write that takes a partition over its size limit has that partition checked at once.
 """
 
 from __future__ import annotations
@@ -34,6 +38,8 @@ logger = logging.getLogger("ayder.log_cleaner")
 _TASK = "retention"
 _MAX_TRIMS = 250
 """Maximum number of partitions that one command trims."""
+_LOOKAHEAD_MS = 2000
+"""Log time between two full checks."""
 _CHECKS_PER_YIELD = 1000
 """Number of partitions to check before yielding to other tasks."""
 _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
@@ -74,25 +80,31 @@ class RetentionEnforcer:
         """The partitions that have a retention limit, by uid, cached until ``_policy_version`` is out of date."""
         self._oldest_run_ms: dict[int, tuple[int, int]] = {}
         """Cached (log start offset, log time of the run at that offset), by partition uid."""
+        self._near_limit: set[int] = set()
+        """The uids of the partitions that may exceed a limit before the next full check."""
+        self._full_check_at_ms = 0
 
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
         interval_s = self._broker.config.topics.retention_check_ms / 1000
-        measured_term, check_all_at = 0, next_wake(trio.current_time(), interval_s)
+        measured_term, check_at = 0, next_wake(trio.current_time(), interval_s)
         while True:
-            with trio.move_on_at(check_all_at) as waiting:
+            with trio.move_on_at(check_at) as waiting:
                 await self._broker.retention_due.wait()
             self._broker.retention_due = trio.Event()
             exceeded, self._broker.over_size_limit = self._broker.over_size_limit, set()
-            if waiting.cancelled_caught or trio.current_time() >= check_all_at:
-                exceeded, check_all_at = set(), next_wake(trio.current_time(), interval_s)
+            self._near_limit |= exceeded  # in case the trim fails
+            uids: set[int] | None = exceeded
+            if waiting.cancelled_caught or trio.current_time() >= check_at:
+                check_at = next_wake(trio.current_time(), interval_s)
+                uids = self._near_limit if self._clock_ms() < self._full_check_at_ms else None
             if self._broker.state.applied_term != measured_term:  # the previous leader may have run an earlier release
                 measured_term = self._broker.state.applied_term
                 await self._measure_log_starts()
             if not self._broker.driver.ready:
                 continue  # only the leader enforces retention
             try:
-                await self.enforce(exceeded)
+                await self.enforce(uids)
             except AyderError as error:  # rejected or timed out; the next check retries
                 logger.warning("could not enforce retention; will retry", extra={"reason": error.message})
                 await trio.sleep(interval_s)
@@ -111,16 +123,15 @@ class RetentionEnforcer:
                 position = await self._read_position(partition, partition.log_start_offset)
                 partition.measured_start = position or partition.measured_start
 
-    async def enforce(self, exceeded: Collection[int] = ()) -> None:
-        """Trim every partition that is over a limit. Raises ``AyderError``.
+    async def enforce(self, uids: Collection[int] | None = None) -> None:
+        """Trim those of the partitions in ``uids`` that are over a limit. Raises ``AyderError``.
 
-        If ``exceeded`` has any uids, only those partitions are checked, unless a policy has changed. Every write to a full
-        partition leads here, so it must not cost a check of all the others.
+        This is a full check if ``uids`` is ``None`` or a policy has changed.
         """
-        if exceeded and self._policy_version == self._broker.state.policy_version:
-            limited = [self._with_policy[uid] for uid in exceeded if uid in self._with_policy]
-        else:
-            limited = self._limited()
+        if uids is None or self._policy_version != self._broker.state.policy_version:
+            await self._find_near_limit()
+            uids = self._near_limit
+        limited = [self._with_policy[uid] for uid in sorted(uids) if uid in self._with_policy]
         now_ms = self._clock_ms()
         due = self._due(limited[:_CHECKS_PER_YIELD], now_ms)
         for at in range(_CHECKS_PER_YIELD, len(limited), _CHECKS_PER_YIELD):
@@ -131,6 +142,26 @@ class RetentionEnforcer:
         trims = await trio.to_thread.run_sync(self._plan, due)
         for at in range(0, len(trims), _MAX_TRIMS):
             await self._broker.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
+
+    async def _find_near_limit(self) -> None:
+        """Schedule the next full check, and note the partitions that may exceed a limit before then."""
+        until_ms, near_limit = self._clock_ms() + _LOOKAHEAD_MS, set()
+        for number, (partition, retention) in enumerate(self._limited(), 1):
+            if self._may_exceed(partition, retention, until_ms):
+                near_limit.add(partition.uid)
+            if number % _CHECKS_PER_YIELD == 0:
+                await trio.lowlevel.checkpoint()
+        self._near_limit, self._full_check_at_ms = near_limit, until_ms
+
+    def _may_exceed(self, partition: Partition, retention: Retention, until_ms: int) -> bool:
+        """Return whether a partition is over its size limit now, or may have an expired record by ``until_ms``."""
+        if retention.max_bytes and partition.retained_bytes > retention.max_bytes:
+            return True
+        if not retention.ttl_ms:
+            return False
+        if partition.log_start_offset == partition.next_offset:
+            return retention.ttl_ms <= _LOOKAHEAD_MS  # a record may be written at any moment
+        return self._may_be_older(partition, until_ms - retention.ttl_ms)
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
         """Return the partitions that have a retention limit."""

@@ -1,11 +1,14 @@
-"""A write to a full partition, or a new topic, does not make retention examine every other partition."""
+"""A periodic check, a write to a full partition or a new topic does not make retention examine every other partition."""
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from ayder.broker.retention import RetentionEnforcer
+from tests.support.clocks import Clocks
 from tests.support.in_process import running
+from tests.support.three_nodes import until
 
 LIMITS = {"ttl_ms": 10**9, "max_bytes": 10}
 RARE_CHECKS = {"topics__retention_check_ms": 86_400_000}
@@ -43,3 +46,41 @@ async def test_a_new_topic_does_not_cause_a_search_of_the_other_partitions(monke
         await client.post("/broker/topics", {"name": "new", "partitions": 1})
         await client.node.cleaner.retention.enforce()
         assert len(searches) == 5
+
+
+async def test_a_periodic_check_skips_the_partitions_that_are_far_from_their_limits(monkeypatch):
+    checks, due = [], RetentionEnforcer._due
+    monkeypatch.setattr(RetentionEnforcer, "_due", lambda *arguments: checks.append(len(arguments[1])) or due(*arguments))
+    Clocks().use(monkeypatch)
+    async with running(topics__retention_check_ms=10) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 50, "retention": LIMITS})
+        await client.node.cleaner.retention.enforce()
+        checks.clear()
+        await until(lambda: len(checks) > 3)
+    assert not any(checks)
+
+
+@pytest.mark.parametrize("ttl_ms", [50, 1998, 1999, 2000, 4500])
+async def test_a_record_that_is_written_between_two_full_checks_expires_on_time(monkeypatch, ttl_ms):
+    clocks = Clocks().use(monkeypatch)
+    async with running(topics__retention_check_ms=10) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1, "retention": {"ttl_ms": ttl_ms}})
+        partition = client.node.broker.topic("t").partitions[0]
+        await client.node.cleaner.retention.enforce()
+        await client.produce("t", b"x", partition=0)
+        clocks.pass_ms(ttl_ms + 1)
+        await until(lambda: partition.log_start_offset == 1)
+
+
+async def test_a_record_that_is_about_to_expire_is_checked_at_every_interval(monkeypatch):
+    clocks = Clocks().use(monkeypatch)
+    async with running(topics__retention_check_ms=10) as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1, "retention": {"ttl_ms": 10_000}})
+        partition = client.node.broker.topic("t").partitions[0]
+        await client.produce("t", b"x", partition=0)
+        for elapsed_ms in (0, 9999):
+            clocks.pass_ms(elapsed_ms)
+            await client.node.cleaner.retention.enforce()
+        assert partition.log_start_offset == 0
+        clocks.pass_ms(2)
+        await until(lambda: partition.log_start_offset == 1)
