@@ -7,7 +7,7 @@ erased record is written as an erased record, just as if the erasure had come af
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
 from ayder.model.erasure import Erasure, digest_of, emptied
@@ -29,11 +29,8 @@ def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasu
     if not copies or not erasures or not (run := Run(data)).flags & KEYS:
         return data
     keys, erased = run.keys(0, run.count), set[int]()
-    uids = {copy.uid for copy in copies}
     by_salt: dict[bytes, dict[bytes, list[Copy]]] = {}
-    for erasure in erasures:
-        if erasure.ends.keys().isdisjoint(uids):
-            continue
+    for erasure in _later_erasures(copies, erasures):
         if (by_digest := by_salt.get(erasure.salt)) is None:
             by_digest = by_salt[erasure.salt] = {}
             for copy in copies:
@@ -42,3 +39,18 @@ def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasu
         for digest in by_digest.keys() & erasure.digests:
             erased.update(copy.place for copy in by_digest[digest] if copy.offset < erasure.ends.get(copy.uid, 0))
     return emptied(run, erased) if erased else data
+
+
+def _later_erasures(copies: Sequence[Copy], erasures: Sequence[Erasure]) -> Iterator[Erasure]:
+    """Yield the erasures that were applied to an original's partition after the original was written, newest first."""
+    first_offsets: dict[int, int] = {}
+    for copy in copies:
+        first_offsets[copy.uid] = min(copy.offset, first_offsets.get(copy.uid, copy.offset))
+    for erasure in reversed(erasures):
+        for uid in erasure.ends.keys() & first_offsets.keys():
+            if erasure.ends[uid] <= first_offsets[uid]:
+                del first_offsets[uid]  # older erasures end no later than this one
+        if not first_offsets:
+            return
+        if not erasure.ends.keys().isdisjoint(first_offsets.keys()):
+            yield erasure

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Sequence
 
 from ayder.model.entries import LogIndex
-from ayder.model.erasure import Erasure, Mask
+from ayder.model.erasure import Erasure, Mask, deleted_keys, digest_of
 
 __all__ = ["ErasedRecords"]
 
@@ -27,6 +27,10 @@ class ErasedRecords:
         self._masked: tuple[Erasure, ...] | None = None
         """The erasures from which the current mask was built."""
         self._mask = Mask()
+        self._indexed: tuple[Erasure, ...] = ()
+        """The erasures from which ``_kv_digests`` was built."""
+        self._kv_digests: dict[bytes, set[bytes]] = {}
+        """The digests of the erased KV keys, by salt."""
         self.done_index: LogIndex = 0
         """No file on this node contains data from erasures up to this log index."""
         self.has_stale_partial_snapshot = False
@@ -49,6 +53,16 @@ class ErasedRecords:
         if known is not self._masked:
             self._masked, self._mask = known, Mask(one for one in known if one.index > self.done_index)
         return self._mask
+
+    def includes_kv_key(self, stored: bytes) -> bool:
+        """Return whether any known erasure, complete or not, names this stored KV key."""
+        known = self._known()
+        if known is not self._indexed:
+            self._indexed, self._kv_digests = known, {}
+            for erasure in known:
+                if erasure.deleted:
+                    self._kv_digests.setdefault(erasure.salt, set()).update(deleted_keys(erasure.digests))
+        return any(digest_of(salt, stored) in digests for salt, digests in self._kv_digests.items())
 
     @property
     def clean_index(self) -> LogIndex:

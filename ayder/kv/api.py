@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import ANY_VERSION, MAX_STORED_KEY_BYTES, encode_delete, encode_put, namespace_prefix, split_key
-from ayder.kv.idempotency import Window, encode_once, is_remembered
+from ayder.kv.idempotency import Window, encode_once, is_remembered, once_with
 from ayder.kv.items import ChangeKind
 from ayder.kv.log_interface import Log
 from ayder.kv.state_machine import KvEntry, KvStateMachine, prefix_end
@@ -97,6 +97,8 @@ class KvApi:
 
         It may raise ``AyderError`` to reject a new key.
         """
+        self.was_erased: Callable[[bytes], bool] = lambda stored: False
+        """A function that returns whether a stored key was named in an erasure."""
 
     @property
     def store(self) -> KvStateMachine:
@@ -125,11 +127,29 @@ class KvApi:
         case nothing was written.
         """
         body = self.put_body(namespace, key, value, expected=expected, ttl_ms=ttl_ms)
+        logged = self._without_erased(namespace, key, expected, body) if expected else body
         if retry_key:
-            self._submit_once(namespace, retry_key, KV_PUT, body, waiter)
+            self._submit_once(namespace, retry_key, KV_PUT, body, waiter, logged=logged)
         else:
             self.check_capacity(len(body))
-            self._log.submit(KV_PUT, body, waiter)
+            self._log.submit(KV_PUT, logged, waiter)
+
+    def _without_erased(self, namespace: str, key: bytes, expected: int, body: bytes) -> bytes:
+        """Return the form in which a conditional put enters the log, so that repeating it cannot restore erased data.
+
+        Versions are never reused, so a put that expects an outdated one fails whatever its value is. If its key was erased,
+        the value is left out. If that key is still absent, it is replaced by the empty key, which never exists.
+        """
+        store, stored = self._store, self.stored_key(namespace, key)
+        if expected > store.revision or not self.was_erased(stored):
+            return body
+        try:
+            current = store.version_at(stored, store.log_time_ms)
+        except KvDamaged as damage:
+            raise self._unreadable(damage) from damage
+        if not current:
+            return encode_put(self._prefix(namespace), b"", expected, 0)
+        return encode_put(stored, b"", expected, 0) if current > expected else body
 
     def put_body(self, namespace: str, key: bytes, value: bytes, *, expected: int | None = None, ttl_ms: int = 0) -> bytes:
         """Validate the key and value and return the body of a put command. Raises ``AyderError`` if they are invalid."""
@@ -156,7 +176,7 @@ class KvApi:
         """
         body = self.delete_body(namespace, key, expected=expected)
         if retry_key:
-            self._submit_once(namespace, retry_key, KV_DELETE, body, waiter)
+            self._submit_once(namespace, retry_key, KV_DELETE, body, waiter, logged=body)
         else:
             self._check_overlay(self._store.overlay_bytes)
             self._log.submit(KV_DELETE, body, waiter)
@@ -167,14 +187,20 @@ class KvApi:
         self._require_reliable(stored)
         return encode_delete(stored, ANY_VERSION if expected is None else expected)
 
-    def _submit_once(self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter) -> None:
-        """Submit a command with an idempotency key. A full store accepts only retries, because a new key takes space."""
+    def _submit_once(
+        self, namespace: str, retry_key: bytes, tag: int, body: bytes, waiter: ResultWaiter, *, logged: bytes
+    ) -> None:
+        """Submit a command with an idempotency key. A full store accepts only retries, because a new key takes space.
+
+        Retries are compared with ``body``, and ``logged`` is the form of it that enters the log.
+        """
         prefix = self._prefix(namespace)
         is_new = self.is_new_idempotency_key(prefix + retry_key)
         window = self.idempotency_window(prefix, is_new)
         if is_new:
             self.check_capacity(len(body))
-        self._log.submit(KV_ONCE, encode_once(prefix + retry_key, window, tag, body), waiter)
+        once = encode_once(prefix + retry_key, window, tag, body)
+        self._log.submit(KV_ONCE, once if logged is body else once_with(once, lambda *_: logged), waiter)
 
     def is_new_idempotency_key(self, identity: bytes) -> bool:
         """Return whether ``identity`` (namespace and idempotency key as one stored key) is unused. Raises ``AyderError``."""

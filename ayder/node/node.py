@@ -320,6 +320,7 @@ def _assemble(
     cleaner = _cleaner(broker, data, start, clock, flusher, supervisor)
     snapshots = _snapshots(broker, data, start, cleaner, flusher, directory.network)
     fetcher, kv = Fetcher(broker), KvApi(broker, supervisor.callbacks)
+    kv.was_erased = broker.erased.includes_kv_key
     schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
     kept = data.kept if start.endpoint else None
     rocket = RocketTopics(

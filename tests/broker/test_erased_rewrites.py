@@ -2,16 +2,21 @@
 
 import contextlib
 import time
+from functools import partial
 
 import pytest
 import trio
 import trio.testing
 
 from ayder.broker import erasure, retries
+from ayder.broker.erased_copies import Copy, without_erased
 from ayder.broker.queues import dead_letters
 from ayder.broker.state.full_key_window import IdempotencyWindow
 from ayder.http.handlers.transaction_plan import Plan
 from ayder.model.commands import Erase
+from ayder.model.erasure import Erasure, digest_of
+from ayder.model.records import Record
+from ayder.model.runs import Run, encode_records
 from tests.broker.segmented_node import living
 from tests.broker.test_broker import broker_by_hand, persist, take
 from tests.broker.test_erasure import KEY, VALUE, erased, holding
@@ -81,6 +86,34 @@ async def test_retries_get_the_same_responses_and_reach_no_file(tmp_path, monkey
     async with running(**settings) as client:
         assert await send_all(client) == duplicates
         assert holding(tmp_path, KEY, VALUE) == []
+
+
+@pytest.mark.parametrize("query", ["", "&idempotency_key=new"])
+async def test_a_conditional_put_that_is_repeated_after_the_erasure_leaves_no_value(tmp_path, query):
+    async with living(tmp_path) as client:
+        version = (await client.call("PUT", f"/kv/app/{NAME}", b"first", ok=200)).json()["cas"]
+        target = f"/kv/app/{NAME}?cas={version}"
+        await client.call("PUT", target, VALUE, ok=200)
+        await erased(client, (await client.post("/broker/erase", {"stored": ERASE["stored"]}))["id"])
+        for _ in range(2):
+            assert (await client.call("PUT", target + query, VALUE, ok=409)).json()["error"] == "cas_mismatch"
+        assert holding(tmp_path, KEY, VALUE) == []
+        if query:
+            await client.call("PUT", target + query, b"another value", ok=422)
+        current = (await client.call("PUT", f"/kv/app/{NAME}", b"later", ok=200)).json()["cas"]
+        rejected = (await client.call("PUT", target, VALUE, ok=409)).json()
+        assert (rejected["expected"], rejected["current"]) == (version, current) and holding(tmp_path, VALUE) == []
+
+
+async def test_a_put_that_expects_a_current_or_future_version_of_an_erased_key_keeps_its_value(tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)
+    async with living(tmp_path) as client:
+        await client.post("/broker/erase", {"stored": [{"namespace": "app", "key": "k"}]})
+        version = (await client.call("PUT", "/kv/app/k", b"first", ok=200)).json()["cas"]
+        async with in_one_go(client) as start:
+            await start(partial(client.call, "PUT", f"/kv/app/k?cas={version}", b"second", ok=200))
+            await start(partial(client.call, "PUT", f"/kv/app/k?cas={version + 1}", VALUE, ok=200))
+        assert client.node.kv.get("app", b"k").value == VALUE and b"second" in log_after(client, 0)
 
 
 async def test_a_deduplicated_sqs_message_reaches_no_file(tmp_path, monkeypatch):
@@ -222,6 +255,20 @@ async def test_a_record_that_is_erased_while_it_is_copied_stays_erased(tmp_path,
             assert await values(client, "t.dead") == ["stays", ""]
         assert await values(client, "t") == ["stays", ""] * (2 if way == "redrive" else 1)
         assert holding(tmp_path, VALUE) == []
+
+
+def test_a_copy_is_not_compared_with_the_erasures_that_precede_its_original():
+    class Unread(tuple):
+        def __iter__(self):
+            raise AssertionError("this erasure ends before the original")
+
+    salt, run = b"salt", encode_records(2, 0, [Record(VALUE, KEY), Record(VALUE, KEY)])
+    erasures = [
+        Erasure(1, 0, salt, Unread(), {7: 5, 8: 20}),
+        Erasure(2, 0, salt, (digest_of(salt, KEY),), {8: 21}),
+        Erasure(3, 0, salt, (digest_of(salt, KEY),), {7: 5}),
+    ]
+    assert Run(without_erased(run, [Copy(0, 7, 5), Copy(1, 8, 20)], erasures)).values(0, 2) == [VALUE, b""]
 
 
 async def test_an_erasure_covers_a_dead_letter_topic_that_is_created_while_it_starts(tmp_path):
