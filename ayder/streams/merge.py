@@ -73,7 +73,7 @@ class Cursor:
     end_offset: int
     budget: Budget
     stops_at_gap: bool = False
-    """Whether reading ends where retention has deleted unread records. Otherwise it continues after them."""
+    """Whether reading stops at a gap, where retention has deleted unread records. ``has_more`` then remains true."""
     deleted: range = range(0)
     """The offsets of the last gap that was passed over."""
     deleted_count: int = 0
@@ -126,7 +126,6 @@ class Merge:
             chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
             if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
                 if cursor.stops_at_gap:
-                    cursor.end_offset = cursor.next_offset
                     continue
                 cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
             if chunk.values:

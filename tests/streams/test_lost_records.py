@@ -3,6 +3,7 @@
 import pytest
 import trio
 
+from ayder.http.handlers.streams import continuous
 from ayder.streams.continuous import runner
 from ayder.streams.continuous.join import ContinuousJoin
 from tests.streams.stream_requests import COUNT, JOIN, produce, put, records, until_read
@@ -156,3 +157,15 @@ async def test_a_bug_in_one_query_fails_only_that_query(monkeypatch):
         assert "internal error" in (await status_when(client, lambda status: status["state"] == "failed"))["reason"]
         await until_read(client, "other")
         assert failures == [("continuous_queries", "s")]
+
+
+async def test_a_dry_run_continues_after_records_that_are_deleted_during_it(monkeypatch):
+    async def trim_and_read(*arguments, **limits):
+        await trim(client, 2)
+        return await runner.read_round(*arguments, **limits)
+
+    monkeypatch.setattr(continuous, "read_round", trim_and_read)
+    async with running() as client:
+        await produce(client, "t", {"n": 0}, {"n": 1}, {"n": 2})
+        preview = (await client.call("PUT", "/streams/s?dry_run=1", FILTER, ok=200)).json()
+        assert (preview["records_in"], preview["truncated"]) == (1, False)

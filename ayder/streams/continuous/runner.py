@@ -268,8 +268,8 @@ class StreamRunner:
         self._check_topics(parts)
         self._take_new_partitions(parts)
         began = trio.current_time()
-        done = await self._read(parts)
         machine, stored = parts.machine, self.stream.next_offsets
+        done = await read_round(machine, self.fetcher, parts.inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
         next_offsets = {
             one.place: one.next_offset
             for one in parts.inputs
@@ -282,19 +282,6 @@ class StreamRunner:
         await self._step(parts, next_offsets)
         if done and not machine.has_effects:
             await trio.sleep_until(began + STEP_S)
-
-    async def _read(self, parts: _Parts) -> bool:
-        """Call ``read_round``, which passes over records that are deleted while it runs, and discard its result if it did."""
-        machine, inputs = parts.machine, parts.inputs
-
-        def passed_over() -> int:
-            return sum(one.next_offset for one in inputs) - machine.counters.records_in
-
-        before = passed_over()
-        done = await read_round(machine, self.fetcher, inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
-        if passed_over() > before and self.stream.reason != SKIP_LOST:
-            raise StreamInterrupted("records were deleted while the query was reading them")
-        return done
 
     def _check_topics(self, parts: _Parts) -> None:
         """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records that may not be skipped."""

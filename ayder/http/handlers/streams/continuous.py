@@ -236,6 +236,8 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     max_rows, max_bytes = _bounds(spec)
     async with node_scheduler().admitted(deadline):
         while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
+            for one in inputs:  # a round stops at records that retention has deleted
+                one.next_offset = max(one.next_offset, one.partition.log_start_offset)
             before = machine.counters.records_in
             max_records = min(left, STEP_RECORDS)
             try:
