@@ -16,7 +16,7 @@ appended. Memory is freed when an epoch ends, not at the next request.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Protocol
 
 import trio
 
@@ -34,7 +34,7 @@ from ayder.model.records import partition_of, partition_uid, topic_of
 from ayder.raft.consensus import Role
 from ayder.supervision import Policy, Supervisor, Task
 
-__all__ = ["ROCKET", "RocketTopics"]
+__all__ = ["ROCKET", "HeldResponse", "RocketTopics"]
 
 ROCKET = "rocket"
 """The ``storage`` of a rocket topic in the catalogue."""
@@ -42,6 +42,18 @@ _MAX_UNDELAYED_RESPONSES = 8
 _HOLD_S = 0.001
 _RECLAIM_INTERVAL_MS = 10
 """Minimum time between the sweeps that rejected requests trigger while memory is full."""
+
+
+class HeldResponse(Protocol):
+    """A response that is ready, and waits to be sent together with others."""
+
+    def release(self) -> None:
+        """Send the response."""
+        ...
+
+    def failed(self, error: AyderError) -> None:
+        """Send an error instead, because ``release`` raised."""
+        ...
 
 
 class RocketTopics:
@@ -75,7 +87,7 @@ class RocketTopics:
         self.memory = RocketMemory(broker.config.topics.rocket_memory_bytes, self._reclaim)
         self.key_limits = KeyLimits(configured_policy(broker.config))
         """The idempotency key limits of rocket topics. They are not replicated, so they apply at any feature level."""
-        self._held_responses: list[tuple[Callable[[Any], None], object]] = []
+        self._held_responses: list[HeldResponse] = []
         self._delay_responses = trio.Event()
         """Set when the held responses must be delayed by ``_HOLD_S``."""
         self.epochs = 0
@@ -177,11 +189,11 @@ class RocketTopics:
         ]
 
     # -- responses ------------------------------------------------------------------------------------------------
-    def hold(self, callback: Callable[[Any], None], response: object) -> None:
-        """Call ``callback(response)`` at the end of this event-loop iteration, or a millisecond later if the log is busy."""
+    def hold(self, response: HeldResponse) -> None:
+        """Release ``response`` at the end of this event-loop iteration, or a millisecond later if the log is busy."""
         if not self._held_responses:
             self._call_at_end(self._iteration_ended)
-        self._held_responses.append((callback, response))
+        self._held_responses.append(response)
 
     def _iteration_ended(self) -> None:
         if len(self._held_responses) > _MAX_UNDELAYED_RESPONSES and self._broker.proposals.queued_blocks:
@@ -191,11 +203,11 @@ class RocketTopics:
 
     def _release(self) -> None:
         held, self._held_responses = self._held_responses, []
-        for callback, response in held:
+        for response in held:
             try:
-                callback(response)
+                response.release()
             except Exception as error:
-                self._supervisor.callbacks.report(error)
+                self._supervisor.callbacks.raised(error, response.failed)
 
     async def _release_loop(self) -> None:
         self._release()  # after a restart of this task, responses may still be held

@@ -13,6 +13,7 @@ from ayder.http.handlers.kv.responses import KvWriteAck
 from ayder.http.handlers.produce.responses import LinesAck, RecordAck
 from ayder.http.handlers.queues import responses, single_records
 from ayder.http.handlers.write_acks import WriteAck
+from ayder.http.messages import Deferred
 from ayder.kv.watches import Watch
 from tests.support.in_process import running
 from tests.support.lives import keys_of
@@ -77,6 +78,14 @@ async def test_a_write_that_waits_for_every_voter(monkeypatch):
             nursery.start_soon(assert_one_fails, client, [("POST", f"{PRODUCE}&ack=all", b"x")] * 3)
             await until(lambda: client.node.broker.topic("t").partitions[0].next_offset == 4)
             proposals.ack_all.release(client.node.broker.applied_index)
+
+
+async def test_a_write_to_a_rocket_topic(monkeypatch):
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 1, "storage": "rocket"})
+        fail_once(monkeypatch, Deferred, "succeed")
+        with trio.fail_after(10):
+            await assert_one_fails(client, [("POST", PRODUCE, b"x")] * 3)
 
 
 async def test_a_write_that_is_rejected(monkeypatch):
@@ -161,8 +170,7 @@ async def test_poller_callbacks():
             poller.watch_or_close(ours.fileno(), lambda: 1 / 0, lambda: done.append(poller.forget(ours.fileno())))
             theirs.send(b"x")
             poller.call_at_end(lambda: 1 / 0)
-            client.node.rocket.hold(lambda _: 1 / 0, None)
-            client.node.rocket.hold(done.append, None)
+            poller.call_at_end(lambda: done.append(None))
             await until(lambda: len(done) == 2)
         await client.produce("t", b"x")
-        assert client.node.supervisor.totals()["callbacks"] == 3
+        assert client.node.supervisor.totals()["callbacks"] == 2

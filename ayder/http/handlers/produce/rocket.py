@@ -54,17 +54,31 @@ def store_one(context: Context, request: Request, topic: Topic, head: ProduceHea
     except AyderError as error:
         if error.code is not ErrorCode.MEMORY_FULL:
             raise
-        refused = Deferred()
-        context.rocket.hold(refused.resolve, error_response(error, retry_after_s=context.config.http.retry_after_s))
-        return refused
+        return _held(context, error_response(error, retry_after_s=context.config.http.retry_after_s))
     return _held(context, body)
 
 
-def _held(context: Context, body: bytes) -> Deferred:
-    """Return a 200 response that is sent in the next iteration of the event loop."""
-    deferred = Deferred()
-    context.rocket.hold(deferred.succeed, body)
-    return deferred
+class _Held(Deferred):
+    """Implements ``HeldResponse``."""
+
+    result: bytes | Response
+    """The body of a 200 response, or an error response."""
+
+    def release(self) -> None:
+        if isinstance(self.result, bytes):
+            self.succeed(self.result)
+        else:
+            self.resolve(self.result)
+
+    def failed(self, error: AyderError) -> None:
+        self.resolve(error_response(error))
+
+
+def _held(context: Context, result: bytes | Response) -> Deferred:
+    """Return a response that is sent in the next iteration of the event loop."""
+    held = _Held(result)
+    context.rocket.hold(held)
+    return held
 
 
 def _store_record(context: Context, request: Request, topic: Topic, head: ProduceHead, live: RocketTopic, number: int) -> bytes:

@@ -446,7 +446,7 @@ async def test_rk4_a_busy_log_delays_large_groups_of_responses_but_not_small_one
         for busy, calls in ((False, 50), (True, 5), (True, 50)):
             began = trio.current_time()
             for _ in range(calls):
-                rocket.hold(lambda _: released.append(trio.current_time()), None)
+                rocket.hold(SimpleNamespace(release=lambda: released.append(trio.current_time())))
             await trio.sleep(1)
             held_s = 0.001 if busy and calls > 8 else 0.0
             assert released == [pytest.approx(began + held_s)] * calls
