@@ -1,6 +1,7 @@
 """Turns every failure that a node contains into a test failure, so that supervision hides no bug.
 
-In-process nodes are observed through their logger, and node processes through their log files. A test that causes such a
+In-process nodes are observed through their logger, and node processes through their log files. ``Server`` and
+``ayder.client.testing.Node`` are watched automatically; call ``watch_log`` for any other process. A test that causes such a
 failure on purpose is marked ``contained_failures``.
 """
 
@@ -9,8 +10,11 @@ from __future__ import annotations
 import contextlib
 import logging
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
+
+from ayder.client.testing import Node
 
 __all__ = ["check_log", "checked", "watch_log"]
 
@@ -69,6 +73,22 @@ def checked(*, is_expected: bool) -> Iterator[None]:
     assert is_expected or not found, "a node contained a failure:\n" + "\n".join(found)
 
 
+_spawn, _end = Node.spawn, Node._end
+
+
+def _spawn_and_watch(node: Node) -> None:
+    log = node._directory.with_suffix(".log")
+    check_log(log)  # before it is truncated
+    _spawn(node)
+    _watched[log] = 0
+
+
+def _end_and_check(node: Node, number: signal.Signals) -> None:
+    _end(node, number)
+    check_log(node._directory.with_suffix(".log"))  # before its directory is removed
+
+
+Node.spawn, Node._end = _spawn_and_watch, _end_and_check  # type: ignore[method-assign, assignment]
 _recorder = _Recorder()
 _recorder.setFormatter(logging.Formatter("task=%(task)s subject=%(subject)s"))
 logging.getLogger(LOGGER).addHandler(_recorder)

@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from ayder.client.testing import running_node
 from ayder.supervision import Supervisor
 from tests.support.contained_failures import checked
 from tests.support.server import Server
@@ -32,3 +33,13 @@ def test_a_failure_in_a_node_process(log_format, is_expected, tmp_path) -> None:
     with outcome(), checked(is_expected=is_expected), outcome(), Server(tmp_path, logging__format=log_format) as server:
         server.start(command=[sys.executable, "-c", BROKEN_NODE])
         assert server.terminate() == 0
+
+
+@pytest.mark.slow
+def test_a_failure_in_a_node_of_the_client_library(tmp_path, monkeypatch) -> None:
+    (tmp_path / "sitecustomize.py").write_text(
+        "from ayder.node.traffic_recorder import TrafficRecorder\nTrafficRecorder._totals = lambda self: 1 / 0\n"
+    )
+    monkeypatch.setenv("PYTHONPATH", str(tmp_path))
+    with pytest.raises(AssertionError, match="ZeroDivisionError"), checked(is_expected=False), running_node():
+        pass

@@ -31,6 +31,7 @@ import trio.testing
 from ayder.config.loading import load_config, token_hash
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.tls import PeerTls, require_certificate_name
+from tests.support.contained_failures import watch_log
 from tests.support.forked import Forked
 from tests.support.ports import free_ports
 from tests.support.server import Server
@@ -395,6 +396,7 @@ def test_the_compose_nodes_form_a_cluster(tmp_path: Path) -> None:
 
     with ExitStack() as stack:
         log = stack.enter_context((tmp_path / "log").open("wb"))
+        watch_log(tmp_path / "log")
         for name in NODES:
             command = [sys.executable, "-m", "ayder", "serve"]
             node = Forked(command, stdout=log, stderr=log, env=os.environ | on_loopback(name, tmp_path, ports))

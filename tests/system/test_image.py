@@ -18,6 +18,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.contained_failures import watch_log
 from tests.support.ports import free_ports
 from tests.system.deploy_files import DEPLOY, ROOT
 
@@ -87,6 +88,7 @@ def test_the_image_serves(buildah: Buildah, tmp_path: Path) -> None:
     inside = ("--isolation", "chroot", "--network", "host", box, "--", "env", f"AYDER_HTTP__PORT={port}")
     log = tmp_path / "node.log"
     with log.open("wb") as output:
+        watch_log(log)
         run = subprocess.Popen(
             ["buildah", "run", *inside, "AYDER_HTTP__HOST=127.0.0.1", "ayder", "serve"], stdout=output, stderr=output
         )

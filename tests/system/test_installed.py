@@ -12,6 +12,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.contained_failures import watch_log
+
 ROOT = Path(__file__).parents[2]
 LIMIT_S = 600
 """A package index may be slow."""
@@ -84,7 +86,11 @@ def installed(packages: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
 def node(installed: Path, tmp_path: Path) -> Iterator[str]:
     """The URL of a node that runs from that environment."""
     command = [installed / "ayder", "serve", "--bind", "127.0.0.1:0", "--data", tmp_path / "data", "--stop-with-stdin"]
-    with subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True) as process:
+    watch_log(tmp_path / "log")
+    with (
+        (tmp_path / "log").open("wb") as log,
+        subprocess.Popen(command, cwd=tmp_path, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True) as process,
+    ):
         assert process.stdout is not None and process.stdin is not None
         yield process.stdout.readline().split()[-1]
         process.stdin.close()

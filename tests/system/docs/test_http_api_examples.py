@@ -15,6 +15,7 @@ from collections.abc import Iterator
 
 import pytest
 
+from tests.support.contained_failures import watch_log
 from tests.support.forked import Forked
 from tests.system.docs.pages import FIRST, SUBJECTS, Example, examples, text_of
 
@@ -34,6 +35,7 @@ def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[str, pathli
     command = [sys.executable, "-m", "ayder", "serve", "--bind", "127.0.0.1:0", "--data", str(directory / "data")]
     log = directory / "log"
     with log.open("wb") as file:
+        watch_log(log)
         process = Forked(command, stdout=file, stderr=file, env={"PATH": os.environ["PATH"]})
     try:
         deadline = time.monotonic() + 60

@@ -17,6 +17,7 @@ import pytest
 import trustme
 
 from ayder.config.loading import token_hash
+from tests.support.contained_failures import watch_log
 from tests.support.ports import free_ports
 from tests.system.docs.pages import ROOT, examples, text_of
 from tests.system.docs.test_http_api_examples import documents, fits, text_fits
@@ -68,6 +69,7 @@ def machine(tmp_path: Path, page: str) -> Iterator[dict[str, str]]:
         "--data",
         str(tmp_path / "var/lib/ayder"),
     ]
+    watch_log(tmp_path / "log")
     with (
         open(tmp_path / "log", "w") as log,
         subprocess.Popen(command, cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=log, text=True) as node,
