@@ -17,6 +17,7 @@ from __future__ import annotations
 import logging
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
@@ -337,6 +338,31 @@ class Fetcher:
             raise _damaged(partition, partition.log_start_offset, damage) from damage
         self.require_live(partition)
         return max(end if entry is None else entry.base_offset, partition.log_start_offset)
+
+    async def earliest_log_times(self, places: Sequence[tuple[Partition, int]]) -> list[int]:
+        """Return a lower bound on the log time of the record at each (partition, offset), without reading any record.
+
+        The bound is 0 if the record is missing or its index is damaged. Reading the record reports that.
+        """
+        times, uncached = [0] * len(places), []
+        for number, (partition, offset) in enumerate(places):
+            if isinstance(partition, RocketPartition) or offset >= partition.next_offset:
+                continue
+            if (cached := self.run_in_memory(partition, offset)) is not None:
+                times[number] = cached.timestamp_ms - cached.correction_ms
+            else:
+                uncached.append((number, partition.uid, offset))
+
+        def look_up() -> None:
+            for number, uid, offset in uncached:
+                with suppress(CorruptLog):
+                    entry = self._broker.store.find_run(uid, offset)
+                    if entry is not None and entry.base_offset <= offset:
+                        times[number] = entry.log_time_ms
+
+        if uncached:
+            await trio.to_thread.run_sync(look_up, limiter=self._limiter)
+        return times
 
 
 def _read_each(

@@ -96,13 +96,17 @@ class Merge:
     Await ``fill`` while ``needs_data`` is true, ``take`` a batch, and then pass the number of records used to ``consumed``.
     """
 
-    def __init__(self, cursors: Iterable[Cursor], *, scale: int = 1) -> None:
-        """Create a merge whose reads and batches may have ``scale`` times the usual number of records."""
+    def __init__(self, cursors: Iterable[Cursor], *, scale: int = 1, not_before: Sequence[int] = ()) -> None:
+        """Create a merge whose reads and batches may have ``scale`` times the usual number of records.
+
+        ``not_before`` has, for each cursor, a lower bound on the log time of its next record. If it is given, a partition is
+        read only once the merge reaches that time.
+        """
         self._batch_records = scale * _BATCH_RECORDS
         self.cursors = list(cursors)
         self._without_chunk = [number for number, cursor in enumerate(self.cursors) if cursor.has_more]
         self._heap: list[tuple[int, int]] = []
-        """Heap of ``(next record's log time, cursor index)`` for each cursor that has a chunk."""
+        """Heap of ``(next record's log time, cursor index)``. A cursor that is yet to be read has its lower bound."""
         partitions = max(len(self._without_chunk), 1)
         budget = min((cursor.budget.records for cursor in self.cursors), default=0)
         minimum = max(_MIN_READ_RECORDS, min(_MIN_SCAN_RECORDS, budget // partitions))
@@ -110,52 +114,58 @@ class Merge:
         self._read_bytes = max(2 * _READ_BYTES // (partitions + 1), _MIN_READ_BYTES)
         self._taken_from = 0
         """Index of the cursor that supplied the last batch."""
+        if not_before:
+            self._heap = sorted([(not_before[number], number) for number in self._without_chunk])
+            self._without_chunk.clear()
 
     @property
     def needs_data(self) -> bool:
         """Whether ``fill`` must be awaited before the next batch."""
-        return bool(self._without_chunk)
+        return bool(self._without_chunk or (self._heap and self.cursors[self._heap[0][1]].chunk is None))
 
     async def fill(self) -> None:
-        """Read a chunk for every cursor that has none. Errors from ``RecordSource.read`` propagate."""
+        """Read chunks until the next batch is known. Errors from ``RecordSource.read`` propagate."""
         for number in self._without_chunk:
-            cursor = self.cursors[number]
-            wanted = min(self._read_records, cursor.end_offset - cursor.next_offset, cursor.budget.records)
-            if wanted <= 0:
-                continue
-            chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
-            if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
-                if cursor.stops_at_gap:
-                    continue
-                cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
-            if chunk.values:
-                cursor.chunk, cursor.chunk_index, cursor.next_offset = chunk, 0, chunk.first_offset
-                cursor.batch_records = max(1, _BATCH_BYTES * len(chunk.values) // (sum(map(len, chunk.values)) + 1))
-                heapq.heappush(self._heap, (chunk.arrivals[0], number))
-            else:
-                cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
+            await self._read(number)
         self._without_chunk.clear()
+        while self.needs_data:
+            await self._read(heapq.heappop(self._heap)[1])
+
+    async def _read(self, number: int) -> None:
+        cursor = self.cursors[number]
+        wanted = min(self._read_records, cursor.end_offset - cursor.next_offset, cursor.budget.records)
+        if wanted <= 0:
+            return
+        chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
+        if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
+            if cursor.stops_at_gap:
+                return
+            cursor.deleted, cursor.deleted_count = gap, cursor.deleted_count + len(gap)
+        if chunk.values:
+            cursor.chunk, cursor.chunk_index, cursor.next_offset = chunk, 0, chunk.first_offset
+            cursor.batch_records = max(1, _BATCH_BYTES * len(chunk.values) // (sum(map(len, chunk.values)) + 1))
+            heapq.heappush(self._heap, (chunk.arrivals[0], number))
+        else:
+            cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
 
     def take(self, slice_ended: Callable[[], bool] = bool) -> Batch | None:
         """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next."""
         assert not self._without_chunk
-        while self._heap:
-            _, number = heapq.heappop(self._heap)
-            cursor = self.cursors[number]
-            if cursor.budget.records <= 0:
-                continue
-            chunk, first = cursor.chunk, cursor.chunk_index
-            assert chunk is not None
-            last = min(len(chunk.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
-            if self._heap:
-                arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
-                until = arrival if number < other else arrival - 1
-                last = max(first + 1, min(last, bisect_right(chunk.arrivals, until, first, last)))
-            self._taken_from = number
-            values, times = chunk.values[first:last], chunk.times[first:last]
-            keys = None if chunk.keys is None else chunk.keys[first:last]
-            return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys)
-        return None
+        if not self._heap:
+            return None
+        _, number = heapq.heappop(self._heap)
+        cursor = self.cursors[number]
+        chunk, first = cursor.chunk, cursor.chunk_index
+        assert chunk is not None
+        last = min(len(chunk.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
+        if self._heap:
+            arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
+            until = arrival if number < other else arrival - 1
+            last = max(first + 1, min(last, bisect_right(chunk.arrivals, until, first, last)))
+        self._taken_from = number
+        values, times = chunk.values[first:last], chunk.times[first:last]
+        keys = None if chunk.keys is None else chunk.keys[first:last]
+        return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys)
 
     def consumed(self, count: int) -> None:
         """Advance past the first ``count`` records of the last batch. The rest will be returned again."""
@@ -167,8 +177,10 @@ class Merge:
         cursor.budget.records -= count
         if cursor.chunk_index < len(chunk.values):
             heapq.heappush(self._heap, (chunk.arrivals[cursor.chunk_index], self._taken_from))
-            return
-        cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
-        cursor.chunk = None
-        if cursor.has_more and cursor.budget.records > 0:
-            self._without_chunk.append(self._taken_from)
+        else:
+            cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
+            cursor.chunk = None
+            if cursor.has_more and cursor.budget.records > 0:
+                self._without_chunk.append(self._taken_from)
+        if cursor.budget.records <= 0:  # this ends all partitions of the source
+            self._heap = sorted([entry for entry in self._heap if self.cursors[entry[1]].budget.records > 0])

@@ -2,30 +2,36 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from typing import Final, cast
+
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.partition import Partition
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
-from ayder.streams.merge import Chunk
+from ayder.streams.merge import Chunk, Cursor, Merge
 
-__all__ = ["PartitionReader", "chunk_of"]
+__all__ = ["PartitionReader", "chunk_of", "merge_of"]
+
+_FEW_PARTITIONS: Final = 16
+"""Up to this number, reading the first records of every partition costs less than looking up their times."""
 
 
 class PartitionReader:
     """A ``RecordSource`` that reads one partition up to an end offset, from memory if possible."""
 
     def __init__(self, fetcher: Fetcher, partition: Partition, end_offset: int, *, with_keys: bool = False) -> None:
-        self._fetcher = fetcher
-        self._partition = partition
+        self.fetcher = fetcher
+        self.partition = partition
         self._end_offset = end_offset
         self._with_keys = with_keys
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
         """Read a chunk starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
         limit = max(1, min(max_records, self._end_offset - offset))
-        fetcher, partition = self._fetcher, self._partition
+        fetcher, partition = self.fetcher, self.partition
         page = fetcher.from_memory(partition, offset, limit, max_bytes)
         if page is None and (cached := fetcher.run_in_memory(partition, offset)) is not None:
             # Finish the cached run first, because a disk read that starts inside it would read all of it again.
@@ -33,6 +39,15 @@ class PartitionReader:
         if page is None:
             page = await fetcher.fetch(partition, offset, limit, max_bytes)
         return chunk_of(page, self._end_offset, with_keys=self._with_keys)
+
+
+async def merge_of(cursors: Sequence[Cursor]) -> Merge:
+    """Return a merge of cursors that have a ``PartitionReader``. With many of them, it reads only those that it reaches."""
+    if len(cursors) <= _FEW_PARTITIONS:
+        return Merge(cursors)
+    readers = [cast(PartitionReader, cursor.records) for cursor in cursors]
+    places = [(reader.partition, cursor.next_offset) for reader, cursor in zip(readers, cursors, strict=True)]
+    return Merge(cursors, not_before=await readers[0].fetcher.earliest_log_times(places))
 
 
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:

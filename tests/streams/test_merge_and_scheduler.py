@@ -38,16 +38,19 @@ class Recorder:
 
 
 LOGS = st.lists(st.lists(st.integers(0, 9), max_size=9).map(sorted), max_size=4)
+EARLY = st.none() | st.integers(0, 3)
+"""How far ``not_before`` is below each partition's first log time, or ``None`` to do without it."""
 
 
-@given(times=LOGS, limit=st.integers(1, 40), most=st.integers(0, 40), read_at_once=st.integers(1, 4))
+@given(times=LOGS, limit=st.integers(1, 40), most=st.integers(0, 40), read_at_once=st.integers(1, 4), early=EARLY)
 @drawn(150)
 async def test_batches_are_in_log_time_order_and_skip_no_record(
-    times: list[list[int]], limit: int, most: int, read_at_once: int
+    times: list[list[int]], limit: int, most: int, read_at_once: int, early: int | None
 ) -> None:
     budget, machine = Budget(limit), Recorder(most)
     cursors = [Log([(at, {}) for at in one], read_at_once).cursor(0, number, 0, budget) for number, one in enumerate(times)]
-    await execute(machine, Merge(cursors), QueryScheduler(), FAR)
+    not_before = [] if early is None else [min(one, default=0) - early for one in times]
+    await execute(machine, Merge(cursors, not_before=not_before), QueryScheduler(), FAR)
     everything = sorted((at, 0, number, offset) for number, one in enumerate(times) for offset, at in enumerate(one))
     assert machine.fed == everything[: min(limit, most)]
     for cursor in cursors:

@@ -30,7 +30,7 @@ from ayder.streams.json_rows import encode
 from ayder.streams.machine import SourceDecoder
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.one_line.limits import limit_reached
-from ayder.streams.partition_reader import PartitionReader
+from ayder.streams.partition_reader import PartitionReader, merge_of
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_warnings import incomplete_result, join_warnings, query_warnings
 from ayder.streams.read_options import read_options
@@ -246,7 +246,7 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QueryScheduler, deadline: float, *, is_long: bool) -> None:
     """Feed a source to the operator. A long scan reads one partition at a time if it can, because merging is slower."""
     if not is_long or run.depends_on_order:
-        await execute(run, Merge(opened.cursors), scheduler, deadline, [run.decoder.codec])
+        await execute(run, await merge_of(opened.cursors), scheduler, deadline, [run.decoder.codec])
         return
     for cursor in opened.cursors:
         if run.stopped_by is None:
@@ -309,7 +309,7 @@ async def _run_join(
     cursors = [cursor for side in sides for cursor in side.cursors]
     async with scheduler.admitted(deadline):
         try:
-            await execute(run, Merge(cursors), scheduler, deadline, [decoder.codec for decoder in run.decoders])
+            await execute(run, await merge_of(cursors), scheduler, deadline, [decoder.codec for decoder in run.decoders])
             await drain(run.emit(), scheduler)
             starts = {(side, number): offset for side, opened in enumerate(sides) for number, offset in opened.starts.items()}
             ends = {(cursor.source, cursor.partition): cursor.next_offset for cursor in cursors}

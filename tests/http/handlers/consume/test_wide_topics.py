@@ -117,3 +117,14 @@ async def test_a_group_gets_the_same_page_until_it_commits() -> None:
             page = await client.get("/broker/topics/t/records?group=g")
             assert await client.get("/broker/topics/t/records?group=g") == page
             await client.post("/broker/commit", {"topic": "t", "group": "g", "cursor": page["next_cursor"]})
+
+
+@pytest.mark.parametrize("limit", [7, 45])
+async def test_a_page_of_a_query_loads_only_the_partitions_that_it_reaches(limit: int) -> None:
+    async with wide_topic("batched") as (client, _, loaded):
+        source = {"topic": "t", "partitions": "all", "limit": limit}
+        for _ in range(5):
+            loaded.clear()
+            source["offsets"] = (await client.post("/broker/query", {"source": source}))["source"]["next_offsets"]
+            assert sum(loaded) <= 120
+        assert sum(source["offsets"].values()) == 5 * limit
