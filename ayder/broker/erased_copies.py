@@ -17,7 +17,7 @@ __all__ = ["Copy", "without_erased"]
 
 
 class Copy(NamedTuple):
-    """Says that the record at position ``place`` of a new run is a copy of the record at ``offset`` in partition ``uid``."""
+    """A copied record: its index in the new run (``place``), and the partition ``uid`` and ``offset`` of its original."""
 
     place: int
     uid: int

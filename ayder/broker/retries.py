@@ -16,7 +16,6 @@ erasures that were applied to it.
 from __future__ import annotations
 
 from collections.abc import Sequence
-from contextlib import suppress
 from typing import Final
 
 from ayder.broker.pending_block import Encoded, OpenRun
@@ -31,8 +30,11 @@ from ayder.model.runs import DIGEST_BYTES, RUN_HEADER_BYTES, peek_producer
 __all__ = ["Retries"]
 
 _LOOKUPS_PER_CHECK: Final = 256
-"""Number of lookups in a window after which its oldest key is compared with the horizon again."""
+"""Number of lookups in an idempotency window after which its oldest key is compared with the horizon again."""
 _MAX_WINDOWS: Final = 100_000
+"""Maximum size of ``Retries._lookups``, which would otherwise keep every deleted partition and namespace."""
+_ALL_RECENT: Final = -1
+"""Marks an idempotency window whose keys are all from after the horizon."""
 
 
 class Retries:
@@ -42,7 +44,7 @@ class Retries:
         self._state = state
         self._horizon: LogIndex | None = None
         self._lookups: dict[int | bytes, int] = {}
-        """By partition uid or namespace, the number of lookups so far, or -1 if all its keys are from after the horizon."""
+        """The number of lookups in each idempotency window (by partition uid or namespace), or ``_ALL_RECENT``."""
 
     def move_horizon(self) -> None:
         """Treat everything that is applied before the next block as possibly erased."""
@@ -61,18 +63,24 @@ class Retries:
             tag, body = command
             if tag == RUN:
                 uid, length = peek_producer(body)
-                if length and lookups.get(uid) != -1:
+                if length and lookups.get(uid) != _ALL_RECENT:
                     producer = bytes(body[RUN_HEADER_BYTES : RUN_HEADER_BYTES + length])
                     if (first := self._first_use(uid, producer, now_ms)) is not None:
                         results[at] = duplicate_result(first, producer[:DIGEST_BYTES])
             elif tag == BATCH_HEAD:
                 results.update(enumerate(self._batch_results(bytes(body), now_ms), at))
-            elif tag == KV_ONCE and lookups.get(namespace := namespace_of_once(body)) != -1:
-                with suppress(KvDamaged):  # applying the command reports the damage
-                    result = repeated_result(self._state.kv, bytes(body), now_ms) if self._needs_lookup(namespace) else None
-                    if result is not None:
-                        results[at] = result
+            elif tag == KV_ONCE and (result := self._kv_result(body, now_ms)) is not None:
+                results[at] = result
         return results
+
+    def _kv_result(self, body: bytes | bytearray, now_ms: int) -> Result | None:
+        """Return the result of a repeated KV write, or ``None`` if the write may enter the log."""
+        try:
+            if self._needs_lookup(namespace_of_once(body)):
+                return repeated_result(self._state.kv, bytes(body), now_ms)
+        except KvDamaged:
+            pass  # applying the command reports the damage
+        return None
 
     def _batch_results(self, body: bytes, now_ms: int) -> list[Result]:
         """Return the results of a repeated batch's header and runs, or nothing if the batch may enter the log."""
@@ -92,12 +100,12 @@ class Retries:
     def _needs_lookup(self, window: int | bytes) -> bool:
         """Return whether a partition or namespace may remember a key from before the horizon. Raises ``KvDamaged``."""
         count = self._lookups.get(window, 0)
-        if count < 0:
+        if count == _ALL_RECENT:
             return False
         if len(self._lookups) >= _MAX_WINDOWS:
             self._lookups.clear()
         needed = count % _LOOKUPS_PER_CHECK > 0 or self._has_older_key(window)
-        self._lookups[window] = count + 1 if needed else -1
+        self._lookups[window] = count + 1 if needed else _ALL_RECENT
         return needed
 
     def _has_older_key(self, window: int | bytes) -> bool:
