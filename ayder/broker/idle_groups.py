@@ -4,7 +4,8 @@ A group exists as long as it has a committed offset, so jobs that use a new grou
 ``topics.max_groups``.
 
 Invariant: the decision to remove an unused group and the submission of its removal are one synchronous step. Every earlier
-request is then known to ``GroupActivity``, and every later write follows the removal in the log.
+request is then known to ``GroupActivity``, and every later write follows the removal in the log. The exception is a group
+with offsets in more than 500 partitions, whose removal may take several entries.
 """
 
 from __future__ import annotations
@@ -84,6 +85,7 @@ def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[C
     """Yield the commands to submit together, lazily and from the current state, because groups may commit between two steps.
 
     A group's queues are deleted with its first offsets. A queue that outlived them would deliver its finished records again.
+    Only a very large group is split over two steps, because the second one removes what the group commits in between.
     """
     commits, begun = list[CommitOffset](), set[str]()
 
@@ -99,6 +101,9 @@ def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[C
             if len(commits) >= _MAX_COMMITS_PER_ENTRY:
                 yield step()
                 commits, begun = [], set()
+        if len(commits) >= _MAX_COMMITS_PER_ENTRY // 2:
+            yield step()
+            commits, begun = [], set()
     yield step()
 
 

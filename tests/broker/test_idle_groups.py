@@ -222,6 +222,28 @@ async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
         assert await swept(client) == ["commits", "reads"]
 
 
+async def test_a_commit_during_a_sweep_is_not_undone_by_its_next_entry(clocks, monkeypatch):
+    monkeypatch.setattr(idle_groups, "_MAX_COMMITS_PER_ENTRY", 16)
+    async with running(topics__group_idle_ms=IDLE_MS, topics__default_partitions=3) as client:
+        broker = client.node.broker
+        for number in range(3):
+            await client.post(f"/broker/topics/t/produce-ndjson?partition={number}", b"0\n1")
+            await client.post("/broker/commit", [{"topic": "t", "group": one, "partition": number, "offset": 0} for one in "abc"])
+        clocks.pass_ms(IDLE_MS + 1)
+        topic, propose = broker.topic("t"), broker.propose
+
+        def propose_and_commit(command):
+            monkeypatch.setattr(broker, "propose", propose)
+            waiter = propose(command)
+            propose(CommitOffsets((CommitOffset(topic.topic_id, 2, "c", 1),)))
+            return waiter
+
+        monkeypatch.setattr(broker, "propose", propose_and_commit)
+        await client.node.idle_groups.sweep()
+        await client.produce("other", b"x")
+        assert broker.state.groups.get("c", topic.partitions[2].uid) == 1
+
+
 async def test_a_queue_is_deleted_in_the_same_entry_as_its_offsets():
     async with running() as client:
         await finish_a_job(client)
