@@ -43,7 +43,8 @@ async def begin(client, written):
         await client.post("/broker/topics", {"name": name, "partitions": 1})
     async with trio.open_nursery() as nursery:
         for number in range(KEYS):
-            nursery.start_soon(client.post, f"/broker/topics/keyed/produce?idempotency_key={number}-key", b"v")
+            key = f"{number:021}"  # as large in a checkpoint before the feature level rises as after it
+            nursery.start_soon(client.post, f"/broker/topics/keyed/produce?idempotency_key={key}", b"v")
     await client.post("/broker/delete-before", {"topic": "keyed", "partition": 0, "before_offset": KEYS})
     await client.post("/admin/sealed/gc", {})
     assert written[-1] > SEGMENT_BYTES

@@ -21,6 +21,7 @@ from ayder.http.frontends import offloaded_streams, wire
 from ayder.http.frontends.offloaded_streams import OffloadedStreams
 from ayder.http.frontends.wire import ToFrontend, ToNode
 from ayder.http.middleware.event_streams import end_with_token
+from ayder.supervision import Supervisor
 from tests.http.toy import read_chunks
 
 ITEMS = 500
@@ -205,7 +206,7 @@ async def test_no_event_is_lost_or_duplicated_at_any_handoff(
     log, places = Log(), StreamLimiter(100)
     clients = {number: Client(number) for number in range(12)}
     fronts = [SlowFront(chance, clients) for _ in range(2)]
-    streams = [OffloadedStreams(front) for front in fronts]  # type: ignore[arg-type]
+    streams = [OffloadedStreams(front, Supervisor()) for front in fronts]  # type: ignore[arg-type]
     lending = SimpleNamespace(offload_stream=lambda descriptor, feed: streams[descriptor % 2].offload(descriptor, feed))
     server: Any = SimpleNamespace(frontends=lending, now=1.0)
 
