@@ -52,7 +52,7 @@ class ArchiveConfig:
         at_least=100,
     )
     copy_bytes: int = size(
-        1024 * MIB, "take a snapshot each time this many bytes of log, measured as stored, have been archived", at_least=MIB
+        1024 * MIB, "take a snapshot each time this many bytes of log, after compression, have been archived", at_least=MIB
     )
     copy_interval_hours: float = setting(
         24.0, "maximum time between snapshots, if anything has changed", unit="h", at_least=0.01, at_most=8760.0
