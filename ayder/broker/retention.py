@@ -100,6 +100,7 @@ class RetentionEnforcer:
                 uids = self._near_limit if self._clock_ms() < self._full_check_at_ms else None
             if self._broker.state.applied_term != measured_term:  # the previous leader may have run an earlier release
                 measured_term = self._broker.state.applied_term
+                self._full_check_at_ms = 0  # the log clock may have been set back while this node was a follower
                 await self._measure_log_starts()
             if not self._broker.driver.ready:
                 continue  # only the leader enforces retention

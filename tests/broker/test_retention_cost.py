@@ -84,3 +84,14 @@ async def test_a_record_that_is_about_to_expire_is_checked_at_every_interval(mon
         assert partition.log_start_offset == 0
         clocks.pass_ms(2)
         await until(lambda: partition.log_start_offset == 1)
+
+
+async def test_a_new_term_begins_with_a_full_check(monkeypatch):
+    """A follower's log clock can be set back, which would otherwise postpone the next full check."""
+    Clocks().use(monkeypatch)
+    async with running(topics__retention_check_ms=10) as client:
+        retention, checks = client.node.cleaner.retention, []
+        await until(lambda: retention._full_check_at_ms)
+        monkeypatch.setattr(retention, "_limited", lambda: checks.append(1) or [])
+        client.node.broker.state.applied_term += 1
+        await until(lambda: checks)
