@@ -50,7 +50,7 @@ _WHOLE_TASK: Final = ""
 
 
 class Policy(enum.Enum):
-    """What happens when a task raises an unexpected exception."""
+    """The response to an unexpected exception in a task."""
 
     FATAL = "fatal"
     """The node stops, because its disk or its replicated state can no longer be trusted."""

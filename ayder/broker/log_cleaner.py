@@ -4,7 +4,7 @@
 * ``cleaning/sealing.py`` seals full segments and writes checkpoints.
 * ``cleaning/eligibility.py`` decides which segments may be changed, and ``collection.py`` which of those are worth collecting.
 * ``cleaning/erasing.py`` rewrites the segments that contain erased records.
-* ``cleaning/full_disk.py`` detects a full disk, and lends the reserved space.
+* ``cleaning/full_disk.py`` detects a full disk, and releases the reserved space.
 
 A segment passes through these states::
 

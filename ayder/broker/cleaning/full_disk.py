@@ -1,4 +1,4 @@
-"""Tells the log cleaner whether the disk is full, and lends it the log store's reserved space while it is.
+"""Tells the log cleaner whether the disk is full, and lets it use the log store's reserved space while it is.
 
 The disk counts as *full* from a rejected write until ``_FULL_S`` after the last one. The cleaner then frees space at any cost:
 it rewrites segments for a small gain, and keeps nothing for lagging followers or the archive. Client writes are rejected
