@@ -6,6 +6,7 @@ those timers, and a slow machine causes no timeout or election. Log time is sepa
 
 import math
 import time
+from contextlib import contextmanager
 from functools import partial
 
 import trio
@@ -58,6 +59,15 @@ class VirtualTime(trio.abc.Clock, trio.abc.Instrument):
         if self._waiting_since is not None:
             self._now += (time.perf_counter() - self._waiting_since) * self.rate_while_threads_run
             self._waiting_since = None
+
+    @contextmanager
+    def slow_disk(self, delay_s):
+        """Delay every call in a worker thread that starts inside the block."""
+        usual, self.thread_delay_s = self.thread_delay_s, lambda: delay_s
+        try:
+            yield
+        finally:
+            self.thread_delay_s = usual
 
     def _watch_threads(self, monkeypatch):
         run_sync = trio.to_thread.run_sync

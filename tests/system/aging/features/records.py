@@ -81,6 +81,7 @@ class Records(Feature):
         body = "\n".join(json.dumps({"key": one.key, "value": one.value, "partition": one.partition}) for one in records)
         await self.write(f"{PATH}/produce-ndjson?format=records", body, records)
         await self.check_retention()
+        return records
 
     async def write(self, path, body, records):
         key = f"request-{next(self.app.numbers)}" if self.random.random() < 0.7 else None
@@ -265,8 +266,9 @@ class Records(Feature):
 
     async def read_while_deleting(self):
         """Let records disappear during a read. It may miss them or fail as documented, and later reads must be exact."""
-        await self.produce_batch()
-        partition, user = self.some_partition(), self.random.choice(USERS)
+        if self.random.random() < 0.5:
+            await self.drain()  # so that a receive reads the partitions of the new batch
+        partition, user = (await self.produce_batch())[0].partition, self.random.choice(USERS)
         reader = self.random.choice([self.receive, self.receive, self.random.choice(self.readers())[0]])
         kind = self.random.choice(["empty", "empty", "empty", "trim", "erase", "delete"])
         self.note(" ", name_of(reader), "while:", kind)
@@ -277,8 +279,9 @@ class Records(Feature):
             results["read"] = await reader()
 
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(read)
-            await trio.sleep(self.random.choice([0, 0, 0.002, 0.02]))
+            with self.app.time.slow_disk(0.1):  # holds up the first, second or third disk read until after the deletion
+                nursery.start_soon(read)
+                await trio.sleep(self.random.choice([0.05, 0.05, 0.05, 0.15, 0.25]))
             if kind == "erase":
                 erasure = await self.begin_erasure(user)
             elif kind == "delete":
