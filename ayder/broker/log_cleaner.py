@@ -89,7 +89,7 @@ class LogCleaner:
         self._kv = keys
         self._supervisor = supervisor
         self._collecting = trio.Lock()
-        self._seen_versions: tuple[int, ...] = ()
+        self._seen_versions: tuple[object, ...] = ()
         self._seen_positions: tuple[object, ...] | None = None
         """The log start offsets, checkpoint index and other values that ``_has_moved`` compares between calls."""
         self._disk = DiskSpace(broker)
@@ -218,8 +218,8 @@ class LogCleaner:
         self._seen_versions, self._seen_positions = (), None
 
     def _has_moved(self) -> bool:
-        """Return whether a log start offset, a checkpoint or the archive has advanced since the last call."""
-        state, held = self._broker.state, self.eligibility.held_for_archive()
+        """Return whether a log start offset or a checkpoint has moved, or other segments are held, since the last call."""
+        state, held = self._broker.state, (self.eligibility.held_for_archive(), self.eligibility.pinned_index())
         versions = (state.trim_version, self.collectable_index, held)
         if versions == self._seen_versions:
             return False

@@ -264,6 +264,17 @@ async def test_a_cluster_member_keeps_the_newest_log_bytes(tmp_path: Path, kept:
         assert cleaner.eligibility.limit() == max(limit - 1, 0) if limit else True
 
 
+async def test_releasing_a_followers_snapshot_starts_a_collection(tmp_path: Path) -> None:
+    """Nothing else would on an idle leader, which would then keep the segments after that snapshot."""
+    async with grown(tmp_path) as (client, snapshots):
+        cleaner, broker = client.node.cleaner, client.node.broker
+        as_member(broker, snapshots, 1)
+        broker.driver.snapshots.sender.pinned_index = 1
+        assert cleaner._has_moved() and not cleaner._has_moved()
+        broker.driver.snapshots.sender.pinned_index = None
+        assert cleaner._has_moved()
+
+
 async def test_the_previous_checkpoint_makes_a_snapshot_if_the_newest_is_corrupt(tmp_path: Path) -> None:
     """Garbage collection keeps the segment that ends at the previous checkpoint.
 

@@ -84,11 +84,13 @@ class Eligibility:
 
     def erasure_limit(self) -> LogIndex:
         """Return the ``limit`` for an erasure, which does not keep entries for lagging followers."""
+        limit, pinned_index = min(self._sealer.covered_index, self._archive_limit()), self.pinned_index()
+        return limit if pinned_index is None else min(limit, pinned_index)
+
+    def pinned_index(self) -> LogIndex | None:
+        """Return the index of the snapshot that is being kept for a follower, which will need the entries after it."""
         snapshots = self._broker.driver.snapshots
-        limit = min(self._sealer.covered_index, self._archive_limit())
-        if snapshots is not None and snapshots.sender.pinned_index is not None:
-            return min(limit, snapshots.sender.pinned_index)
-        return limit
+        return None if snapshots is None else snapshots.sender.pinned_index
 
     def _follower_limit(self) -> LogIndex:
         """Return the index that leaves ``storage.follower_lag_bytes`` of log to followers, or less if a snapshot is smaller."""

@@ -39,6 +39,11 @@ async def skip_in_memory_only(broker, name):
     return True
 
 
+def count_again(counts, view, segment, log_starts):
+    count_retained(segment, {end.uid: end.end_offset - 1 for end in segment.directory()})  # reads a page for each partition
+    return count_retained(segment, log_starts)
+
+
 def release_as_nack(records, first, count):
     for offset in range(first, first + count):
         records.release(offset, 0)
@@ -50,11 +55,7 @@ FAULTS = {
     "a new leader forgets reads": ("ayder.broker.group_activity.GroupActivity.idle_ms", idle_unless_seen, "polled"),
     "a skip is not stored": ("ayder.streams.continuous.lost_records._skip", skip_in_memory_only, "query failed"),
     "a retry is written to the log": ("ayder.broker.retries.Retries.results", lambda *_: {}, "erased values"),
-    "the cleaner rereads every segment": (
-        "ayder.storage.segments.retained.RetainedCounts.of",
-        lambda _counts, _view, segment, log_starts: count_retained(segment, log_starts),
-        "costs grew",
-    ),
+    "the cleaner rereads every index": ("ayder.storage.segments.retained.RetainedCounts.of", count_again, "costs grew"),
     "a release uses an attempt": ("ayder.broker.state.in_flight.InFlightRecords.revoke", release_as_nack, "attempts"),
     "queues ignore added partitions": ("ayder.broker.state.queues.QueueTable.before_growth", lambda *_: None, "before"),
     "groups read redriven copies": ("ayder.broker.group_reader.redriven_indexes", lambda *_: [], "reader read"),
