@@ -26,7 +26,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import math
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
@@ -228,17 +227,15 @@ class LogCleaner:
         self._seen_positions = (self.eligibility.log_starts(), self.collectable_index, state.catalogue.next_topic_id, held)
         return self._seen_positions != before
 
-    def _enough_bytes(self) -> float:
+    def _enough_bytes(self) -> int:
         """Return the minimum number of freed bytes that justifies rolling segments early."""
         if self._disk.is_full():
             return _MIN_ASKED_BYTES
-        if not self.sealer.may_cover_early():
-            return math.inf
         total = sum(info.size_bytes for info in self._store.segments())
-        return max(_MIN_WASTE_BYTES, total // _MIN_WASTE_SHARE, 2 * self.sealer.checkpoint_bytes)
+        return max(_MIN_WASTE_BYTES, total // _MIN_WASTE_SHARE, self.sealer.freed_bytes_per_cover())
 
     # -- one pass -------------------------------------------------------------------------------------------------
-    async def reclaim(self, enough_bytes: float = _MIN_ASKED_BYTES) -> int:
+    async def reclaim(self, enough_bytes: int = _MIN_ASKED_BYTES) -> int:
         """Free the space of deleted records anywhere in the log, and return the number of bytes freed.
 
         If at least ``enough_bytes`` of that space lies after the checkpoints, segments are rolled early to reach it.
@@ -247,7 +244,7 @@ class LogCleaner:
         if not frees_space(self._store) or not self.eligibility.may_collect:
             return freed
         if not self.sealer.awaits_checkpoints:
-            if enough_bytes == math.inf or await self._uncovered_waste_bytes() < enough_bytes:
+            if await self._uncovered_waste_bytes() < enough_bytes:
                 return freed
             self.sealer.want_covered(self._broker.applied_index)
         await self.sealer.cover_wanted(briefly=not self._broker.driver.ready)
@@ -309,7 +306,7 @@ class LogCleaner:
         """
         exported_index = await kv.exported_index()
         replaced_bytes = sum(info.size_bytes for info in held if info.end_index <= exported_index)
-        if replaced_bytes >= max(_MIN_WASTE_BYTES, self.sealer.log_bytes_per_cover()):
+        if replaced_bytes >= max(_MIN_WASTE_BYTES, self.sealer.freed_bytes_per_cover()):
             self.sealer.want_covered(exported_index)
 
     async def _export_kv_for(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:

@@ -107,6 +107,16 @@ async def test_only_a_repeated_deletion_waits_for_writes_and_a_request_never_doe
         assert (await client.post("/admin/sealed/gc", {}))["freed_bytes"] > 6 * SEGMENT_BYTES
 
 
+async def test_a_large_deletion_does_not_wait_for_writes(tmp_path, written):
+    async with node_in(tmp_path) as client:
+        await begin(client, written)
+        cleaner = client.node.cleaner
+        await client.produce("t", VALUE * 16)
+        cleaner.sealer.want_covered(1)  # as if older segments had just been covered early
+        await client.call("DELETE", "/broker/topics/t", ok=200)
+        assert await cleaner.reclaim(cleaner._enough_bytes()) > 16 * SEGMENT_BYTES
+
+
 async def test_a_backup_includes_sealed_segments_whose_checkpoint_was_skipped(tmp_path, written):
     async with node_in(tmp_path / "a") as client:
         await begin(client, written)

@@ -12,7 +12,7 @@ written (ADR 0005). Backups, erasures, an operator's request and a full disk ove
 * At the end of a segment, the checkpoint is skipped unless the log since the previous checkpoint is ``_LOG_RATIO`` times as
   large as that checkpoint. A restart replays at most that much log, plus the open segment.
 * After segments have been covered early, the log must grow by ``_LOG_RATIO`` times the size of the checkpoints that this takes
-  before it is done again (``may_cover_early``).
+  before it is done again, unless doing so frees that much (``freed_bytes_per_cover``).
 
 Invariant: a segment is sealed before the checkpoint at its end is written, so a restart finds either its footer or the
 entries from which to rebuild it.
@@ -212,14 +212,12 @@ class Sealer:
         """Whether an index passed to ``want_covered`` is not covered yet."""
         return self.covered_index < self._wanted_index
 
-    def may_cover_early(self) -> bool:
-        """Return whether enough log has been written since segments were last covered early to justify doing it again."""
-        return self._covered_early_at is None or self._written_bytes() - self._covered_early_at >= self.log_bytes_per_cover()
-
-    def log_bytes_per_cover(self) -> int:
-        """Return the bytes of log that justify the checkpoints needed to cover segments early."""
+    def freed_bytes_per_cover(self) -> int:
+        """Return how many bytes must be freed to justify the checkpoints that it takes to cover segments early."""
         checkpoints = 2 if self._broker.driver.alone else 3  # see covered_index
-        return checkpoints * self._log_bytes_per_checkpoint()
+        log_bytes = checkpoints * self._log_bytes_per_checkpoint()
+        has_grown = self._covered_early_at is None or self._written_bytes() - self._covered_early_at >= log_bytes
+        return 2 * self.checkpoint_bytes if has_grown else log_bytes
 
     def _written_bytes(self) -> int:
         return self._sealed_bytes + sum(info.size_bytes for info in self._unsealed())

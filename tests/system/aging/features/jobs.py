@@ -217,7 +217,7 @@ class Jobs(Feature):
                 (outcome,) = self.random.choices(list(outcomes), list(outcomes.values()))
                 self.note("   ", outcome, entry, "attempt", job.attempt)
                 job.lacks_block = False  # or a failed assertion would also cause a warning in the next test
-                assert entry not in erased, f"{queue.group} received the erased {entry}"
+                assert entry not in erased and job.record.value, f"{queue.group} received the erased {entry}"
                 assert job.json() == entry.value
                 queue.deliver(entry, job.attempt, self.now)
                 with contextlib.suppress(HandlerError):
