@@ -84,6 +84,8 @@ class History:
 
         The writer's own clock is preferred, because the modification times of objects change when an archive is moved.
         """
+        if self.head is not None and self.head.index >= self.end.index:
+            return self.head.written_ms  # an earlier object has a later time only if the clock was ahead
         times = [one.written_ms for one in (self.head, self.last, self.newest) if one is not None]
         if self.log and self.last is None and self.head is None:
             times.append(self.log[-1].modified_ms)

@@ -133,6 +133,22 @@ def test_a_history_continued_by_another_is_pruned_by_its_last_head() -> None:
     assert histories_of(world.bucket) == [new]
 
 
+def test_a_snapshot_taken_with_a_clock_ahead_does_not_hide_the_next_history() -> None:
+    world = World()
+    old = started(world)
+    world.now_ms += 50 * HOUR
+    copy(world, old)
+    world.now_ms -= 50 * HOUR
+    grow(world, old, 4, term=1)
+    archive_all(world, old)
+    idle(world, old, 1000)
+    world.now_ms += HOUR
+    restored = Log(old.history[:7])
+    grow(world, restored, 1, term=2)
+    archive_all(world, restored)
+    assert last_index(world, None) == 8
+
+
 def test_a_clock_that_was_ahead_at_the_snapshot() -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
