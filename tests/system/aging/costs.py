@@ -16,6 +16,7 @@ from tests.system.aging.application import Feature
 
 ROUNDS = 30
 SETTLE_S = 20
+ATTEMPTS = 3
 MAX_GROWTH = 1.5
 """What the other features have stored differs between two measurements, and checkpoints fall at different moments."""
 ALLOWANCES = {"function calls": 20_000, "bytes read": 1_000_000, "bytes written": 600_000, "bytes of memory": 600_000}
@@ -42,6 +43,19 @@ class Costs(Feature):
         ledger = await self.api("GET", "/broker/topics/ledger")
         assert [one["bytes"] for one in ledger["partitions"]] == [2500 * self.ledger_batches] * LEDGER_PARTITIONS
 
+    async def measure_young(self):
+        self.early = await self.measure()
+
+    async def measure_old(self):
+        """A cost that grows with age is high every time, whereas a scrub or an archive snapshot spoils one measurement."""
+        grown = self.early
+        for _ in range(ATTEMPTS):
+            late = await self.measure()
+            grown = {name: late[name] for name in grown if late[name] > MAX_GROWTH * self.early[name] + ALLOWANCES[name]}
+            if not grown:
+                return
+        raise AssertionError(f"costs grew with age, from {self.early} to {grown}")
+
     async def measure(self):
         await self.app.nodes.start()
         await self.app.check()
@@ -54,7 +68,9 @@ class Costs(Feature):
         memory = _reachable_bytes([running.served for running in self.app.nodes.running.values()])
         count = len(self.app.nodes.names)
         totals = {"function calls": next(calls), "bytes read": read, "bytes written": written, "bytes of memory": memory}
-        return {name: total // count for name, total in totals.items()}
+        per_node = {name: total // count for name, total in totals.items()}
+        self.note("  costs:", per_node)
+        return per_node
 
     async def work(self, rounds):
         for _ in range(rounds):
@@ -88,11 +104,6 @@ class Costs(Feature):
         finally:
             sys.setprofile(None)
             self.app.time.in_thread = uncounted
-
-
-def assert_no_growth(early, late):
-    grown = {name: (early[name], late[name]) for name in early if late[name] > MAX_GROWTH * early[name] + ALLOWANCES[name]}
-    assert not grown, f"costs grew with age: {grown}"
 
 
 def _io_bytes():

@@ -23,7 +23,7 @@ from tests.support.clocks import Clocks
 from tests.system.aging import swarm
 from tests.system.aging.application import DAY_MS, STEP_S, Application
 from tests.system.aging.blocking import blocking_client
-from tests.system.aging.costs import Costs, assert_no_growth
+from tests.system.aging.costs import Costs
 from tests.system.aging.features.housekeeping import SMALL_WINDOW
 from tests.system.aging.nodes import Nodes
 from tests.system.aging.virtual_time import VirtualTime
@@ -31,9 +31,9 @@ from tests.system.aging.virtual_time import VirtualTime
 COLLECT_INTERVAL_S = log_cleaner._COLLECT_INTERVAL_S
 """The real value, which ``tests/conftest.py`` replaces for other tests."""
 SMALL_CACHE_BYTES = 100_000
-PHASES = 4
 LEDGER_BATCHES = (4, 12, 12, 12)
-"""The number of segments that each phase adds to the log for good."""
+"""For each phase of a run, the number of large batches that it adds to a topic without retention."""
+PHASES = len(LEDGER_BATCHES)
 
 
 @dataclass
@@ -167,13 +167,11 @@ async def _run(plan, directory, time, clocks, errors, coverage):
 
 
 async def _age(app, costs, plan):
-    measured = []
     for phase, batches in enumerate(LEDGER_BATCHES, 1):
         await app.take(functools.partial(costs.extend_ledger, batches))
         await app.take_steps(plan.steps // PHASES, takes_each=plan.takes_each_step and phase == PHASES)
-        if phase in (1, PHASES):
-            measured.append(await app.take(costs.measure))
-    app.note("costs:", *measured)
-    assert_no_growth(*measured)
+        if phase == 1:
+            await app.take(costs.measure_young)
+    await app.take(costs.measure_old)
     await app.take(app.restart)
     await app.take(app.check)
