@@ -1,7 +1,7 @@
 """The application of one run: it takes random steps of its features, and each feature checks the results against its model.
 
-Log time stands still except in ``pass_time``, which moves it by whole hours. Every limit on time is a whole number of hours
-plus a half, so the models know exactly what has expired.
+Log time moves only by whole hours, in ``pass_time``, and by a second after each erasure. No limit on time is near a whole number
+of hours, so the models know exactly what has expired.
 """
 
 import itertools
@@ -157,6 +157,10 @@ class Application:
     def leader_changed(self):
         for feature in self.features:
             feature.leader_changed()
+
+    def erasure_began(self):
+        """Give later writes a later time. The archive applies an erasure to another history up to the erasure's time."""
+        self.clocks.pass_ms(1000)
 
     async def wait_until_erased(self, erasure_id, values=()):
         """Wait for an erasure to finish, and assert that no file has its values from then on."""

@@ -136,6 +136,7 @@ class Jobs(Feature):
         self.note("  key:", key)
         await self.collect_dead_letters()
         self.erasure = await self.client.erase(key, topics=TOPIC)
+        self.app.erasure_began()
         for entry in self.topic.entries:
             entry.is_erased |= entry.key == key
         for letters in self.dead_letters.values():
