@@ -32,7 +32,7 @@ class Webhooks(Feature):
 
     async def start(self):
         await self.api("POST", "/broker/topics", {"name": "events", "partitions": 2, "retention": {"max_bytes": 2000}})
-        await self.api("PUT", QUEUE, {"order": "key"})
+        await self.api("PUT", QUEUE, {"order": "key", "backoff_ms": []})  # a backoff would wait for log time
 
     def steps(self):
         return {self.send_events: 4, self.restart_during_delivery: 0.3, self.rotate_the_secret: 0.3}
