@@ -306,7 +306,7 @@ class AofLogStore:
 
     def forget_partition(self, uid: int) -> None:
         for segment in self._views.current.unsealed:
-            segment.runs.pop(uid, None)
+            segment.forget_partition(uid)
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:

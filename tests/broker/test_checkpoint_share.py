@@ -117,6 +117,17 @@ async def test_a_large_deletion_does_not_wait_for_writes(tmp_path, written):
         assert await cleaner.reclaim(cleaner._enough_bytes()) > 16 * SEGMENT_BYTES
 
 
+async def test_a_topic_that_is_deleted_before_its_segments_are_sealed_is_reclaimed(tmp_path):
+    async with node_in(tmp_path) as client:
+        cleaner = client.node.cleaner
+        async with cleaner.paused():
+            for _ in range(8):
+                await client.produce("t", VALUE)
+            await client.call("DELETE", "/broker/topics/t", ok=200)
+        await cleaner.seal_ended()
+        assert await cleaner.reclaim(cleaner._enough_bytes()) > 8 * SEGMENT_BYTES
+
+
 async def test_a_backup_includes_sealed_segments_whose_checkpoint_was_skipped(tmp_path, written):
     async with node_in(tmp_path / "a") as client:
         await begin(client, written)

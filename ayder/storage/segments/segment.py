@@ -112,6 +112,11 @@ class SegmentHeader:
         return cls(segment_id, next_index, chain_in, cluster.hex(), time_ms, flags)
 
 
+def _total_length(packed: bytes | bytearray) -> int:
+    """Return the total size of the runs that these entries of an offset index describe."""
+    return sum(array("q", bytes(packed))[LENGTH::RUN_ENTRY_WORDS])
+
+
 class UnsealedSegment:
     """The in-memory index of an unsealed segment.
 
@@ -140,7 +145,7 @@ class UnsealedSegment:
         self.run_bytes = 0
         """Total size in bytes of all record runs added with ``note_run``, including those of deleted topics."""
         self.forgotten_bytes = 0
-        """The part of ``run_bytes`` that ``forget_runs`` has dropped from the index."""
+        """The part of ``run_bytes`` that has been dropped from the index."""
         self.tail = SEGMENT_HEADER_BYTES
         """The end of the last synced frame."""
         self.tail_chain = header.seed
@@ -191,8 +196,13 @@ class UnsealedSegment:
             if packed:
                 table = PackedRuns(packed)
                 first = min(first_after(table, log_start), table.count - 1)
-                self.forgotten_bytes += sum(array("q", bytes(packed[: RUN_ENTRY_BYTES * first]))[LENGTH::RUN_ENTRY_WORDS])
+                self.forgotten_bytes += _total_length(packed[: RUN_ENTRY_BYTES * first])
                 self.runs[uid] = packed[RUN_ENTRY_BYTES * first :]  # readers continue with the old buffer
+
+    def forget_partition(self, uid: int) -> None:
+        """Drop a deleted partition's record runs from the offset index."""
+        if packed := self.runs.pop(uid, None):
+            self.forgotten_bytes += _total_length(packed)
 
     def live_runs(self, log_starts: Mapping[int, int]) -> tuple[int, int]:
         """Return the number and total size of the record runs that are still retained. Called from worker threads."""

@@ -21,8 +21,10 @@ class Housekeeping(Feature):
             await trio.sleep(pause_s := min(2 * pause_s, 20))
 
     async def fill_and_empty(self):
-        if self.app.nodes.settings["kv.export_bytes"] > BULK_BYTES:
-            return  # the node may keep that much of the log for the KV store
+        settings = self.app.nodes.settings
+        kept_for_followers = settings["storage.follower_lag_bytes"] if self.app.nodes.is_cluster else 0
+        if max(settings["kv.export_bytes"], kept_for_followers) > BULK_BYTES:
+            return  # the node may keep that much of the log anyway
         await self.app.nodes.start()
         before = await self.app.metrics()
         for _ in range(8):
