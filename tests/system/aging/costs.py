@@ -19,7 +19,7 @@ SETTLE_S = 20
 ATTEMPTS = 3
 MAX_GROWTH = 1.5
 """What the other features have stored differs between two measurements, and checkpoints fall at different moments."""
-ALLOWANCES = {"function calls": 20_000, "bytes read": 1_000_000, "bytes written": 600_000, "bytes of memory": 600_000}
+ALLOWANCES = {"function calls": 20_000, "bytes read": 1_000_000, "bytes written": 600_000, "bytes of memory": 900_000}
 """For work that happens only now and then, such as a merge of segments, and for caches and histories that fill up."""
 LEDGER_PARTITIONS = 20
 

@@ -16,6 +16,7 @@ from ayder.broker import idempotency, log_cleaner
 from ayder.broker.cleaning import sealing
 from ayder.client import AsyncClient, job_batch
 from ayder.http import routes
+from ayder.http.fan_out import pacing
 from ayder.node.metrics import Metrics
 from ayder.raft import node_state
 from ayder.storage import aof
@@ -122,6 +123,7 @@ def adjust_constants(monkeypatch):
     monkeypatch.setattr(sealing, "_FREE_CHECKPOINT_BYTES", 0)  # so that small checkpoints are postponed like large ones
     monkeypatch.setattr(node_state, "Limits", functools.partial(node_state.Limits, cache_bytes=SMALL_CACHE_BYTES))
     monkeypatch.setattr(aof, "PageCache", functools.partial(aof.PageCache, SMALL_CACHE_BYTES))
+    monkeypatch.setattr(pacing, "CACHE_BYTES", SMALL_CACHE_BYTES)
     monkeypatch.setattr(job_batch, "CLEANUP_TIMEOUT_S", STEP_S)  # on a busy machine, a worker must not give up its release
 
 
