@@ -184,7 +184,8 @@ class _SubscriberGroup:
             except Exception as error:
                 self._owner.supervisor.report("frontends", "event stream", error)
         for stream in list(self.streams.values()):
-            self._return_to_node(stream)
+            if stream.number in self.streams:  # otherwise the frontend has exited since the loop began
+                self._return_to_node(stream)
 
     async def _write(self, piece: bytes) -> None:
         self._piece = piece
@@ -224,8 +225,8 @@ class _SubscriberGroup:
 
     def dismiss(self, stream: OffloadedStream) -> None:
         """Remove a stream and tell the frontend to stop writing to it."""
+        self._remove(stream)  # first, because the send may find that the frontend has exited, which removes every stream
         self._frontend.send(wire.LEAVE.pack(ToFrontend.LEAVE, self.number, stream.number))
-        self._remove(stream)
 
     def _return_to_node(self, stream: OffloadedStream) -> None:
         self.dismiss(stream)

@@ -251,3 +251,15 @@ async def test_no_event_is_lost_or_duplicated_at_any_handoff(
             assert client.received.endswith(b'{"reason":"unauthorized"}\n\n\r\n')
         else:
             assert len(numbers) == log.end and b'{"reason":"over"}' in client.received
+
+
+async def test_a_stream_can_leave_a_frontend_that_turns_out_to_have_exited(nursery: trio.Nursery) -> None:
+    frontend: Any = SimpleNamespace(handlers={}, when_ended=[], send_now=lambda *_: True)
+    frontend.send = lambda _packet: frontend.when_ended[0]()
+    feed: Any = SimpleNamespace(kind="topic", position=0, sent_at=0, end_reason="over", pacer=SimpleNamespace(offloaded=0))
+    streams = OffloadedStreams(frontend, Supervisor())
+    nursery.start_soon(streams.run)
+    await trio.testing.wait_all_tasks_blocked()
+    leaving, other = streams.offload(0, feed), streams.offload(1, feed)
+    leaving.leave()
+    assert other.is_lost and streams.count == 0
