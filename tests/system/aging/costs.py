@@ -65,6 +65,8 @@ class Costs(Feature):
         with self.counting_calls() as calls:
             await self.work(ROUNDS)
         read, written = (after - earlier for after, earlier in zip(_io_bytes(), before, strict=True))
+        await self.app.wait_for("/broker/topics/probe", lambda topic: topic["partitions"][0]["bytes"] == 1000)
+        self.app.effects.add("retention")
         memory = _reachable_bytes([running.served for running in self.app.nodes.running.values()])
         count = len(self.app.nodes.names)
         totals = {"function calls": next(calls), "bytes read": read, "bytes written": written, "bytes of memory": memory}

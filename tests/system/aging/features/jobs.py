@@ -278,7 +278,7 @@ class Jobs(Feature):
             await self.work(queue)
 
     async def manage_a_queue(self):
-        """Change the settings of a new queue, extend a lease, purge the queue and delete it."""
+        """Change the settings of a new queue, extend and fail a lease, purge the queue and delete it."""
         path = f"/broker/queue/{TOPIC}/temporary"
         await self.api("PUT", path, {})
         assert (await self.api("PATCH", path, {"backoff_ms": [5]}))["backoff_ms"] == [5]
@@ -287,6 +287,10 @@ class Jobs(Feature):
         await self.expect_sent(Entry(next(self.numbers), ""))
         receipts = [one["receipt"] for one in (await self.api("POST", f"{path}/receive", limit=1))["messages"]]
         assert not (await self.api("POST", f"{path}/extend", {"receipts": receipts, "lease_ms": HOUR_MS}))["refused"]
+        assert (await self.api("POST", f"{path}/nack", {"receipts": receipts, "delay_ms": HOUR_MS}))["nacked"] == 1
+        async with self.client.transaction() as changes:
+            changes.send("results", "purging")
+        self.results.append("purging")
         await self.api("POST", f"{path}/purge")
         assert not (await self.api("POST", f"{path}/receive"))["messages"]
         assert (await self.api("DELETE", "/broker/groups/temporary"))["queues"] == 1

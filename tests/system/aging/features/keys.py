@@ -1,6 +1,7 @@
 """KV keys with conditions, TTLs, retries, watches and erasure."""
 
 import base64
+import itertools
 from dataclasses import dataclass
 
 import pytest
@@ -23,10 +24,11 @@ class Item:
 class Keys(Feature):
     async def start(self):
         self.items = {}
+        self.methods = itertools.cycle(["PUT", "POST"])
         self.secrets = {name: self.new_secret() for name in NAMES}
 
     def steps(self):
-        return {self.put: 8, self.delete: 2, self.get: 3, self.watch: 2, self.erase: 1, self.check: 1}
+        return {self.put: 8, self.delete: 2, self.get: 3, self.watch: 2, self.erase: 1, self.let_a_key_expire: 0.5, self.check: 1}
 
     def new_secret(self):
         return f"secret-{next(self.app.numbers)}-"
@@ -43,7 +45,7 @@ class Keys(Feature):
         value = self.secrets[name] + "x" * self.random.choice([0, 50, 3000, 20_000])
         ttl_ms = self.random.choice([None, HALF_HOUR_MS, 10 * DAY_MS + HALF_HOUR_MS])
         options = {"cas": self.version(name), "ttl_ms": ttl_ms, "idempotency_key": f"put-{next(self.app.numbers)}"}
-        cas = (await self.api(self.random.choice(["PUT", "POST"]), f"{PATH}/{name}", value, **options))["cas"]
+        cas = (await self.api(next(self.methods), f"{PATH}/{name}", value, **options))["cas"]
         assert cas > max((item.cas for item in self.items.values()), default=0), "a version was reused"
         self.items[name] = Item(value, cas, ttl_ms and self.now + ttl_ms)
 
@@ -93,8 +95,12 @@ class Keys(Feature):
         expired = [name for name, item in self.items.items() if item.expires_at and item.expires_at < self.now]
         for name in expired:
             del self.items[name]
-        if expired:
-            self.app.effects.add("kv_expiry")
+
+    async def let_a_key_expire(self):
+        cas = (await self.api("PUT", "/kv/sessions/session", "x", ttl_ms=HALF_HOUR_MS))["cas"]
+        await self.app.pass_time(1)
+        await self.app.wait_for(f"/kv/sessions?watch=1&since={cas}&wait_ms=1000", lambda page: page["changes"])
+        self.app.effects.add("kv_expiry")
 
     async def check(self):
         found = {entry.key: (entry.text, entry.cas) async for entry in self.client.kv(NAMESPACE).items()}

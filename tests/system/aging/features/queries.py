@@ -20,6 +20,9 @@ class Queries(Feature):
         large = {"filter": {"field": "size", "op": "gt", "value": 5}, "into": {"topic": "clicks.large"}}
         await self.api("PUT", "/streams/large-clicks", {"source": {"topic": "clicks"}, **large})
         await self.create_aggregate()
+        await self.produce()
+        await self.check()
+        self.app.effects.add("continuous_queries")
 
     def steps(self):
         return {self.produce: 5, self.overtake: 1.5, self.replace_aggregate: 0.5, self.join: 1, self.check: 2}
@@ -89,5 +92,3 @@ class Queries(Feature):
         rows = [entry.json() async for entry in self.client.kv(self.table).items()]
         assert {row["group"]["user"]: row["count"] for row in rows} == self.counts
         assert sorted([record.json()["id"] async for record in self.client.topic("clicks.large").read()]) == self.large
-        if rows:
-            self.app.effects.add("continuous_queries")

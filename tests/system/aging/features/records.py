@@ -32,7 +32,7 @@ class Records(Feature):
         return {
             self.produce_singly: 10, self.produce_batch: 6, self.retry: 4, self.erase: 2.5, self.change_retention: 1,
             self.delete_before: 1, self.read: 6, self.drain: 3, self.read_while_deleting: 4, self.add_partitions: 0.5,
-            self.recreate: 0.3, self.seek_group: 1,
+            self.recreate: 0.3, self.seek_group: 1, self.subscribe: 2, self.aggregate: 2,
         }  # fmt: skip
 
     def new_secret(self):
@@ -161,8 +161,7 @@ class Records(Feature):
 
     async def check_retention(self):
         """Wait until retention has deleted exactly what it must, and compare the reported sizes."""
-        if self.log.enforce_retention(self.now):
-            self.app.effects.add("retention")
+        self.log.enforce_retention(self.now)
         expected = self.log.described()
 
         def has_caught_up(topic):
@@ -213,7 +212,6 @@ class Records(Feature):
     async def read(self):
         reader, condition = self.random.choice(self.readers())
         await self.check_reader(reader, condition)
-        await self.random.choice([self.subscribe, self.aggregate])()
 
     async def check_reader(self, reader, condition):
         self.note(" ", name_of(reader))

@@ -59,7 +59,7 @@ class Webhooks(Feature):
     async def send_event(self):
         number = next(self.app.numbers)
         body = json.dumps({"event": number, "padding": "x" * 100}).encode()
-        if self.random.random() < 0.5:
+        if len(self.sent) % 2:
             signature = hmac.new(self.secret.encode(), body, "sha256").hexdigest()
             path, headers = "/hooks/signed", {"x-hub-signature-256": f"sha256={signature}", "x-github-delivery": str(number)}
         else:
