@@ -123,8 +123,8 @@ UV_COMPILE := uv pip compile --quiet $(UPGRADE) --universal --python-version 3.1
 	--no-emit-index-url --no-header --no-annotate pyproject.toml
 constraints:
 	$(UV_COMPILE) --extra build -o constraints/runtime.txt
-	$(UV_COMPILE) --extra build --extra archive --extra sql --extra dev -o constraints/dev.txt
-	$(UV_COMPILE) --extra build --extra archive --extra sql --extra dev --extra spark -o constraints/spark.txt
+	$(UV_COMPILE) --extra build --extra archive --extra speed --extra sql --extra dev -o constraints/dev.txt
+	$(UV_COMPILE) --extra build --extra archive --extra speed --extra sql --extra dev --extra spark -o constraints/spark.txt
 	sed -n '/^archive = \[/,/^\]/s/^ *"\(.*\)",$$/\1/p' pyproject.toml \
 		| $(UV_COMPILE:pyproject.toml=-) --constraint constraints/dev.txt -o constraints/archive.txt
 
