@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 
 from ayder.broker.broker import Broker
-from ayder.model.commands import Command, RaiseLevel
+from ayder.model.commands import LEVEL_3, Command, RaiseLevel, RequireLevel
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -26,9 +26,9 @@ class FeatureLevels:
         self._broker = broker
         self._member_levels = member_levels
         self.markers: dict[int, Command] = {}
-        """By feature level, a command that older releases do not know, which is written whenever that level is raised.
+        """By feature level, a command that is written whenever that level is reached or passed.
 
-        They accept any ``RaiseLevel``, and would then misread later commands after a downgrade instead of refusing the log.
+        Level 2 has the idempotency policy. It also makes release 0.2.0, which accepts any ``RaiseLevel``, refuse the log.
         """
 
     def members_below(self, level: int) -> list[NodeId]:
@@ -55,7 +55,18 @@ class FeatureLevels:
                 nodes=list(blocking),
             )
         self._broker.level_listener(level)  # refuse older nodes before the first new command is sent
-        return (RaiseLevel(level), self.markers[level]) if level in self.markers else (RaiseLevel(level),)
+        passed = range(self._broker.state.level + 1, level + 1)
+        markers = [self.markers[number] for number in passed if number in self.markers]
+        if level < LEVEL_3:
+            return RaiseLevel(level), *markers
+        return *markers, RequireLevel(level)  # last, so that the level implies the markers even if they are appended one by one
+
+    async def raise_to(self, level: int) -> None:
+        """Raise the feature level unless it is that high already, and wait until that is applied. Raises ``AyderError``."""
+        if commands := self.require(level):
+            applied = self._broker.propose(commands[-1])
+            self._broker.proposals.put_first(commands[:-1])
+            await applied.result()
 
     def put_first(self, level: int, command: Command) -> None:
         """Insert a command that needs feature level ``level`` ahead of all unproposed commands, discarding its result.

@@ -18,6 +18,7 @@ from ayder.config.auth_settings import SCOPE, AuthConfig, SqsConfig, TokenConfig
 from ayder.config.declaration import (
     KIB,
     MIB,
+    ONE_DAY_MS,
     count,
     milliseconds,
     node_name,
@@ -332,6 +333,18 @@ class ClusterConfig:
         "node accepts the entries of the others",
         at_least=MIB,
         at_most=512 * MIB,
+    )
+    raise_feature_level: str = setting(
+        "auto",
+        "when a node or cluster moves to this release's feature level, after which older releases cannot read its data: at once "
+        "if it is new and otherwise after `feature_level_delay_ms` (`auto`), as soon as every member supports the level (`now`), "
+        "or only when a request needs it (`manual`)",
+        one_of=("auto", "now", "manual"),
+    )
+    feature_level_delay_ms: int = milliseconds(
+        7 * ONE_DAY_MS,
+        "how long every member must have run this release before `auto` raises the feature level",
+        at_most=3650 * ONE_DAY_MS,
     )
 
     def __attrs_post_init__(self) -> None:

@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
     from ayder.node.conversion import ClusterConversion
+    from ayder.node.level_raiser import LevelRaiser
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
     from ayder.raft.peers.network import PeerStatus
@@ -77,6 +78,11 @@ class NodeServices(Protocol):
     @property
     def levels(self) -> FeatureLevels:
         """The object that decides whether all cluster members support a log command, based on the feature level."""
+        ...
+
+    @property
+    def level_raiser(self) -> LevelRaiser:
+        """Raises the feature level when the delay after an upgrade has passed."""
         ...
 
     @property

@@ -37,6 +37,8 @@ __all__ = [
     "KV_PUT",
     "KV_TAGS",
     "KV_TRANSACTION",
+    "LEVEL_3",
+    "NEWEST_LEVEL",
     "PARTITIONS_LEVEL",
     "QUEUES_LEVEL",
     "QUEUE_OPS",
@@ -65,6 +67,7 @@ __all__ = [
     "PutStream",
     "QueueSettings",
     "RaiseLevel",
+    "RequireLevel",
     "ResultWaiter",
     "Retention",
     "SetIdempotencyPolicy",
@@ -267,6 +270,13 @@ class RaiseLevel(msgspec.Struct, array_like=True, frozen=True):
     level: int
 
 
+class RequireLevel(RaiseLevel, array_like=True, frozen=True):
+    """Raise the feature level to 3 or higher. A release that does not support ``level`` stops at this command.
+
+    Releases before 0.4.0 accept any ``RaiseLevel`` and could misread what follows it, but they do not know this command.
+    """
+
+
 class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
     """From here on, partitions store new idempotency keys in compact form.
 
@@ -378,7 +388,7 @@ class Guard(msgspec.Struct, array_like=True, frozen=True):
 
 StreamCommand = PutStream | DeleteStream | SetStreamState | StreamStep | ErasingStep
 SchemaCommand = CreateCheckedTopic | SetTopicSchema
-NodeCommand = RaiseLevel | CorrectClock | SetIdempotencyPolicy
+NodeCommand = RaiseLevel | RequireLevel | CorrectClock | SetIdempotencyPolicy
 RecordCommand = Guard | BatchHead | CommitOffsets | SetRetention | TrimPartitions | Erase
 QueueCommand = PutQueue | DeleteQueue | ClaimPartitions
 Command = CreateTopic | GrowTopic | DeleteTopic | RecordCommand | StreamCommand | SchemaCommand | NodeCommand | QueueCommand
@@ -399,6 +409,10 @@ ERASE_LEVEL: Final = 1
 """Feature level required for ``Erase`` and ``ErasingStep``."""
 IDEMPOTENCY_LEVEL: Final = 2
 """Feature level required for ``SetIdempotencyPolicy``, ``KV_FORGET`` and KV idempotency keys with a minimum lifetime."""
+LEVEL_3: Final = 3
+"""Feature level required for every command and format that release 0.4.0 adds."""
+NEWEST_LEVEL: Final = LEVEL_3
+"""The highest feature level that this release supports."""
 
 BATCH_HEAD: Final = 7
 _TAGS: Final[dict[type[Command], int]] = {
@@ -424,6 +438,7 @@ _TAGS: Final[dict[type[Command], int]] = {
     Erase: 29,
     ErasingStep: 30,
     SetIdempotencyPolicy: 31,
+    RequireLevel: 33,
 }
 _RAW: Final = KV_TAGS | {RUN, QUEUE_OPS}
 """Tags of the commands whose body is not decoded here."""

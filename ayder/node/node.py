@@ -44,6 +44,7 @@ from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.node.conversion import ClusterConversion
 from ayder.node.data_directory import DataDirectory, StartingPoint, open_data_directory, restore_state
 from ayder.node.directory_watch import watch_directory
+from ayder.node.level_raiser import LevelRaiser
 from ayder.node.machine import memory_limit
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.metrics import Metrics
@@ -59,6 +60,7 @@ from ayder.runtime.clocks import wall_clock_ms
 from ayder.schemas.registry import SchemaRegistry
 from ayder.storage.capabilities import serves_member
 from ayder.storage.clock_file import load_clock
+from ayder.storage.peers_file import load_upgrade
 from ayder.streams.continuous.supervisor import StreamSupervisor
 from ayder.supervision import Policy, Supervisor, Task
 
@@ -91,6 +93,7 @@ class Node:
     clocks: NodeClocks
     releases: PeerReleases
     levels: FeatureLevels
+    level_raiser: LevelRaiser
     idempotency: IdempotencyKeeper
     idle_groups: IdleGroups
     kv: KvApi
@@ -116,6 +119,7 @@ class Node:
             *self.rocket.tasks(),
             *self.queues.tasks(),
             Task("peer_releases", Policy.RESTART, self.releases.run),
+            Task("feature_level", Policy.RESTART, self.level_raiser.run),
             Task("clocks", Policy.RESTART, self.clocks.run),
             Task("idle_groups", Policy.RESTART, self.idle_groups.run),
             Task("kv_expiry", Policy.RESTART, self.kv_expiry.run),
@@ -240,6 +244,9 @@ class Node:
         if not self.driver.alone:
             return
         await self.driver.wait_ready()
+        if self.level_raiser.has_proposed:
+            with trio.move_on_after(_FINAL_SYNC_S):
+                await self.driver.quiesce()  # so that the first request already finds the new feature level
         self.clocks.check()  # correct timestamps before the first record is written
         consensus = self.driver.consensus
         logger.info(
@@ -265,6 +272,8 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
         saved = await trio.to_thread.run_sync(load_clock, directory) if directory else None
         node = _assemble(broker, data, start, saved, supervisor)
         _connect_components(node, versions)
+        if directory:
+            node.level_raiser.resume(await trio.to_thread.run_sync(load_upgrade, directory))
         logger.info(
             "opened",
             extra={
@@ -347,6 +356,7 @@ def _assemble(
         clocks=clocks,
         releases=releases,
         levels=levels,
+        level_raiser=LevelRaiser(broker, levels, releases),
         idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
         streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit(), supervisor),
         idle_groups=IdleGroups(broker, rocket, supervisor),
@@ -381,6 +391,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Register the listeners and callbacks that connect the node's components."""
     cleaner, flusher = node.cleaner, node.kv_flusher
     node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
+    node.driver.answerable_listeners.append(node.level_raiser.check)
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]

@@ -1,14 +1,15 @@
 """Tracks the feature level that each other member supports, from the peer protocol version it announces.
 
-Protocol version 3 means feature level 1, and version 4 means level 2. A member that is down counts with the version it last
-announced. That version is saved on disk. Once every member has run this release, the cluster can therefore raise its feature
-level while a member is down, even after a restart.
+Protocol versions 3, 4 and 5 mean feature levels 1, 2 and 3. A member that is down counts with the version it last announced.
+That version is saved on disk. Once every member has run this release, the cluster can therefore raise its feature level while a
+member is down, even after a restart.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Mapping
+from functools import partial
 from typing import Final
 
 import trio
@@ -22,7 +23,7 @@ from ayder.node.data_directory import DataDirectory
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerNetwork
 from ayder.storage.capabilities import serves_member
-from ayder.storage.peers_file import load_peer_versions, save_peer_versions
+from ayder.storage.peers_file import Upgrade, load_peer_versions, save_peer_versions
 
 __all__ = ["PeerReleases", "versions_at_start"]
 
@@ -59,7 +60,9 @@ class PeerReleases:
         self._network = network
         self._versions: dict[NodeId, int] = {}
         self._directory = directory
-        self._saved: dict[NodeId, int] = {}
+        self.upgrade: Upgrade | None = None
+        """Since when every member has run this release. ``LevelRaiser`` sets it, and it is saved with the versions."""
+        self._saved: tuple[dict[NodeId, int], Upgrade | None] = {}, None
         self._save_due = trio.Event()
         broker.level_listener = self.level_raised
         if broker.state.level:
@@ -104,11 +107,11 @@ class PeerReleases:
         """Save the members' protocol versions whenever they change, until cancelled."""
         while self._directory:
             self._save_due = trio.Event()
-            versions = self._current_versions()
-            if versions != self._saved:
+            versions, upgrade = self._current_versions(), self.upgrade
+            if (versions, upgrade) != self._saved:
                 try:
-                    await trio.to_thread.run_sync(save_peer_versions, self._directory, versions)
-                    self._saved = versions
+                    await trio.to_thread.run_sync(partial(save_peer_versions, self._directory, versions, upgrade=upgrade))
+                    self._saved = versions, upgrade
                 except OSError as error:
                     logger.debug("cannot save the members' protocol versions; retrying", extra={"reason": str(error)})
             with trio.move_on_at(next_wake(trio.current_time(), _SAVE_INTERVAL_S)):

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from ayder.broker.feature_levels import FeatureLevels
-from ayder.model.commands import CorrectClock, RaiseLevel
+from ayder.model.commands import CorrectClock, RaiseLevel, RequireLevel
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.peer_releases import PeerReleases
 
@@ -49,6 +49,7 @@ def levels_of(broker: Any, connections: Any, saved: Any = None) -> FeatureLevels
         (1, {"b": 2, "learner": 3}, {}, ErrorCode.NOT_SUPPORTED, ["b"]),
         (1, {"b": 3, "learner": 2}, {}, ErrorCode.NOT_SUPPORTED, ["learner"]),
         (2, {"b": 3, "learner": 4}, {}, ErrorCode.NOT_SUPPORTED, ["b"]),
+        (3, {"b": 4, "learner": 5}, {}, ErrorCode.NOT_SUPPORTED, ["b"]),
         (1, {"b": 0, "learner": 3}, {"b": 2}, ErrorCode.NOT_SUPPORTED, ["b"]),
         (2, {"b": 3, "learner": 4}, {"b": 4}, ErrorCode.NOT_SUPPORTED, ["b"]),  # it was rolled back
         (1, {"b": 0, "learner": 2}, {}, ErrorCode.NOT_SUPPORTED, ["b", "learner"]),
@@ -81,6 +82,15 @@ def test_a_level_is_raised_together_with_its_marker() -> None:
     levels.put_first(2, COMMAND)
     levels.put_first(2, marker)
     assert broker.first == [RaiseLevel(2), marker, COMMAND, RaiseLevel(2), marker]
+
+
+@pytest.mark.parametrize("start", [0, 1, 2])
+def test_level_3_includes_the_markers_of_the_levels_that_it_passes(start: int) -> None:
+    connections, marker = network(b=5, learner=5), CorrectClock(2, None, 0)
+    levels = levels_of(Broker(start), connections)
+    levels.markers[2] = marker
+    assert levels.require(3) == ((marker, RequireLevel(3)) if start < 2 else (RequireLevel(3),))
+    assert connections.oldest_version == 5
 
 
 def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:

@@ -32,6 +32,7 @@ from ayder.model.commands import (
     PutStream,
     QueueSettings,
     RaiseLevel,
+    RequireLevel,
     Retention,
     SetIdempotencyPolicy,
     SetRetention,
@@ -67,6 +68,7 @@ COMMANDS: dict[str, Command] = {
     "erasing-step": ErasingStep("counts", 7, 9, {}, b"facts", 250),
     "set-topic-schema": SetTopicSchema("orders", TopicSchema("order", 3, "binary", "confluent")),
     "raise-level": RaiseLevel(1),
+    "require-level": RequireLevel(3),
     "set-idempotency-policy": SetIdempotencyPolicy(16_384, 120_000, 640 << 20),
     "correct-clock": CorrectClock(-86_400_000, None, 1_700_000_000_000),
     "correct-clock-uncounted": CorrectClock(90_001, 90_000, 0),
@@ -84,6 +86,7 @@ TAGS = {
     DeleteStream: 13, SetStreamState: 14, StreamStep: 15,
     SetTopicSchema: 16, CreateCheckedTopic: 17, RaiseLevel: 19, CorrectClock: 20, Guard: 21, PutQueue: 24,
     ClaimPartitions: 26, DeleteQueue: 27, GrowTopic: 28, Erase: 29, ErasingStep: 30, SetIdempotencyPolicy: 31,
+    RequireLevel: 33,
 }  # fmt: skip
 
 

@@ -9,7 +9,7 @@ import pytest
 
 from ayder.storage.clock_file import CLOCK_FILE
 from tests.support.clocks import Clocks
-from tests.support.in_process import Client
+from tests.support.in_process import BELOW_LEVEL_3, Client
 from tests.support.lives import living
 from tests.support.three_nodes import until
 
@@ -128,7 +128,7 @@ async def test_a_restart_without_a_boot_id_counts_the_time_and_does_not_warn(tmp
 async def test_an_ordinary_stop_and_start_needs_no_new_command(tmp_path: Path, clocks: Clocks) -> None:
     """The previous release can therefore still open the directory."""
     for _ in range(3):
-        async with living(tmp_path) as client:
+        async with living(tmp_path, **BELOW_LEVEL_3) as client:
             await produce(client)
             assert client.node.broker.state.level == 0 and await warnings(client) == ""
         clocks.pass_ms(5 * DAY_MS)

@@ -16,7 +16,7 @@ from ayder.kv.idempotency import held_keys
 from ayder.node.verify import verify
 from tests.support.backups import download, restored
 from tests.support.clocks import Clocks
-from tests.support.in_process import running
+from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.lives import SETTINGS, living, remove_lmdb
 from tests.support.retries import as_retried
 from tests.support.three_nodes import name_of, three_nodes, until
@@ -86,7 +86,7 @@ async def test_a_key_outlives_the_window_for_two_minutes(kind, monkeypatch):
 @pytest.mark.parametrize("kind", ["record", "put"])
 async def test_the_first_few_keys_leave_a_downgrade_possible(kind, monkeypatch):
     monkeypatch.setattr(idempotency, "WRITES_BEFORE_LEVEL_2", 2)
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await burst(client, kind, 2)
         assert await gauge(client, "ayder_feature_level") == 0
         await write(client, kind, "third")

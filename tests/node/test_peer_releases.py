@@ -4,10 +4,11 @@ from ayder.storage.peers_file import load_peer_versions
 from tests.support import three_nodes as support
 from tests.support.backups import download, restored
 from tests.support.growing import FIRST, growing
+from tests.support.in_process import BELOW_LEVEL_3
 from tests.support.lives import SETTINGS, living
 from tests.support.three_nodes import NAMES, name_of, three_nodes, until
 
-SMALL = {**SETTINGS, "cluster__name": "fresh", "raft__election_timeout_ms": 200}
+SMALL = {**SETTINGS, **BELOW_LEVEL_3, "cluster__name": "fresh", "raft__election_timeout_ms": 200}
 TRANSACTION = {"operations": [{"put": {"namespace": "a", "key": "b", "value": "c", "cas": 0}}]}
 
 
@@ -48,7 +49,7 @@ async def test_the_others_restart_while_a_founder_is_down(tmp_path):
 
 
 async def test_a_converted_cluster_loses_its_first_node(tmp_path):
-    async with growing(tmp_path, raft__election_timeout_ms=200) as cluster:
+    async with growing(tmp_path, raft__election_timeout_ms=200, **BELOW_LEVEL_3) as cluster:
         await cluster.grow("node-2", "node-3")
         await versions_saved(cluster)
         await cluster.stop(FIRST)
@@ -59,7 +60,7 @@ async def test_a_converted_cluster_loses_its_first_node(tmp_path):
 async def test_one_founder_of_a_restored_cluster_never_starts(tmp_path, monkeypatch):
     # A slow restore leads to a clock correction, which would raise the feature level before the requests below do.
     monkeypatch.setattr("ayder.broker.timekeeping.Timekeeper._correct", lambda *_: None)
-    async with living(tmp_path / "source") as client:
+    async with living(tmp_path / "source", **BELOW_LEVEL_3) as client:
         await client.produce("old", b"record")
         archive = await download(client, tmp_path / "backup.tar")
     toml = "".join(

@@ -55,7 +55,7 @@ async def test_a_peer_is_refused_once_its_protocol_versions_are_no_longer_accept
     await start(nursery, a, b, old)
     await until(lambda: a.connected(B, C) and old.connected(A, B))
     peers = a.network.status().peers
-    assert (peers[B].newest_version, peers[C].newest_version) == (4, 2)
+    assert (peers[B].newest_version, peers[C].newest_version) == (5, 2)
     a.network.oldest_version = 3
     await until(lambda: not a.connected(C) and not a.network.status().peers[C].connected_to_us)
     await until(lambda: "node-c supports 1 to 2, node-a supports 3 to 4" in old.network.status().peers[A].refusal)

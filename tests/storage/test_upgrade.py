@@ -118,7 +118,7 @@ async def go_on(client: Client, expected: Any) -> None:
 def test_the_highest_feature_level_has_a_fixture() -> None:
     """A new level needs one: ``python -m tests.storage.write_fixture VERSION``."""
     level, *_ = expected_of(RELEASES[-1])["state"]
-    assert level == handshake.NEWEST_VERSION - peer_releases._VERSION_OF_LEVEL_0
+    assert level == commands.NEWEST_LEVEL == handshake.NEWEST_VERSION - peer_releases._VERSION_OF_LEVEL_0
 
 
 FROZEN = {"0.1.0": "eb90bd677b52bdf0", "0.2.0": "f4f1da298a9614b2", "0.3.0": "0d444ed18cd6115f"}
@@ -173,7 +173,7 @@ def test_the_parts_of_a_cluster_of_an_earlier_release_are_read(release: str) -> 
 
 
 @pytest.mark.usefixtures("days_of_the_fixtures")
-@pytest.mark.parametrize(("release", "level"), [("0.2.0", 1), ("0.3.0", 2)])
+@pytest.mark.parametrize(("release", "level"), [("0.2.0", 1), ("0.3.0", 2), ("0.4.0", 3)])
 async def test_the_log_of_a_release_replays_to_the_state_that_it_had(
     release: str, level: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -319,7 +319,7 @@ DIRECTORIES = {
     "block": (commands, "BLOCK_VERSION"),
     "command": (commands, "COMMAND_VERSION"),
     "checkpoint": (checkpoints, "FORMAT_VERSION"),
-    "state": (checkpoint, "_WITHOUT_MEMBERSHIP", "IMAGE_VERSION"),  # the oldest is written where nothing asks for more
+    "state": (checkpoint, "IMAGE_VERSION"),
     "export of the keys": (exports, "FORMAT_VERSION"),
 }
 

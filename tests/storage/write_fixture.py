@@ -1,7 +1,7 @@
 """Writes a fixture with every on-disk format of this release: ``python -m tests.storage.write_fixture VERSION``.
 
-The fixture is kept permanently in ``tests/storage/fixtures/VERSION``, and ``test_upgrade.py`` opens a copy of each. An
-existing fixture is never overwritten.
+The fixture is kept permanently in ``tests/storage/fixtures/VERSION``, and ``test_upgrade.py`` opens a copy of each. Only the
+fixture of the release under development may be deleted and written again.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.raft.membership import Membership
 from ayder.storage.snapshots.checkpoints import write_checkpoint
 from tests.support.backups import backups_of, download
-from tests.support.in_process import Client
+from tests.support.in_process import BELOW_LEVEL_3, Client
 from tests.support.lives import delete, keys_of, living, put
 
 FIXTURES = Path(__file__).parent / "fixtures"
@@ -145,6 +145,11 @@ async def erase_a_delayed_record(client: Client) -> None:
     await erase(client, "dee", "delayed")
 
 
+async def use_level_3(client: Client) -> None:
+    """Raise the feature level, and use what release 0.3.0 lacks."""
+    await client.post("/admin/feature-level/raise")
+
+
 async def feature_contents(client: Client) -> Any:
     """What ``use_features`` left behind, as a client reads it."""
     pages = [await client.get(f"/broker/topics/jobs/{partition}/records?offset=-1") for partition in range(5)]
@@ -176,11 +181,12 @@ async def write(target: Path) -> None:
     """Run a node twice, stop it, and keep its directory without the process-specific files."""
     with tempfile.TemporaryDirectory() as temporary:
         data = Path(temporary) / "data"
-        async with living(data, topics__default_partitions=1) as client:
+        async with living(data, topics__default_partitions=1, **BELOW_LEVEL_3) as client:
             await fill(client)
             responses = await use_features(client)
             await use_level_2(client)
             await erase_a_delayed_record(client)
+            await use_level_3(client)
             await client.post("/admin/snapshot")
             await client.produce("orders", b"between two snapshots", partition=1)
             await client.post("/admin/snapshot")
@@ -216,5 +222,5 @@ async def write(target: Path) -> None:
 if __name__ == "__main__":
     if (FIXTURES / sys.argv[1]).exists():
         sys.exit(f"{FIXTURES / sys.argv[1]} is there already and stays as it is")
-    idempotency.WRITES_BEFORE_LEVEL_2 = 0  # the fixture is to have the highest feature level
+    idempotency.WRITES_BEFORE_LEVEL_2 = 0  # the fixture is to pass through every feature level
     trio.run(write, FIXTURES / sys.argv[1])

@@ -9,7 +9,7 @@ import pytest
 
 from ayder.streams.feature_gates import features_of_level_2, gated_features
 from tests.streams.stream_requests import produce, put
-from tests.support.in_process import running
+from tests.support.in_process import BELOW_LEVEL_3, running
 
 OLD: dict[str, Any] = {
     "source": {"topic": "t", "partition": 0},
@@ -36,7 +36,7 @@ def test_features_unknown_to_release_0_1_0_are_detected(part: dict[str, Any], wo
 
 async def test_new_features_are_rejected_until_every_member_supports_them(monkeypatch: pytest.MonkeyPatch) -> None:
     by_day = OLD | {"window": {"type": "day"}}
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await produce(client, "t", {"a": 1})
         monkeypatch.setattr(type(client.node), "peer_status", lambda _node: {"n2": SimpleNamespace(newest_version=2)})
         refused = await put(client, "s", by_day, ok=400)
@@ -57,7 +57,7 @@ def test_a_comparison_of_two_fields_needs_feature_level_2() -> None:
 )
 async def test_features_unknown_to_release_0_2_0_raise_the_feature_level(monkeypatch: pytest.MonkeyPatch, part: Any) -> None:
     levels = {"n2": 1}
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await produce(client, "t", {"a": 1})
         monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
         refused = await put(client, "s", OLD | part, ok=400)

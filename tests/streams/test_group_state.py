@@ -19,7 +19,7 @@ from tests.streams.stream_requests import JOIN, produce, put, table, until_read
 from tests.streams.test_continuous import CODEC, WINDOWS, World, batch_of, canonical
 from tests.streams.test_continuous_cluster import change_leader
 from tests.streams.test_erasure import ANN, SETTINGS, WHERE, erase, looks_often, produce_keyed  # noqa: F401 - a fixture
-from tests.support.in_process import running
+from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.three_nodes import three_nodes, until
 
 MEASURES = [{"op": "distinct", "field": "v", "as": "d"}, {"op": "p95", "field": "n", "as": "p"}]
@@ -97,7 +97,7 @@ async def failure_of(client, name):
 async def test_an_existing_query_uses_chunks_once_every_member_can_read_them(monkeypatch):
     monkeypatch.setattr(group_state, "_MAX_GROUP_BYTES", 5000)
     levels = {"n2": 1}
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
         await produce(client, "t", *visits(range(200)))
         await put(client, "s", QUERY | INTO)

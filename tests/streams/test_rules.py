@@ -10,7 +10,7 @@ import pytest
 
 from ayder.model.commands import PutStream
 from tests.streams.stream_requests import produce, put, records, table, until_read
-from tests.support.in_process import Client, running
+from tests.support.in_process import BELOW_LEVEL_3, Client, running
 
 LATEST: dict[str, Any] = {
     "source": {"topic": "t", "partition": 0},
@@ -87,7 +87,7 @@ async def test_a_query_of_release_0_1_0_keeps_skipping_the_same_input() -> None:
 
 async def test_a_query_uses_the_old_rules_while_an_older_member_may_run_it(monkeypatch: pytest.MonkeyPatch) -> None:
     """The older member would reject the unknown field and fail the query."""
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await produce(client, "t", {"user": "a"})
         for version, rules in ((2, 1), (0, 2), (3, 2), (4, 3)):
             older = SimpleNamespace(newest_version=version)

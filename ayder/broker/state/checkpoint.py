@@ -6,23 +6,22 @@ A snapshot is started on the event loop, between two entries, and encoded by a w
 applied. The event loop therefore only *shares* each part of the state: the snapshot gets a table that is immutable or
 copy-on-write. Partitions use ``captures.py`` for this, and committed offsets use ``ConsumerGroups.share``.
 
-To add a new part to the state:
+To add a new part to the state, make it a named *section*, which needs feature level 3:
 
-1. Add a field at the end of ``StateImage``, with a default for images that lack it.
-2. Share it in ``snapshot``. A part with up to a few thousand small rows can simply be copied.
-3. Store it in ``_Added``, make ``needs`` say when it must be written, and encode it in ``pieces``, in chunks if it may be
-   large.
-4. Add a function like ``groups_of`` that rebuilds it from an image, for ``StateMachine.restore`` and ``without_membership``.
-5. Add its commands to ``tests/broker/test_captures.py``, which compares a delayed encoding with an immediate one.
+1. In ``StateMachine.snapshot``, add a ``Section`` to ``sections`` if the part is not empty. It must encode data that no
+   longer changes, in chunks if it may be large. A part with up to a few thousand small rows can simply be copied.
+2. Rebuild the part in ``StateMachine.restore`` with ``section_of``, and adopt it in ``StateMachine.become``.
+3. Add its commands to ``tests/broker/test_captures.py``, which compares a delayed encoding with an immediate one.
 
 Invariant: equal states produce equal bytes. Tables are written in insertion order, and every node fills them in log order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
-from typing import Final
+from functools import partial
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -35,13 +34,14 @@ from ayder.broker.state.queues import QueuesImage, QueuesSnapshot, QueueTable
 from ayder.broker.state.streams import Stream, StreamTable
 from ayder.broker.state.timestamps import TimestampsImage
 from ayder.broker.state.topics import Growth, Topic, TopicCatalogue
-from ayder.model.commands import Retention, SetIdempotencyPolicy, TopicSchema
+from ayder.model.commands import LEVEL_3, Retention, SetIdempotencyPolicy, TopicSchema
 from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.model.records import TopicId, partition_uid
 
 __all__ = [
-    "Snapshot", "StateImage", "catalogue_of", "decode_image", "groups_of", "snapshot", "streams_of", "without_membership",
+    "Snapshot", "StateImage", "catalogue_of", "decode_image", "groups_of", "section_of", "snapshot", "streams_of",
+    "without_membership",
 ]  # fmt: skip
 
 _WITHOUT_MEMBERSHIP: Final = 1
@@ -49,12 +49,13 @@ _WITHOUT_STREAMS: Final = 2
 _WITHOUT_SCHEMAS: Final = 3
 _WITHOUT_LEVEL: Final = 4
 _LEVEL_1: Final = 5
-IMAGE_VERSION: Final = 6
+_LEVEL_2: Final = 6
+IMAGE_VERSION: Final = 7
 """The newest image version. Earlier versions lack the image's trailing fields and topic schemas.
 
-The oldest sufficient version is written, so that the previous release can read the image: version 5 at feature level 1, and
-version 6 at level 2. From version 4 on, any of these fields may be missing, and the previous release ignores unknown trailing
-fields.
+The oldest sufficient version is written, so that the previous release can read the image: version 5 at feature level 1, 6 at
+level 2 and 7 at level 3. From version 4 on, any of these fields may be missing, and the previous release ignores unknown
+trailing fields.
 """
 _MAGIC: Final = b"AYSTATE"
 _PREFIX_BYTES: Final = len(_MAGIC) + 1
@@ -117,7 +118,13 @@ class StateImage(msgspec.Struct, array_like=True, frozen=True):
     queues: QueuesImage = QueuesImage()
     erasures: tuple[Erasure, ...] = ()
     idempotency: SetIdempotencyPolicy | None = None
+    sections: dict[str, msgspec.Raw] = {}
+    """The parts of the state that feature level 3 adds, by name. Read one with ``section_of``."""
 
+
+Section = Callable[[], Iterable[bytes]]
+"""Returns the MessagePack encoding of one section, in pieces. It is called in a worker thread, possibly more than once."""
+_T = TypeVar("_T")
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(StateImage)
@@ -229,7 +236,7 @@ def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, by
 class _Added:
     """Immutable copies of the ``StateImage`` fields that follow the groups."""
 
-    __slots__ = ("_erasures", "_idempotency", "_level", "_membership", "_queues", "_streams", "_timestamps")
+    __slots__ = ("_erasures", "_idempotency", "_level", "_membership", "_queues", "_sections", "_streams", "_timestamps")
 
     def __init__(
         self,
@@ -240,7 +247,9 @@ class _Added:
         queues: QueuesSnapshot,
         erasures: tuple[Erasure, ...],
         idempotency: SetIdempotencyPolicy | None,
+        sections: Mapping[str, Section],
     ) -> None:
+        self._sections = sections
         self._idempotency = idempotency
         self._membership = membership
         self._streams = [copy(stream) for stream in streams]
@@ -251,8 +260,11 @@ class _Added:
 
     def needs(self, *, has_times: bool) -> tuple[int, int]:
         """Return the oldest image version that can represent these fields, and the image's total number of fields."""
+        if self._level >= LEVEL_3:
+            return IMAGE_VERSION, 18
+        assert not self._sections, "an older release would ignore them"
         if self._level > 1:
-            return IMAGE_VERSION, 17
+            return _LEVEL_2, 17
         if self._level or has_times or self._queues or self._erasures:
             return _LEVEL_1 if self._level else _WITHOUT_LEVEL, 16 if self._erasures else 15 if self._queues else 14
         if self._streams:
@@ -271,6 +283,11 @@ class _Added:
             yield from (ARRAY.head(len(self._erasures)), *map(_encoder.encode, self._erasures))
         if count > len(plain) + 3:
             yield _encoder.encode(self._idempotency)
+        if count > len(plain) + 4:
+            yield MAP.head(len(self._sections))
+            for name, section in self._sections.items():
+                yield _encoder.encode(name)
+                yield from section()
 
 
 def _by_group(table: dict[str, dict[int, int]]) -> Iterator[bytes]:
@@ -295,12 +312,14 @@ def snapshot(
     timestamps: TimestampsImage | None = None,
     queues: QueueTable | None = None,
     erasures: tuple[Erasure, ...] = (),
+    sections: Mapping[str, Section] | None = None,
 ) -> Snapshot:
     """Return a snapshot of the current state. It encodes to the same bytes as a ``StateImage`` of that state."""
     fixed_fields = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
     present = () if streams is None else streams.by_name.values()
     times, shared = timestamps or TimestampsImage(), (queues or QueueTable()).share()
-    added = _Added((membership, membership_index), present, level, times, shared, erasures, catalogue.key_limits.policy)
+    policy = catalogue.key_limits.policy
+    added = _Added((membership, membership_index), present, level, times, shared, erasures, policy, sections or {})
     return Snapshot(fixed_fields, catalogue, groups, added)
 
 
@@ -354,8 +373,19 @@ def without_membership(data: bytes) -> bytes:
         timestamps=image.timestamps,
         queues=QueueTable.from_image(image.queues),
         erasures=image.erasures,
+        sections={name: partial(list, (bytes(raw),)) for name, raw in image.sections.items()},
     )
     return kept.encode()
+
+
+def section_of(image: StateImage, name: str, kind: type[_T]) -> _T | None:
+    """Decode a section as ``kind``, or return ``None`` if the image lacks it. Raises ``CorruptLog``."""
+    if name not in image.sections:
+        return None
+    try:
+        return msgspec.msgpack.decode(image.sections[name], type=kind)
+    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
+        raise CorruptLog(f"cannot decode the checkpoint's section {name!r}: {error}") from error
 
 
 def catalogue_of(image: StateImage) -> TopicCatalogue:

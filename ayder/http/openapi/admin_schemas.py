@@ -56,10 +56,15 @@ ADMIN_RESPONSES: Final[dict[str, Schema]] = {
             "node_id": text(), "connected": boolean(), "refusal": nullable(text()), "older_release": boolean(),
             "clock_ahead_ms": nullable(integer("How far the member's wall clock is ahead of this node's")),
         })),
+        "feature_level": fields({
+            "current": integer(), "newest": integer("The highest level that this node's release supports"),
+            "raised_in_ms": nullable(integer("Time until the level rises by itself; null if no delay is running", minimum=0)),
+        }),
     }),
     "Collected": fields({**OK, "sealed_bytes_after": integer(minimum=0), **_FREED, "targets_met": boolean()}),
     "Compacted": fields({**OK, "result": text(), "async": boolean(), **_FREED}),
     "ClockConfirmed": fields({**OK, "counted_ms": integer("Time by which log time has advanced", minimum=0)}),
+    "FeatureLevelRaised": fields({**OK, "feature_level": integer(), "previous_level": integer()}),
     "SnapshotTaken": fields({**OK, "index": integer(), "bytes": integer(), "ms": integer(), "kv_index": integer()}),
     "Released": fields({**OK, "released": integer(), **_FREED}),
     "Membership": fields({**OK, "membership": fields({

@@ -378,6 +378,12 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/admin/clock/confirm"): OperationSpec(
         reply="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
     ),
+    ("POST", "/admin/feature-level/raise"): OperationSpec(
+        reply="FeatureLevelRaised",
+        errors=(
+            _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN, _E.STORAGE_FULL, _E.OVERLOADED, _E.COMMIT_TIMEOUT,
+        ),
+    ),
     ("POST", "/admin/snapshot"): OperationSpec(
         reply="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),

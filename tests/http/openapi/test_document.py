@@ -162,6 +162,7 @@ async def test_responses_match_their_schemas() -> None:
         ("POST", "/admin/sealed/release", "/admin/sealed/release", b""),
         ("POST", "/admin/compact", "/admin/compact", b""),
         ("POST", "/admin/clock/confirm", "/admin/clock/confirm", b""),
+        ("POST", "/admin/feature-level/raise", "/admin/feature-level/raise", b""),
         ("GET", "/ha/membership", "/ha/membership", b""),
         ("GET", "/ha/nodes", "/ha/nodes", b""),
         ("GET", "/metrics/history", "/metrics/history", b""),

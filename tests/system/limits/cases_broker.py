@@ -140,7 +140,13 @@ def collect_segments(api, max_age_ms, max_bytes):
     return Request("/admin/sealed/gc", {"max_age_ms": long_enough(max_age_ms), "max_bytes": long_enough(max_bytes)})
 
 
-@case("POST /admin/snapshot", "POST /admin/clock/confirm", "POST /admin/sealed/release", "POST /admin/compact")
+@case(
+    "POST /admin/snapshot",
+    "POST /admin/clock/confirm",
+    "POST /admin/sealed/release",
+    "POST /admin/compact",
+    "POST /admin/feature-level/raise",
+)
 def without_parameters(api):
     return Request(api.route.split()[1], {})
 

@@ -52,13 +52,14 @@ _BASE: Config = load_config({"storage.log": "memory"}, {}, None)
 def config_for(name: NodeId, knobs: Knobs) -> Config:
     """Return a configuration with limits below the allowed minimums, so that all maintenance occurs within seconds."""
     config, kv, storage, topics = (copy.copy(part) for part in (_BASE, _BASE.kv, _BASE.storage, _BASE.topics))
+    cluster = attrs.evolve(_BASE.cluster, raise_feature_level=knobs.raise_feature_level)
     small: tuple[tuple[Any, str, Any], ...] = (
         (kv, "flush_interval_ms", 60), (kv, "history_revisions", knobs.revisions), (kv, "export_bytes", knobs.export_bytes),
         (kv, "history_memory_bytes", 2_000), (storage, "data_dir", f"/{name}"), (storage, "follower_lag_bytes", 600),
         (storage, "gc_live_ratio", 2.0), (storage, "scrub_interval_hours", knobs.scrub_ms / 3_600_000),
         (topics, "retention_check_ms", 100 if knobs.retention_bytes or knobs.retention_ms else 1_000),
         (topics, "group_idle_ms", knobs.group_idle_ms),
-        (config, "kv", kv), (config, "storage", storage), (config, "topics", topics),
+        (config, "kv", kv), (config, "storage", storage), (config, "topics", topics), (config, "cluster", cluster),
     )  # fmt: skip
     for target, field, value in small:
         object.__setattr__(target, field, value)

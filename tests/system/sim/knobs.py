@@ -60,6 +60,8 @@ class Knobs:
     eager: bool = False
     """Whether each command is proposed at once as its own entry, even while a write is in progress."""
     heal_all: bool = True
+    raise_feature_level: str = "manual"
+    """The setting of that name. With ``manual``, the level stays below 3."""
     keys: int = 0
     """Number of distinct KV keys, or 0 to run no KV clients."""
     ttl: bool = False
@@ -146,7 +148,9 @@ class Knobs:
             wipe=rng.choice((0.0, 0.5, 1.0)),
             **cls._draw_house(rng),
         )
-        return drawn.aging(rng) if drawn.collect and drawn.segment_bytes and rng.random() < 0.6 else drawn
+        if drawn.collect and drawn.segment_bytes and rng.random() < 0.6:
+            drawn = drawn.aging(rng)
+        return attrs.evolve(drawn, raise_feature_level=rng.choice(("manual", "now", "now")))
 
     def aging(self, rng: random.Random) -> Knobs:
         """Return these knobs with erasure, and with a random subset of retention, idle-group expiry and scrubbing."""

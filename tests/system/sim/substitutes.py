@@ -185,7 +185,7 @@ def _patches(now_ms: Callable[[], float], disks: _Disks, knobs: Knobs) -> Iterab
     yield (
         peer_releases,
         "save_peer_versions",
-        lambda directory, known: save_peer_versions(directory, known, disks.files(directory)),
+        lambda directory, known, upgrade: save_peer_versions(directory, known, disks.files(directory), upgrade=upgrade),
     )
     yield snapshots, "forget_erased", lambda directory: forget_erased(directory, disks.files(directory))
     yield kv_recovery, "LmdbKv", disks

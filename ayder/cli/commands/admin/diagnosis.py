@@ -14,7 +14,7 @@ from typing import Any, Final, NamedTuple
 from ayder.cli.output.progress import bytes_text
 from ayder.cli.parsing.values import duration_text
 
-__all__ = ["OK", "PROBLEM", "WARNING", "Finding", "findings"]
+__all__ = ["OK", "PROBLEM", "WARNING", "Finding", "below_level_3", "findings"]
 
 OK: Final = "ok"
 WARNING: Final = "warning"
@@ -225,6 +225,25 @@ def _release(release: str) -> Results:
     yield OK, f"this node runs {release}"
 
 
+def below_level_3(level: int) -> str:
+    """Say what a cluster lacks at this feature level, and how to raise it."""
+    return (
+        f"the feature level is {level}, so the upgrade can still be rolled back, but old records are not compressed and "
+        "idempotent writes are slower. Once every node runs 0.4.0 or later, `ayder api POST /admin/feature-level/raise` raises "
+        "it to 3, as does the first request that needs it; see `ayder docs upgrade`"
+    )
+
+
+def _feature_level(level: dict[str, Any]) -> Results:
+    if level["current"] >= level["newest"]:
+        yield OK, f"the feature level is {level['current']}, the newest of this release"
+    elif level["raised_in_ms"] is None:
+        yield OK, below_level_3(level["current"])
+    else:
+        minutes = max(1, level["raised_in_ms"] // 60_000)
+        yield OK, f"{below_level_3(level['current'])}. It rises by itself in {duration_text(minutes * 60_000)}"
+
+
 def _members(members: list[dict[str, Any]]) -> Results:
     """Check this node's connection to each other member."""
     for one in members:
@@ -268,6 +287,7 @@ _CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
     "node": (_node, ("ready",)),
     "streams": (_streams, ("streams",)),
     "release": (_release, ("release",)),
+    "level": (_feature_level, ("feature_level",)),
     "members": (_members, ("members",)),
     "copies": (_replicas, ("nodes",)),
     "disk": (_sync, ("sync_s",)),

@@ -6,6 +6,7 @@ import argparse
 import json
 from typing import Any, Final, NamedTuple
 
+from ayder.cli.commands.admin.diagnosis import below_level_3
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit
 from ayder.cli.output.progress import amount, bytes_text
 from ayder.cli.parsing.metrics_text import samples
@@ -19,6 +20,7 @@ from ayder.client import Refused
 __all__ = ["add_arguments", "members", "run"]
 
 _TIMEOUT_S: Final = 2.0
+_NEWEST_LEVEL: Final = 3
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -63,6 +65,9 @@ def run(options: Options) -> int:
                 *([status["error"]] if "error" in status else ()),
             ):
                 print(f"{status['node']}: {text}")
+        levels = [status["feature_level"] for status in found if status.get("feature_level") is not None]
+        if levels and max(levels) < _NEWEST_LEVEL:
+            print(below_level_3(max(levels)))
     is_ready = all(status.get("ready") for status in found) and any(status.get("leader") for status in found)
     has_warnings = any(status.get("warnings") for status in found)
     return DONE if is_ready and (options.ready or not has_warnings) else REFUSED
@@ -76,7 +81,13 @@ def _node_status(member: Member) -> dict[str, Any]:
         metrics = samples(get(member.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
     except (NoResponse, ValueError) as error:
         return {**about, "error": f"no answer: {error}"}
-    return {**about, **state, "log_bytes": int(metrics["ayder_log_bytes", ""])}
+    level = metrics.get(("ayder_feature_level", ""))  # releases before 0.3.0 do not report it
+    return {
+        **about,
+        **state,
+        "log_bytes": int(metrics["ayder_log_bytes", ""]),
+        "feature_level": None if level is None else int(level),
+    }
 
 
 def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:

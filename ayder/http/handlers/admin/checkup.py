@@ -1,4 +1,4 @@
-"""Handler for ``GET /admin/checkup``, which returns the diagnostic data that `ayder doctor` evaluates.
+"""Handlers for ``GET /admin/checkup``, which returns the data that `ayder doctor` evaluates, and for raising the feature level.
 
 Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them.
 """
@@ -11,9 +11,10 @@ import attrs
 import trio
 
 from ayder import __version__
-from ayder.http.context import Context
+from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.router import Route, Scope
+from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.machine import machine_info
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
@@ -34,7 +35,24 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
         about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
         access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
-        return json_response({**about, **machine, **access, "members": members}, headers=_NO_STORE)
+        level = {
+            "current": context.broker.state.level,
+            "newest": NEWEST_LEVEL,
+            "raised_in_ms": context.node.level_raiser.remaining_ms,
+        }
+        return json_response({**about, **machine, **access, "members": members, "feature_level": level}, headers=_NO_STORE)
+
+    return Work(run)
+
+
+def raise_feature_level(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /admin/feature-level/raise``: move to this release's feature level without waiting for the delay."""
+    require_ready(context)
+
+    async def run() -> Response:
+        previous = context.broker.state.level
+        await context.node.levels.raise_to(NEWEST_LEVEL)
+        return json_response({"ok": True, "feature_level": NEWEST_LEVEL, "previous_level": previous}, headers=_NO_STORE)
 
     return Work(run)
 
@@ -56,4 +74,13 @@ def _ahead_ms(clocks: PeerClocks) -> int:
     return clocks.wall_ms + age_ms - system_clocks.wall_clock_ms()
 
 
-ROUTES = (Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Get diagnostic data for `ayder doctor`"),)
+ROUTES = (
+    Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Get diagnostic data for `ayder doctor`"),
+    Route(
+        "POST",
+        "/admin/feature-level/raise",
+        raise_feature_level,
+        Scope("admin"),
+        summary="Raise the feature level after an upgrade",
+    ),
+)

@@ -15,7 +15,7 @@ from ayder.broker.state.queues import QueuesImage, QueueTable
 from ayder.model.errors import AyderError, ErrorCode
 from tests.http.handlers.queues.test_queues import QUEUE, keyed, put, receipts, receive, values
 from tests.support.clocks import Clocks
-from tests.support.in_process import Client, running
+from tests.support.in_process import BELOW_LEVEL_3, Client, running
 from tests.support.lives import living
 
 ORDERS = pytest.mark.parametrize("order", ["none", "key", "partition"])
@@ -107,7 +107,7 @@ async def test_only_recently_used_queues_keep_records_in_memory(monkeypatch: pyt
 
 # -- only a real attempt counts -----------------------------------------------------------------------------------
 async def test_release_reports_stale_receipts_and_needs_something_to_release() -> None:
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await client.produce("t", b"0", b"1")
         held = await receive(client)
         assert await client.post(f"{QUEUE}/release", receipts(held[1:])) == {"ok": True, "released": 1, "refused": []}
@@ -122,7 +122,7 @@ async def test_release_counts_the_attempt_while_an_older_member_is_present(monke
     def require(_level: int) -> None:
         raise AyderError(ErrorCode.NOT_SUPPORTED, "a member runs release 0.2.0")
 
-    async with running() as client:
+    async with running(**BELOW_LEVEL_3) as client:
         await client.produce("t", b"0")
         held = await receive(client)
         monkeypatch.setattr(client.node.levels, "require", require)

@@ -1,0 +1,103 @@
+"""Raises the feature level to this release's newest when no request has asked for it (ADR 0032).
+
+Raising the level ends the period in which an upgrade can be rolled back. With ``cluster.raise_feature_level = "auto"``, a node
+below the newest level is in one of these states:
+
+* *New*: it started with an empty log and became leader before anything was stored. There is nothing to roll back, so it
+  raises the level as soon as it knows every member's release. A member with an older release makes it *mixed*.
+* *Mixed*: a member runs an older release, or has never connected. The node is *upgraded* once all run this release.
+* *Upgraded*: the delay is running, in log time. The leader raises the level when its own delay has passed. A member that is
+  rolled back makes the node *mixed* again, and the delay starts over.
+
+Invariant: the start of the delay is saved in the file ``peers`` and not in the log, which older releases must be able to read.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.feature_levels import FeatureLevels
+from ayder.model.clocks import next_wake
+from ayder.model.commands import NEWEST_LEVEL
+from ayder.node.peer_releases import PeerReleases
+from ayder.storage.peers_file import Upgrade
+
+logger = logging.getLogger("ayder.node")
+
+_CHECK_INTERVAL_S: Final = 1.0
+
+
+class LevelRaiser:
+    """Decides when the leader raises the feature level by itself. Create it before the node writes to its log."""
+
+    def __init__(self, broker: Broker, levels: FeatureLevels, releases: PeerReleases) -> None:
+        self._broker = broker
+        self._levels = levels
+        self._releases = releases
+        self._settings = broker.config.cluster
+        self._may_be_new = broker.store.last_index == 0
+        self._is_new = False
+        self.has_proposed = False
+        """Whether this node has proposed the newest level since it started."""
+
+    def resume(self, saved: Upgrade | None) -> None:
+        """Continue the delay that was running when the node stopped, unless an older release has run since.
+
+        On a cluster member, release 0.3.0 removes ``saved`` from the file. On a standalone node it only starts a new term.
+        """
+        driver = self._broker.driver
+        if saved is not None and (not driver.alone or saved.term == driver.consensus.current_term):
+            self._releases.upgrade = saved
+
+    @property
+    def remaining_ms(self) -> int | None:
+        """The time until the delay has passed on this node, or ``None`` if it is not running."""
+        upgrade = self._releases.upgrade
+        if upgrade is None or self._broker.state.level >= NEWEST_LEVEL or self._settings.raise_feature_level == "manual":
+            return None
+        return max(0, upgrade.since_ms + self._settings.feature_level_delay_ms - self._broker.now_ms())
+
+    async def run(self) -> None:
+        """Check every second for as long as there is a level to raise."""
+        while self._broker.state.level < NEWEST_LEVEL and self._settings.raise_feature_level != "manual":
+            await trio.sleep_until(next_wake(trio.current_time(), _CHECK_INTERVAL_S))
+            self.check()
+        await trio.sleep_forever()
+
+    def check(self) -> None:
+        """Update the state, and propose the newest level if it is due. Also called when this node becomes ready to lead."""
+        broker, mode = self._broker, self._settings.raise_feature_level
+        if broker.state.level >= NEWEST_LEVEL or mode == "manual":
+            self._record(None)
+            return
+        known_levels = self._releases.member_levels().values()
+        if any(level is not None and level < NEWEST_LEVEL for level in known_levels):
+            self._may_be_new = self._is_new = False
+            self._record(None)
+            return
+        if self._may_be_new and broker.driver.ready and broker.state.is_unused:
+            self._is_new = True
+        if None in known_levels:
+            return
+        if not self._is_new and not broker.state.is_unused:
+            self._run_delay()
+        is_due = self._is_new or mode == "now" or self.remaining_ms == 0
+        if is_due and broker.driver.ready and not broker.driver.refuse_until_ns and not broker.shutting_down:
+            broker.proposals.put_first(self._levels.require(NEWEST_LEVEL))
+            if not self.has_proposed and not self._is_new:
+                logger.info("raising the feature level; older releases can no longer run", extra={"feature_level": NEWEST_LEVEL})
+            self.has_proposed = True
+
+    def _run_delay(self) -> None:
+        driver, upgrade = self._broker.driver, self._releases.upgrade
+        since_ms = self._broker.now_ms() if upgrade is None else upgrade.since_ms
+        self._record(Upgrade(since_ms, driver.consensus.current_term if driver.alone else 0))
+
+    def _record(self, upgrade: Upgrade | None) -> None:
+        if upgrade != self._releases.upgrade:
+            self._releases.upgrade = upgrade
+            self._releases.save_soon()
