@@ -42,6 +42,8 @@ __all__ = [
     "PARTITIONS_LEVEL",
     "QUEUES_LEVEL",
     "QUEUE_OPS",
+    "RECORD_KEYS",
+    "RECORD_KEY_BYTES",
     "RUN",
     "TRANSACTIONS_LEVEL",
     "BatchHead",
@@ -99,6 +101,10 @@ COMMAND_VERSION: Final = 1
 RUN: Final = 1
 QUEUE_OPS: Final = 25
 """Tag of the command that holds a batch of operations on one queue (``queue_ops.py``)."""
+RECORD_KEYS: Final = 40
+"""Tag of the command that gives each record of the following run a new idempotency key. It needs feature level 3."""
+RECORD_KEY_BYTES: Final = 32
+"""Size of one record's part of a ``RECORD_KEYS`` body: the hash of its idempotency key, then the digest of its value."""
 
 _BLOCK = struct.Struct("<B3xI")
 _COMMAND = struct.Struct("<BBHI")
@@ -440,7 +446,7 @@ _TAGS: Final[dict[type[Command], int]] = {
     SetIdempotencyPolicy: 31,
     RequireLevel: 33,
 }
-_RAW: Final = KV_TAGS | {RUN, QUEUE_OPS}
+_RAW: Final = KV_TAGS | {RUN, RECORD_KEYS, QUEUE_OPS}
 """Tags of the commands whose body is not decoded here."""
 _DECODERS: Final[dict[int, msgspec.msgpack.Decoder[Command]]] = {
     tag: msgspec.msgpack.Decoder(kind) for kind, tag in _TAGS.items()
@@ -465,8 +471,8 @@ def encode_block(commands: Sequence[tuple[int, bytes | bytearray]]) -> bytes:
 def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None]]:
     """Iterate over the commands of a block as (tag, body position, body length, command).
 
-    The command is ``None`` for runs, queue operations and KV commands, which the caller reads from the body. Raises
-    ``CorruptLog`` for a version, tag or length that this release cannot read.
+    The command is ``None`` for runs, their keys, queue operations and KV commands, which the caller reads from the body.
+    Raises ``CorruptLog`` for a version, tag or length that this release cannot read.
     """
     if len(payload) < BLOCK_HEADER_BYTES:
         raise CorruptLog(f"a log entry of {len(payload)} bytes is too short to contain a command block header")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -394,6 +395,15 @@ def test_keys_go_where_kafkas_clients_send_them(key: bytes, hash_: int) -> None:
 def test_keys_of_every_length_hash_as_in_release_0_2() -> None:
     """The expected sum was computed with that release."""
     assert sum(murmur2(bytes(range(255, 255 - length, -1))) for length in range(130)) == 276_352_709_259
+
+
+def test_the_native_hash_chooses_the_same_partitions(monkeypatch: pytest.MonkeyPatch) -> None:
+    pytest.importorskip("murmurhash2", reason="the extra `speed` is not installed")
+    dice = random.Random(0)
+    keys = [dice.randbytes(length) for length in (*range(300), 65_535) for _ in range(5)]
+    native = [partition_for_key(key, 1 << 31) for key in keys]
+    monkeypatch.setattr("ayder.broker.state.topics._native_murmur2", None)
+    assert native == [partition_for_key(key, 1 << 31) for key in keys]
 
 
 def test_a_checkpoint_uses_version_2_only_when_it_records_members() -> None:

@@ -17,19 +17,21 @@ from __future__ import annotations
 
 import struct
 from collections import deque
+from collections.abc import Sequence
 from hashlib import blake2b
 from itertools import starmap
 from typing import Final, NamedTuple
 
 from ayder.broker.state.full_key_window import IdempotencyWindow, Seen
 from ayder.broker.state.key_limits import KeyLimits
-
-__all__ = ["KEY_BYTES", "RUN_BYTES", "CompactWindow", "WindowImage"]
+from ayder.model.commands import RECORD_KEY_BYTES
 
 _RECORD: Final = struct.Struct("<16s16sQQQI")
 _RECORD_BYTES: Final = _RECORD.size
 _TIME: Final = struct.Struct("<48xQ4x")
 _FINGERPRINT: Final = struct.Struct("<I56x")
+_RECORD_OF_KEY: Final = struct.Struct("<32sQQQI")
+"""``_RECORD``, with the hash and the digest as the one field that a ``RECORD_KEYS`` command has for them."""
 _RUN_COUNT: Final = struct.Struct("<H")
 _RUN: Final = struct.Struct("<QI")
 _ONE_RUN: Final = 1 << 30
@@ -54,6 +56,16 @@ RUN_BYTES: Final = _RUN.size + 1
 _NO_LOOKUP: Final = (None, b"", 0)
 _HASHER: Final = blake2b(digest_size=16)
 """Copying an initialised hasher is faster than creating one."""
+
+
+def hash_keys(keys: Sequence[bytes]) -> list[bytes]:
+    """Return the hashes under which a window stores these idempotency keys."""
+    hashes = []
+    for key in keys:
+        hasher = _HASHER.copy()
+        hasher.update(key)
+        hashes.append(hasher.digest())
+    return hashes
 
 
 class WindowImage(NamedTuple):
@@ -135,6 +147,18 @@ class CompactWindow:
             at = bucket.rfind(fingerprint, 0, at + 3)
         return None if self.older is None else self.older.find(key, now_ms)
 
+    def candidates(self, keys: Sequence[bytes], hashes: Sequence[bytes]) -> Sequence[bytes]:
+        """Return those of ``keys`` that ``find`` might find, which is rarely any new key. ``hashes`` are from ``hash_keys``."""
+        if self.older is not None:
+            return keys
+        buckets, mask, size, unpack = self._buckets, self._mask, len(self._buckets), _U32.unpack_from
+        possible = []
+        for key, hashed in zip(keys, hashes, strict=True):
+            number = unpack(hashed)[0] & mask
+            if buckets[number if number < size else number & (mask >> 1)].find(hashed[:4]) >= 0:
+                possible.append(key)
+        return possible
+
     def oldest_index(self) -> int | None:
         """Return the log index of the oldest key held, or ``None`` if there is none."""
         if self.older:
@@ -180,13 +204,34 @@ class CompactWindow:
         self._buckets[number] += _SLOT.pack(hashed, (self._first + count) & _POSITION_MASK)
         self._count = count = count + 1
         if not count % self._chunk_keys:
-            self._keep(bytes(self._open + self._open_tail))
-            self._open, self._open_tail = bytearray(), bytearray()
-            self.release(first.log_time_ms, 2 * self._chunk_keys)
-            while self._count > _BUCKET_KEYS * len(self._buckets):
-                self._split()
+            self._close_chunk(first.log_time_ms)
         if self.older is not None:
             self._release_older(self.older, first.log_time_ms)
+
+    def add_hashed(self, record_keys: bytes, base_offset: int, log_index: int, now_ms: int) -> None:
+        """Add the keys of a ``RECORD_KEYS`` body, which must be new, for consecutive records from ``base_offset`` on."""
+        buckets, chunk_keys = self._buckets, self._chunk_keys
+        for offset, at in enumerate(range(0, len(record_keys), RECORD_KEY_BYTES), base_offset):
+            record_key = record_keys[at : at + RECORD_KEY_BYTES]
+            number = _U32.unpack_from(record_key)[0] & self._mask
+            if number >= len(buckets):
+                number &= self._mask >> 1
+            self._open += _RECORD_OF_KEY.pack(record_key, offset, log_index, now_ms, 1)
+            count = self._count
+            buckets[number] += _SLOT.pack(record_key, (self._first + count) & _POSITION_MASK)
+            self._count = count = count + 1
+            if not count % chunk_keys:
+                self._close_chunk(now_ms)
+            if self.older is not None:
+                self._release_older(self.older, now_ms)
+
+    def _close_chunk(self, now_ms: int) -> None:
+        """Make the full open chunk immutable, free expired ones, and grow the index."""
+        self._keep(bytes(self._open + self._open_tail))
+        self._open, self._open_tail = bytearray(), bytearray()
+        self.release(now_ms, 2 * self._chunk_keys)
+        while self._count > _BUCKET_KEYS * len(self._buckets):
+            self._split()
 
     def _batch_result(self, parts: tuple[tuple[int, int], ...]) -> int:
         if len(parts) == 1:

@@ -30,7 +30,7 @@ from ayder.http.threads import parse_in_thread
 from ayder.http.webhooks.registry import Inbound
 from ayder.http.webhooks.signatures import SCHEMES, Message
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.runs import encode_headers, encode_one
+from ayder.model.runs import encode_headers
 from ayder.runtime import clocks
 
 __all__ = ["ROUTES"]
@@ -132,8 +132,12 @@ class _EventSubmission(Submission):
         ack.inbound = self._inbound
         # The digest omits the body: a redelivery may differ from the original, and must still count as a duplicate.
         producer = producer_section(head.idempotency_key, b"")
-        run = encode_one(topic.topic_id, number, self._request.body, b"", head.headers, producer)
-        context.broker.produce_run(topic.partitions[number].uid, run, ack)
+        if producer:
+            context.broker.produce_idempotent_value(
+                topic.partitions[number].uid, self._request.body, ack, b"", head.headers, producer
+            )
+        else:
+            context.broker.produce_value(topic, number, self._request.body, ack, b"", head.headers)
         return ack
 
     def first(self) -> tuple[int | None, bytes]:

@@ -180,6 +180,13 @@ def _append(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: obje
     runs, waiters = [], []
     for partition, idempotency_key, group in _grouped(call, queue, messages):
         producer = _ANY_BODY + idempotency_key if idempotency_key else b""
+        if producer and len(messages) == 1:  # it can share a run with the messages of other requests
+            pending.remaining, (message,) = 1, group
+            waiter, headers = _RunWaiter(pending, partition, group, deadline_ns), message.headers
+            broker.produce_idempotent_value(
+                topic.partitions[partition].uid, message.value, waiter, message.key, headers, producer
+            )
+            return pending
         if any(message.key or message.headers for message in group):
             records = [Record(message.value, message.key, message.headers) for message in group]
             run = encode_records(topic.topic_id, partition, records, producer=producer)

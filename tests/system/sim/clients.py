@@ -235,6 +235,8 @@ class Clients:
         producer = b"" if operation.key is None else digest + b"k%d" % operation.key
         if operation.key is None and len(operation.parts[0]) == 1:
             broker.produce_value(topic, first % 2, operation.parts[0][0], waiter)
+        elif len(uids) == len(operation.parts[0]) == 1:
+            broker.produce_idempotent_value(uids[0], operation.parts[0][0], waiter, b"", b"", producer)
         elif len(uids) == 1:
             broker.produce_run(uids[0], self._run(uids[0], operation.parts[0], producer), waiter)
         else:

@@ -41,7 +41,7 @@ from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.runs import encode_one, encode_records
+from ayder.model.runs import encode_records
 from ayder.model.work_meter import WorkMeter
 
 __all__ = ["ROUTES"]
@@ -87,8 +87,8 @@ def _submit_record(context: Context, request: Request, head: ProduceHead, topic:
         ack = with_warning(ack, delay_warning(broker, topic, number, head.headers))
     write_ack = RecordAck.start(context, ack, topic.write_mode, number)
     if head.idempotency_key:
-        run = encode_one(topic.topic_id, number, value, options.key, head.headers, producer_section(head.idempotency_key, value))
-        broker.produce_run(topic.partitions[number].uid, run, write_ack)
+        producer = producer_section(head.idempotency_key, value)
+        broker.produce_idempotent_value(topic.partitions[number].uid, value, write_ack, options.key, head.headers, producer)
     else:
         broker.produce_value(topic, number, value, write_ack, options.key, head.headers)
     return write_ack

@@ -1,0 +1,73 @@
+"""Decides which single records with idempotency keys share a run, from feature level 3 on (ADR 0011).
+
+A run is appended whole, so the state machine cannot leave out one duplicate. The leader therefore lets records share a run only
+if it can prove that all their keys are new. Just before it proposes a block, it looks each key up in the applied state, in its
+unapplied blocks and earlier in the block itself. Those hold everything that precedes the run in the log, on every node that
+ever applies it.
+
+A shared run is an ordinary run that follows a ``RECORD_KEYS`` command, which the state machine applies without a lookup. If any
+key may be known, each record becomes a run of its own, in the same place, and the state machine decides about it as usual.
+
+Invariants: records keep their order, and no record is submitted twice. A shared run holds no retry, so it cannot bring back
+erased data (``retries.py``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+from itertools import chain
+
+from ayder.broker.pending_block import Encoded, OpenRun, PendingBlock
+from ayder.broker.state.key_window import CompactWindow, hash_keys
+from ayder.broker.state.machine import StateMachine
+from ayder.model.commands import BATCH_HEAD, RUN, BatchHead, decode_command
+from ayder.model.runs import DIGEST_BYTES, RUN_HEADER_BYTES, peek_producer
+
+
+def share_runs(
+    block: PendingBlock, unapplied: Iterable[PendingBlock], state: StateMachine, now_ms: int, *, may_share: bool
+) -> None:
+    """Turn each open run with idempotency keys into a shared run or into single runs, and set ``block.idempotency_keys``.
+
+    ``unapplied`` are the leader's proposed blocks, and ``now_ms`` is the log time.
+    """
+    used = block.idempotency_keys
+    earlier = [other.idempotency_keys for other in unapplied if other.idempotency_keys]
+    record_keys: dict[int, bytes] = {}
+    for position, command in enumerate(block.commands):
+        if not isinstance(command, OpenRun):
+            if key := _idempotency_key_of(command):
+                used.add(key)
+        elif command.producers:
+            keys, count_before = [producer[DIGEST_BYTES:] for producer in command.producers], len(used)
+            used.update(keys)
+            is_new_in_block = len(used) == count_before + len(keys)
+            if may_share and len(keys) > 1 and is_new_in_block and all(other.isdisjoint(keys) for other in earlier):
+                record_keys[position] = _record_keys(command, keys, state, now_ms)
+    block.settle_idempotent_runs(record_keys)
+
+
+def _idempotency_key_of(command: Encoded) -> bytes:
+    """Return the idempotency key that an encoded command may add to a partition, or ``b""``."""
+    tag, body = command
+    if tag == RUN:
+        _, length = peek_producer(body)
+        return bytes(body[RUN_HEADER_BYTES + DIGEST_BYTES : RUN_HEADER_BYTES + length])
+    if tag == BATCH_HEAD:
+        head = decode_command(tag, bytes(body))
+        assert isinstance(head, BatchHead), head
+        return head.producer[DIGEST_BYTES:]
+    return b""
+
+
+def _record_keys(run: OpenRun, keys: Sequence[bytes], state: StateMachine, now_ms: int) -> bytes:
+    """Return the body of the run's ``RECORD_KEYS`` command, or ``b""`` if the applied state knows any of its keys."""
+    partition = state.catalogue.partition(run.uid)
+    if partition is None:
+        return b""
+    window, hashes = partition.window, hash_keys(keys)
+    suspects = window.candidates(keys, hashes) if isinstance(window, CompactWindow) else keys
+    if any(window.find(key, now_ms) is not None for key in suspects):
+        return b""
+    digests = [producer[:DIGEST_BYTES] for producer in run.producers]
+    return b"".join(chain.from_iterable(zip(hashes, digests, strict=True)))
