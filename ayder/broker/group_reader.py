@@ -88,6 +88,11 @@ async def _first_visible(fetcher: Fetcher, partition: Partition, offset: int, gr
     return offset
 
 
+async def hidden_from(fetcher: Fetcher, partition: Partition, offset: int, group: str) -> range:
+    """Return the consecutive offsets, starting at ``offset``, that are hidden from ``group``. Raises like ``Fetcher.fetch``."""
+    return range(offset, await _first_visible(fetcher, partition, offset, group))
+
+
 @attrs.define(slots=True)
 class PartitionGroupReader:
     """Reads one page of a partition. Each round of a long poll continues where the last one ended."""

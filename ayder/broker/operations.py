@@ -134,6 +134,12 @@ class Commit:
     command: CommitOffset
     expected: int
     """The offset that must currently be committed, or ``NOTHING`` or ``ANY``."""
+    skipped: range = range(0)
+    """Offsets that hold only redriven copies for other groups. The group is never shown them, so it cannot commit them."""
+
+    def is_gap_skipped(self, next_offset: int, expected_next_offset: int) -> bool:
+        """Return whether only skipped copies lie between the group's position and the later one that it expects."""
+        return self.skipped.start <= next_offset < expected_next_offset <= self.skipped.stop
 
     @property
     def commands(self) -> tuple[CommitOffset, ...]:
@@ -163,7 +169,7 @@ class Commit:
             )  # fmt: skip
         current = view.state.groups.get(command.group, uid)
         committed = NOTHING if current is None else current
-        if self.expected not in (ANY, committed):
+        if self.expected not in (ANY, committed) and not self.is_gap_skipped(committed + 1, self.expected + 1):
             raise _failed(f"the group has committed {_offset(current)}", expected=_known(self.expected), current=current)
         if committed > command.offset:
             raise _failed(
@@ -198,19 +204,22 @@ class CommitAll:
 
     def evaluate(self, view: TransactionView) -> None:
         for part, expected in zip(self.parts, self.expected, strict=False):
-            self._require_position(view, part.command, expected)
+            self._require_position(view, part, expected)
         for part in self.parts:
             if part.command.offset >= 0:
                 part.evaluate(view)
 
     @staticmethod
-    def _require_position(view: TransactionView, command: CommitOffset, expected: int) -> None:
+    def _require_position(view: TransactionView, part: Commit, expected: int) -> None:
+        command = part.command
         uid = partition_uid(command.topic_id, command.partition)
         view.end(uid)
         partition = view.state.catalogue.partition(uid)
         committed = view.state.groups.get(command.group, uid)
         start = 0 if partition is None else partition.log_start_offset
         current = max(start, 0 if committed is None else committed + 1)
+        if part.is_gap_skipped(current, expected):
+            return
         # Retention may move the position, but must not hide that another consumer has committed since.
         if current != max(start, expected) or (committed is not None and committed >= expected):
             text = f"the group's next offset in partition {command.partition} is {current}"

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
+from itertools import chain, repeat
 from typing import Annotated
 
 import attrs
 import msgspec
 
 from ayder.broker.erased_copies import Copy
+from ayder.broker.group_reader import hidden_from
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, KeyChange, Operation, Settle
 from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
 from ayder.http.context import Context, topic_cursors
@@ -36,7 +39,7 @@ from ayder.kv.api import MAX_TTL_MS
 from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QueueOpKind
-from ayder.model.records import Record, check_name
+from ayder.model.records import Record, check_name, partition_uid
 from ayder.model.runs import encode_records
 
 __all__ = ["OperationBody", "Plan", "TransactionBody", "begin"]
@@ -320,6 +323,34 @@ class Plan:
         self.operations.append(Settle(queue, kind, tuple(ranges), delay_ms))
 
     @property
+    def has_offset_gap(self) -> bool:
+        """Whether a commit expects its group to be further than it is. If so, call ``find_skipped_copies`` before submitting."""
+        return any(self._gap(commit, expected) for operation in self.operations for commit, expected in _expectations(operation))
+
+    def _gap(self, commit: Commit, expected_next_offset: int) -> tuple[Partition, int] | None:
+        """Return the partition and the group's next offset in it, if that is lower than expected."""
+        state, command = self.context.broker.state, commit.command
+        partition = state.catalogue.partition(partition_uid(command.topic_id, command.partition))
+        if partition is None:
+            return None
+        committed = state.groups.get(command.group, partition.uid)
+        next_offset = max(partition.log_start_offset, 0 if committed is None else committed + 1)
+        return (partition, next_offset) if next_offset < expected_next_offset <= partition.next_offset else None
+
+    async def find_skipped_copies(self) -> None:
+        """Read the gaps before conditional commits, which may hold only copies for other groups. May raise ``AyderError``."""
+        for number, operation in enumerate(self.operations):
+            commits = []
+            for commit, expected in _expectations(operation):
+                gap = self._gap(commit, expected)
+                skipped = await hidden_from(self.context.fetcher, *gap, commit.command.group) if gap else range(0)
+                commits.append(attrs.evolve(commit, skipped=skipped))
+            if commits:
+                self.operations[number] = (
+                    attrs.evolve(operation, parts=commits) if isinstance(operation, CommitAll) else commits[0]
+                )
+
+    @property
     def has_last_attempt(self) -> bool:
         """Whether a nacked record is on its last attempt. If so, call ``write_dead_letters`` before submitting."""
         return bool(self.reasons)
@@ -343,6 +374,15 @@ class Plan:
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)
                 remaining_bytes -= len(record.value) + len(record.key)
+
+
+def _expectations(operation: Operation) -> Sequence[tuple[Commit, int]]:
+    """Return the conditional commits of an operation, each with the next offset that it expects its group to have."""
+    if isinstance(operation, Commit) and operation.expected >= 0:
+        return ((operation, operation.expected + 1),)
+    if isinstance(operation, CommitAll) and operation.expected:
+        return list(zip(operation.parts, chain(operation.expected, repeat(0)), strict=False))
+    return ()
 
 
 def begin(context: Context, request: Request, body: TransactionBody) -> Plan:

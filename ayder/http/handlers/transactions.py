@@ -128,7 +128,7 @@ def _respond(context: Context, request: Request, plan: Plan) -> Answer:
     use = _use(context, request, plan)
     evictions = group_evictions(context, plan.commits)
     has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
-    if has_schema or evictions or plan.has_last_attempt or context.broker.state.level < TRANSACTIONS_LEVEL:
+    if has_schema or evictions or plan.has_last_attempt or plan.has_offset_gap or context.broker.state.level < TRANSACTIONS_LEVEL:
         return Work(partial(_prepare, context, request, plan, use))
     return _submit(context, request, plan, use)
 
@@ -147,8 +147,8 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> Response:
     """Do the preparation that requires waiting, then submit the transaction.
 
-    As needed, this raises the feature level, removes obsolete groups, validates values against schemas and builds dead
-    letters.
+    As needed, this raises the feature level, removes obsolete groups, looks for skipped copies, validates values against
+    schemas and builds dead letters.
     """
     broker = context.broker
     for command in context.node.levels.require(TRANSACTIONS_LEVEL):
@@ -156,6 +156,7 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> 
     if evictions := group_evictions(context, plan.commits):
         await broker.execute(CommitOffsets(evictions))
     if not _is_retry(context, use):
+        await plan.find_skipped_copies()
         await _check_values(context, plan)
         await plan.write_dead_letters()
     require_ready(context)
