@@ -17,7 +17,18 @@ from anyio.abc import TaskGroup
 
 from ayder.client.async_transport import AsyncTransport
 from ayder.client.errors import AyderError
-from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, StopSignal, Wait, until_stopped
+from ayder.client.plans import (
+    Effect,
+    Exchange,
+    Pages,
+    Pause,
+    Plan,
+    PlanRunner,
+    StopSignal,
+    Wait,
+    ending_signal,
+    next_page_until_closed,
+)
 
 __all__ = ["AsyncBackend"]
 
@@ -58,7 +69,7 @@ class AsyncBackend:
             raise
 
     async def close(self, flush: Plan[None] | None = None) -> None:
-        """Run ``flush``. Then, even if cancelled, end the existing iterators when they are idle and close the connections."""
+        """Run ``flush``. Then, even if cancelled, end the iterators that wait for new data and close the connections."""
         try:
             if flush is not None:
                 await self.run(flush)
@@ -145,6 +156,7 @@ class _AsyncItems(Generic[T]):
     def __init__(self, backend: AsyncBackend, items: Pages[T], closed: StopSignal) -> None:
         self._backend = backend
         self._closed = closed
+        self._ended = ending_signal(items, closed)
         self._items = items
         self._page: deque[T] = deque()
 
@@ -152,8 +164,10 @@ class _AsyncItems(Generic[T]):
         return self
 
     async def __anext__(self) -> T:
+        if self._ended.is_set:
+            raise StopAsyncIteration
         while not self._page:
-            page = await self._backend.run(until_stopped(self._items.next_page(), self._closed, only_idle=True))
+            page = await self._backend.run(next_page_until_closed(self._items, self._closed))
             if page is None:
                 raise StopAsyncIteration
             self._page.extend(page)

@@ -7,20 +7,36 @@ import os
 import socket
 import ssl
 import sys
+import time
+from collections.abc import Awaitable, Callable
 from contextlib import nullcontext, suppress
-from typing import Any, TypeVar
+from functools import partial
+from typing import Any, TypeAlias, TypeVar
 from weakref import WeakKeyDictionary
 
 import anyio
 import anyio.lowlevel
 
-from ayder.client.connections import READ, Connection, ConnectionPool, Steps, broken, describe, split_origin, tls_context
+from ayder.client.connections import (
+    CHECK_INTERVAL_S,
+    READ,
+    Connection,
+    ConnectionPool,
+    Steps,
+    broken,
+    connect_steps,
+    describe,
+    split_origin,
+    tls_context,
+)
 from ayder.client.http1 import encode_request
-from ayder.client.plans import Exchange, Reply, Unreachable
+from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
 __all__ = ["AsyncTransport"]
 
 T = TypeVar("T")
+_Check: TypeAlias = Callable[[], Awaitable[bool]] | None
+"""Returns whether the node is gone; ``None`` if only the timeout ends a wait."""
 
 MAX_ACTIVE_REQUESTS = 100
 """Maximum number of concurrent requests in one event loop. Long polls are not counted, so they cannot starve other requests."""
@@ -66,10 +82,14 @@ class AsyncTransport:
 
     async def _exchange(self, exchange: Exchange, loop: object) -> Reply:
         origin, request = encode_request(exchange)
-        connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop)
+        is_gone = None if exchange.is_gone is None else partial(self._run_probes, exchange.is_gone, loop)
+        connection = self._pool.acquire(origin) or await self._connect(origin, exchange.connect_s, loop, is_gone)
+        if not exchange.is_repeatable:
+            is_gone = None
         try:
             with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
-                reply = await _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, loop)
+                steps = connection.exchange(exchange.method, request)
+                reply = await _run(steps, connection.socket, exchange.silence_s, loop, is_gone)
         except OSError as error:
             connection.close()
             raise broken(error) from None
@@ -79,14 +99,23 @@ class AsyncTransport:
         self._pool.release(connection)
         return reply
 
-    async def _connect(self, origin: str, limit_s: float, loop: object) -> Connection:
+    async def _run_probes(self, probes: Callable[[], Plan[bool]], loop: object) -> bool:
+        """Send probes without taking a slot, because the requests that wait for their outcome may hold all of them."""
+        runner = PlanRunner(probes())
+        while runner.advance():
+            assert isinstance(runner.effect, Exchange), runner.effect
+            with runner:
+                runner.result = await self._exchange(runner.effect, loop)
+        return runner.returned
+
+    async def _connect(self, origin: str, limit_s: float, loop: object, is_gone: _Check) -> Connection:
         host, port, is_tls = split_origin(origin)
         try:
-            connection = Connection(origin, await _connect_tcp(host, port, limit_s))
+            connection = Connection(origin, await _connect_tcp(host, port, limit_s, loop, is_gone))
             try:
                 if is_tls:
                     self._verify = _system_context() if self._verify is True else tls_context(self._verify)
-                    await _run(connection.start_tls(self._verify, host), connection.socket, limit_s, loop)
+                    await _run(connection.start_tls(self._verify, host), connection.socket, limit_s, loop, is_gone)
             except BaseException:
                 connection.close()
                 raise
@@ -108,10 +137,10 @@ def _system_context() -> ssl.SSLContext:
     return ssl.create_default_context()
 
 
-async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object) -> T:
+async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: object, is_gone: _Check) -> T:
     """Run a socket operation to completion, waiting whenever the socket is not ready.
 
-    Raises ``TimeoutError`` if a single wait exceeds the time limit.
+    Raises ``TimeoutError`` if a single wait exceeds the time limit, or if the node turns out to be gone.
     """
     descriptor = connected.fileno()  # given the socket, asyncio would format its repr() for every wait
     while True:
@@ -120,15 +149,31 @@ async def _run(steps: Steps[T], connected: socket.socket, limit_s: float, loop: 
         except StopIteration as end:
             result: T = end.value
             return result
-        # The default asyncio loop of Windows has no add_reader().
-        if is_read and isinstance(loop, asyncio.AbstractEventLoop) and sys.platform != "win32":
-            is_ready = await _asyncio_readable(loop, descriptor, limit_s)
+        if is_gone is None:
+            is_ready = await _wait(loop, descriptor, limit_s, is_read=is_read)
         else:
-            with anyio.move_on_after(limit_s) as scope:
-                await (anyio.wait_readable if is_read else anyio.wait_writable)(descriptor)
-            is_ready = not scope.cancelled_caught
+            is_ready = await _wait_unless_gone(loop, descriptor, limit_s, is_gone, is_read=is_read)
         if not is_ready:
             raise TimeoutError
+
+
+async def _wait_unless_gone(
+    loop: object, descriptor: int, limit_s: float, is_gone: Callable[[], Awaitable[bool]], *, is_read: bool
+) -> bool:
+    deadline = time.monotonic() + limit_s
+    while not await _wait(loop, descriptor, min(CHECK_INTERVAL_S, max(0.0, deadline - time.monotonic())), is_read=is_read):
+        if time.monotonic() >= deadline or await is_gone():
+            return await _wait(loop, descriptor, 0.001, is_read=is_read)  # the response may have arrived during the probes
+    return True
+
+
+async def _wait(loop: object, descriptor: int, limit_s: float, *, is_read: bool) -> bool:
+    # The default asyncio loop of Windows has no add_reader().
+    if is_read and isinstance(loop, asyncio.AbstractEventLoop) and sys.platform != "win32":
+        return await _asyncio_readable(loop, descriptor, limit_s)
+    with anyio.move_on_after(limit_s) as scope:
+        await (anyio.wait_readable if is_read else anyio.wait_writable)(descriptor)
+    return not scope.cancelled_caught
 
 
 async def _asyncio_readable(loop: asyncio.AbstractEventLoop, descriptor: int, limit_s: float) -> bool:
@@ -148,7 +193,7 @@ async def _asyncio_readable(loop: asyncio.AbstractEventLoop, descriptor: int, li
         loop.remove_reader(descriptor)
 
 
-async def _connect_tcp(host: str, port: int, limit_s: float) -> socket.socket:
+async def _connect_tcp(host: str, port: int, limit_s: float, loop: object, is_gone: _Check) -> socket.socket:
     """Connect to the first address of a host that accepts. Raises ``OSError``.
 
     ``anyio.connect_tcp`` is not used because its streams are bound to one event loop.
@@ -158,7 +203,7 @@ async def _connect_tcp(host: str, port: int, limit_s: float) -> socket.socket:
 
     async def attempt(family: int, address: Any, failed: anyio.Event) -> None:
         try:
-            connected.append(await _connect_address(family, address))
+            connected.append(await _connect_address(family, address, limit_s, loop, is_gone))
             attempts.cancel_scope.cancel()
         except OSError as error:
             errors.append(error)
@@ -187,15 +232,10 @@ async def _resolve(host: str, port: int) -> list[Any]:
     return list(await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM))
 
 
-async def _connect_address(family: int, address: Any) -> socket.socket:
+async def _connect_address(family: int, address: Any, limit_s: float, loop: object, is_gone: _Check) -> socket.socket:
     connecting = socket.socket(family, socket.SOCK_STREAM)
     try:
-        connecting.setblocking(False)
-        with suppress(BlockingIOError):
-            connecting.connect(address)
-        await anyio.wait_writable(connecting)
-        if code := connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
-            raise OSError(code, os.strerror(code))
+        await _run(connect_steps(connecting, address), connecting, limit_s, loop, is_gone)
     except BaseException:
         connecting.close()
         raise

@@ -12,7 +12,18 @@ from functools import partial
 from typing import TypeVar, assert_never
 
 from ayder.client.blocking_transport import BlockingTransport
-from ayder.client.plans import Effect, Exchange, Pages, Pause, Plan, PlanRunner, StopSignal, Wait, until_stopped
+from ayder.client.plans import (
+    Effect,
+    Exchange,
+    Pages,
+    Pause,
+    Plan,
+    PlanRunner,
+    StopSignal,
+    Wait,
+    ending_signal,
+    next_page_until_closed,
+)
 
 __all__ = ["BlockingBackend"]
 
@@ -41,7 +52,7 @@ class BlockingBackend:
         return runner.returned
 
     def close(self) -> None:
-        """End the existing iterators when they are idle, and close the connections."""
+        """End the existing iterators that wait for new data, and close the connections."""
         closed, self._closed = self._closed, StopSignal()
         closed.set()
         self.http.close()
@@ -51,8 +62,12 @@ class BlockingBackend:
         return self._items(items, self._closed)
 
     def _items(self, items: Pages[T], closed: StopSignal) -> Iterator[T]:
-        while (page := self.run(until_stopped(items.next_page(), closed, only_idle=True))) is not None:
-            yield from page
+        ended = ending_signal(items, closed)
+        while not ended.is_set and (page := self.run(next_page_until_closed(items, closed))) is not None:
+            for item in page:
+                yield item
+                if ended.is_set:
+                    return
 
     def spawn(self, plan: Plan[None]) -> bool:
         """Run a plan in a thread that the interpreter waits for at exit. Return ``False`` if that is impossible.

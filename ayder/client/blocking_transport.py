@@ -5,16 +5,32 @@ from __future__ import annotations
 import select
 import socket
 import ssl
-from contextlib import nullcontext
-from typing import TypeVar
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, nullcontext
+from functools import partial
+from typing import TypeAlias, TypeVar
 
-from ayder.client.connections import READ, Connection, ConnectionPool, Steps, broken, describe, split_origin, tls_context
+from ayder.client.connections import (
+    CHECK_INTERVAL_S,
+    READ,
+    Connection,
+    ConnectionPool,
+    Steps,
+    broken,
+    connect_steps,
+    describe,
+    split_origin,
+    tls_context,
+)
 from ayder.client.http1 import encode_request
-from ayder.client.plans import Exchange, Reply, Unreachable
+from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
 __all__ = ["BlockingTransport"]
 
 T = TypeVar("T")
+_Check: TypeAlias = Callable[[], bool] | None
+"""Returns whether the node is gone; ``None`` if only the timeout ends a wait."""
 
 
 class BlockingTransport:
@@ -27,10 +43,13 @@ class BlockingTransport:
     def exchange(self, exchange: Exchange) -> Reply:
         """Send a request and return the response. Raises ``Unreachable``, ``Broken``, or ``ValueError`` for invalid HTTP."""
         origin, request = encode_request(exchange)
-        connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s)
+        is_gone = None if exchange.is_gone is None else partial(self._run_probes, exchange.is_gone)
+        connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s, is_gone)
+        if not exchange.is_repeatable:
+            is_gone = None
         try:
             with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
-                reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s)
+                reply = _run(connection.exchange(exchange.method, request), connection.socket, exchange.silence_s, is_gone)
         except OSError as error:
             connection.close()
             raise broken(error) from None
@@ -44,14 +63,14 @@ class BlockingTransport:
         """Close the idle connections now, and the others when their requests complete."""
         self._pool.close()
 
-    def _connect(self, origin: str, timeout: float) -> Connection:
+    def _connect(self, origin: str, timeout: float, is_gone: _Check) -> Connection:
         host, port, is_tls = split_origin(origin)
         try:
-            connection = Connection(origin, socket.create_connection((host, port), timeout))
+            connection = Connection(origin, _connect_tcp(host, port, timeout, is_gone))
             try:
                 if is_tls:
                     self._verify = tls_context(self._verify)
-                    _run(connection.start_tls(self._verify, host), connection.socket, timeout)
+                    _run(connection.start_tls(self._verify, host), connection.socket, timeout, is_gone)
             except BaseException:
                 connection.close()
                 raise
@@ -59,11 +78,34 @@ class BlockingTransport:
             raise Unreachable(describe(error)) from None
         return connection
 
+    def _run_probes(self, probes: Callable[[], Plan[bool]]) -> bool:
+        runner = PlanRunner(probes())
+        while runner.advance():
+            assert isinstance(runner.effect, Exchange), runner.effect
+            with runner:
+                runner.result = self.exchange(runner.effect)
+        return runner.returned
 
-def _run(steps: Steps[T], connected: socket.socket, timeout: float) -> T:
+
+def _connect_tcp(host: str, port: int, timeout: float, is_gone: _Check) -> socket.socket:
+    """Connect to the first address of a host that accepts. Raises ``OSError``."""
+    failure = OSError(f"{host} has no address")
+    for family, kind, protocol, _, address in socket.getaddrinfo(host, port, type=socket.SOCK_STREAM):
+        try:
+            with ExitStack() as on_failure:
+                connecting = on_failure.enter_context(socket.socket(family, kind, protocol))
+                _run(connect_steps(connecting, address), connecting, timeout, is_gone)
+                on_failure.pop_all()
+                return connecting
+        except OSError as error:
+            failure = error
+    raise failure
+
+
+def _run(steps: Steps[T], connected: socket.socket, timeout: float, is_gone: _Check) -> T:
     """Run a socket operation to completion, waiting whenever the socket is not ready.
 
-    Raises ``TimeoutError`` if a single wait exceeds the time limit.
+    Raises ``TimeoutError`` if a single wait exceeds the time limit, or if the node turns out to be gone.
     """
     while True:
         try:
@@ -71,13 +113,26 @@ def _run(steps: Steps[T], connected: socket.socket, timeout: float) -> T:
         except StopIteration as end:
             result: T = end.value
             return result
-        if not _wait(connected, timeout, is_read=is_read):
+        if is_gone is None:
+            is_ready = _wait(connected, timeout, is_read=is_read)
+        else:
+            is_ready = _wait_unless_gone(connected, timeout, is_gone, is_read=is_read)
+        if not is_ready:
             raise TimeoutError
+
+
+def _wait_unless_gone(connected: socket.socket, timeout: float, is_gone: Callable[[], bool], *, is_read: bool) -> bool:
+    deadline = time.monotonic() + timeout
+    while not _wait(connected, min(CHECK_INTERVAL_S, max(0.0, deadline - time.monotonic())), is_read=is_read):
+        if time.monotonic() >= deadline or is_gone():
+            return _wait(connected, 0, is_read=is_read)  # the response may have arrived during the probes
+    return True
 
 
 def _wait(connected: socket.socket, timeout: float, *, is_read: bool) -> bool:
     if not hasattr(select, "poll"):  # Windows
-        return any(select.select([connected] if is_read else [], [] if is_read else [connected], [], timeout))
+        writing = [] if is_read else [connected]  # a failed connect is reported as an exceptional condition
+        return any(select.select([connected] if is_read else [], writing, writing, timeout))
     poll = select.poll()
     poll.register(connected, select.POLLIN if is_read else select.POLLOUT)
     return bool(poll.poll(min(timeout * 1000, 2**31 - 1)))

@@ -256,9 +256,9 @@ class Client(_Client[Blocks]):
         self.close()
 
     def close(self) -> None:
-        """Flush all producers, end the iterators that are waiting for new data, and close the connections.
+        """Flush all producers, end the iterators that wait for new data, and close the connections.
 
-        Other requests in progress are allowed to complete.
+        Such an iterator ends after its current item, even if it has a backlog. Other iterators and requests complete.
 
         Raises:
             AyderError: A producer failed to store its records, and had not raised that error yet.

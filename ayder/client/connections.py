@@ -13,7 +13,7 @@ import time
 from collections import deque
 from collections.abc import Generator
 from contextlib import suppress
-from typing import Final, TypeAlias, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
 from ayder.client.http1 import ResponseParser
@@ -31,6 +31,8 @@ MAX_IDLE_S = 20.0
 """Maximum idle time of a connection that is reused. Nodes close idle connections after 30 seconds."""
 MAX_IDLE_CONNECTIONS = 20
 """Maximum number of idle connections to one node."""
+CHECK_INTERVAL_S = 0.5
+"""Silence, in seconds, after which a transport checks whether the node is gone (``Exchange.is_gone``), and checks again."""
 _RECEIVE_BYTES = 64 << 10
 
 
@@ -183,6 +185,16 @@ def _trim(idle: deque[Connection], limit: int) -> None:
     while len(idle) > limit:
         with suppress(IndexError):  # another thread took the last one
             idle.popleft().close()
+
+
+def connect_steps(connecting: socket.socket, address: Any) -> Steps[None]:
+    """Connect a new socket. Raises ``OSError``."""
+    connecting.setblocking(False)
+    with suppress(BlockingIOError):
+        connecting.connect(address)
+    yield WRITE
+    if code := connecting.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR):
+        raise OSError(code, os.strerror(code))
 
 
 def split_origin(origin: str) -> tuple[str, int, bool]:

@@ -36,6 +36,7 @@ class Group(Resource[W]):
         follow: bool = False,
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
+        idle_timeout: float | None = None,
     ) -> Pages[GroupRecord[W]]:
         """Iterate over the records after the group's committed offsets. Reading does not commit; call ``record.commit()``.
 
@@ -43,14 +44,15 @@ class Group(Resource[W]):
             topic: The name of the topic.
             start: Where to start instead of the committed offsets, in any form that ``Topic.read`` accepts.
             follow: Whether to wait for new records at the end, and for the topic if it does not exist yet.
-            limit: The maximum number of records.
+            limit: The maximum number of records, of all partitions together.
             partition: The partition or partitions to read. Default: all.
+            idle_timeout: Wait for new records, but end the iteration after this many seconds without one.
 
         Raises:
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
         """
         begin = None if start is None else from_parameter(start, self._session.now())
-        options = Options(begin, follow, limit, partition_numbers(partition), path_segment(self.name) and self.name)
+        options = Options(begin, follow, limit, partition_numbers(partition), path_segment(self.name) and self.name, idle_timeout)
         path_segment(topic)  # reject a ``Topic`` object now, with a clear message
         return Reader(self._session.policy, topic, partial(GroupRecord[W], group=self), options)
 
@@ -82,8 +84,8 @@ class Group(Resource[W]):
 
         Args:
             topic: The name of the topic.
-            to: ``"earliest"``, ``"latest"``, ``-10`` for the last ten records, a ``datetime``, a ``timedelta``
-                before now, or the next offset to read.
+            to: ``"earliest"``, ``"latest"``, ``-10`` for the last ten records of each partition, a
+                ``datetime``, a ``timedelta`` before now, or the next offset to read.
             partition: The only partition to move. Required if ``to`` is an offset.
 
         Raises:

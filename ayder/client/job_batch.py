@@ -13,6 +13,7 @@ from ayder.client.background import CLEANUP_TIMEOUT_S
 from ayder.client.errors import AyderError, NotFound
 from ayder.client.plans import Pause, Plan
 from ayder.client.records import as_bytes
+from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
 
@@ -39,6 +40,7 @@ class JobBatch:
         self.session = session
         self.owns_partitions = False
         """Whether the node may have assigned partitions to the worker."""
+        self.renewal = Renewal(session.policy.now, lease)
         self._path = path
         self._worker = worker
         self._lease = lease
@@ -46,7 +48,7 @@ class JobBatch:
         self._pid = os.getpid()
         self._waiting: dict[str, Mapping[str, Any]] = {}
         """The records by receipt, last to be handed out first."""
-        self._renew_at = 0.0
+        self._needs_check = False
         self._closing_until = -math.inf
         """While another task or thread is closing the batch, the time when it gives up."""
         session.buffers[id(self)] = self  # so that closing the client closes this batch
@@ -59,11 +61,11 @@ class JobBatch:
     def fill(self, messages: Messages) -> None:
         """Add newly received records."""
         self._waiting = {message["receipt"]: message for message in reversed(messages)}
-        self._renew_at = self.session.policy.now() + self._lease / 3
+        self.renewal.renewed_at, self._needs_check = self.session.policy.now(), False
 
     def take(self) -> Plan[Mapping[str, Any] | None]:
         """Return the next record whose lease is still held, or ``None`` if there is none."""
-        if self.session.policy.now() > self._renew_at and not (yield from self.renew()):
+        if (self._needs_check or not self.renewal.due_in) and not (yield from self.renew()):
             self._waiting.clear()
         try:
             return self._waiting.popitem()[1]
@@ -72,7 +74,7 @@ class JobBatch:
 
     def check_before_next(self) -> None:
         """Verify the leases before the next record is handed out. With partition ordering, a nack has ended some of them."""
-        self._renew_at = -math.inf
+        self._needs_check = True
 
     def renew(self) -> Plan[bool]:
         """Extend the leases, drop the records whose leases are lost, and return whether a node responded."""
@@ -80,13 +82,13 @@ class JobBatch:
         if not receipts:
             return True
         try:
-            refused = yield from self._post("extend", self._lease / 3, receipts=receipts, lease_ms=round(self._lease * 1000))
+            refused = yield from self._post("extend", self.renewal.timeout, receipts=receipts, lease_ms=round(self._lease * 1000))
         except AyderError as error:
             logger.warning("cannot renew the leases of %d prefetched record(s): %s", len(receipts), error)
             return False
         for one in refused:
             self._waiting.pop(one["receipt"], None)
-        self._renew_at = began + self._lease / 3
+        self.renewal.renewed_at, self._needs_check = began, False
         return True
 
     def release(self, timeout: float, *, leave: bool = False) -> Plan[None]:

@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from ayder.client.entries import Change, Entry, delete_call, get_call, list_call, put_call, watch_call
+from ayder.client.following import Following
 from ayder.client.locks import Lock
-from ayder.client.plans import Blocks, Pages, Plan, W, call, pages
+from ayder.client.plans import Blocks, Follower, Pages, Plan, W, call, pages
 from ayder.client.records import Data
 from ayder.client.retry_policy import RetryPolicy
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Keys"]
-
-WAIT_S = 10.0
-"""Duration, in seconds, of a long poll for changes."""
 
 
 class Keys(Resource[W]):
@@ -90,18 +88,19 @@ class Keys(Resource[W]):
         return _Items(self._session.policy, self._path, prefix)
 
     @pages
-    def watch(self, prefix: str = "", *, since: int | None = None) -> Pages[Change]:
-        """Iterate over puts, deletions and expirations as they happen. The iterator never ends.
+    def watch(self, prefix: str = "", *, since: int | None = None, idle_timeout: float | None = None) -> Pages[Change]:
+        """Iterate over puts, deletions and expirations as they happen.
 
         Args:
             prefix: Report only keys that start with this prefix.
             since: Start after this revision. Default: start now.
+            idle_timeout: End the iteration after this many seconds without a change. Default: never.
 
         Raises:
             NotFound: The changes after ``since`` are no longer retained (``revision_compacted``).
                 Read ``items`` again and start a new watch.
         """
-        return _Changes(self._session.policy, self._path, prefix, since)
+        return _Changes(Following(self._session.policy, idle_timeout, follow=True), self._path, prefix, since)
 
     def lock(self, name: str, *, ttl: float = 30.0, wait: float | None = None) -> Lock[W]:
         """Return a distributed lock, which a ``with`` block acquires, renews and releases.
@@ -154,19 +153,21 @@ class _Items:
         return page
 
 
-class _Changes:
+class _Changes(Follower):
     """Fetches the changes in a namespace one page at a time."""
 
-    def __init__(self, policy: RetryPolicy, path: str, prefix: str, since: int | None) -> None:
-        self._policy = policy
+    follows = True
+
+    def __init__(self, following: Following, path: str, prefix: str, since: int | None) -> None:
+        self._following = following
         self._path = path
         self._prefix = prefix
         self._since = since
-        self._is_new = True
 
-    def next_page(self) -> Plan[Sequence[Change]]:
-        wait_s = 0.0 if self._since is None else WAIT_S  # the first response only establishes the current revision
-        execute = self._policy.execute if self._is_new else self._policy.execute_until_available
-        page, self._since = yield from execute(watch_call(self._path, self._since, wait_s, self._prefix))
-        self._is_new = False
-        return page
+    def next_page(self) -> Plan[Sequence[Change] | None]:
+        following = self._following
+        wait_s = 0.0 if self._since is None else following.wait_s()  # the first response only establishes the revision
+        page, self._since = yield from following.execute(watch_call(self._path, self._since, wait_s, self._prefix))
+        if page:
+            following.received()
+        return None if following.is_over else page

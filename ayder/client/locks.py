@@ -12,6 +12,7 @@ from ayder.client.entries import delete_call, key_path, put_call, watch_call
 from ayder.client.errors import AyderError, Conflict, NotFound
 from ayder.client.plans import Pause, Plan, W, Wait
 from ayder.client.records import seconds_of
+from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
@@ -71,6 +72,7 @@ class _Hold(BackgroundContext[W]):
         self._ttl = ttl
         self._wait = wait
         self._version = 0
+        self._renewal = Renewal(session.policy.now, ttl)
         self._release_key = session.new_key()
         self._pending: Call[int] | None = None
         """The write in progress. If it is cancelled, it may still take effect and give the key a version that is unknown here."""
@@ -96,19 +98,19 @@ class _Hold(BackgroundContext[W]):
                 yield Pause(min(left, 1.0))
 
     def work(self) -> Plan[bool]:
-        """Renew the lock after each third of the TTL. A renewal may take another third."""
+        """Renew the lock until the block exits or a renewal fails."""
         while True:
-            yield Wait(self.wakeup, self._ttl / 3)
+            yield Wait(self.wakeup, self._renewal.due_in)
             if self.stopping:
                 return False
             try:
-                yield from self._put(self._ttl / 3)
+                yield from self._put(self._renewal.timeout)
             except AyderError:
                 self.lost = True
                 return True
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        policy, timeout = self._session.policy, self.at_most(self._ttl / 3)
+        policy, timeout = self._session.policy, self.at_most(self._ttl / 2)
         if not self.lost:
             try:
                 if self._pending is not None:  # its idempotency key makes the node report the version that it wrote
@@ -124,10 +126,11 @@ class _Hold(BackgroundContext[W]):
 
     def _put(self, timeout: float | None) -> Plan[None]:
         """Create or renew the key."""
+        sent_at = self._session.policy.now()
         self._pending = put_call(self._path, self._name, b"", self._session.new_key(), self._version, self._ttl, timeout)
         try:
             self._version = yield from self._session.policy.execute(self._pending)
         except AyderError:
             self._pending = None
             raise
-        self._pending = None
+        self._pending, self._renewal.renewed_at = None, sent_at

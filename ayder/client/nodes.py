@@ -7,7 +7,7 @@ unsuccessful attempts, so no sequence of responses can cause a busy loop.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
@@ -17,6 +17,8 @@ FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 1.0
 TIMEOUT_PAUSE_S = 1.0
 """Backoff, in seconds, from a node that accepted a request and did not respond in time."""
+GONE_PAUSE_S = 3.0
+"""Backoff, in seconds, from a silent node while another node is the leader."""
 REDIRECT_PAUSE_S = 0.1
 """Backoff, in seconds, from a node that redirected to another one."""
 FORWARD_S = 10.0
@@ -42,6 +44,11 @@ class Nodes:
         self._failed_at: dict[str, float] = {}
         self._forward_until = 0.0
         self._jitter = jitter
+
+    @property
+    def known(self) -> Collection[str]:
+        """The given addresses, and that of the last reported leader."""
+        return self._free_at.keys()
 
     def choose(self, now: float) -> tuple[str, float]:
         """Return the node to try next, and the seconds to wait first."""
@@ -88,6 +95,11 @@ class Nodes:
             self._free_at = {**{node: self._free_at[node] for node in self.given}, leader: 0.0}
         self._leader = leader
 
+    def replace(self, gone: str, successor: str, now: float) -> None:
+        """Record that a node is silent, and that the node at ``successor`` knows a different leader."""
+        self._back_off(gone, now, GONE_PAUSE_S)
+        self._leader = successor
+
     def busy(self, node: str, now: float, seconds: float) -> None:
         """Record that a node asked the client to wait (``Retry-After``)."""
         self._back_off(node, now, seconds)
@@ -101,7 +113,8 @@ class Nodes:
         else:  # the given nodes may still be able to reach it
             self._forward_until = now + FORWARD_S
             self._free_at = {one: self._free_at[one] for one in self.given}
-            self._leader = self.given[0]
+            if self._leader not in self.given:
+                self._leader = self.given[0]
 
     def failed(self, node: str, now: float, *, silent: bool = False) -> None:
         """Record a failed request to ``node``, and back off from that node. ``silent`` means that the request timed out.
@@ -119,7 +132,7 @@ class Nodes:
 
     def _back_off(self, node: str, now: float, seconds: float) -> None:
         if node in self._free_at:
-            self._free_at[node] = now + seconds * (1 + 0.2 * self._jitter())
+            self._free_at[node] = max(self._free_at.get(node, 0.0), now + seconds * (1 + 0.2 * self._jitter()))
 
 
 def address(url: str) -> str:

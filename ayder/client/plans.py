@@ -44,6 +44,9 @@ S = TypeVar("S")
 T = TypeVar("T")
 T_co = TypeVar("T_co", covariant=True)
 
+CERTIFICATE_ERROR = "CERTIFICATE_VERIFY_FAILED"
+"""Occurs in the message of every error that is caused by an untrusted certificate."""
+
 
 class StopSignal:
     """Ends the plans that run under ``until_stopped``, and aborts their requests. Any thread may set it."""
@@ -86,6 +89,10 @@ class Exchange:
     """Whether the node may delay the response on purpose."""
     stop: StopSignal | None = None
     """A signal that aborts the request, which then raises ``Broken``."""
+    is_gone: Callable[[], Plan[bool]] | None = field(default=None, repr=False)
+    """Returns a plan of probes, which is run at intervals while the node is silent. If it returns true, the request times out."""
+    is_repeatable: bool = True
+    """If false, ``is_gone`` applies only until the connection is made."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +114,7 @@ class Unreachable(Exception):
     @property
     def is_certificate_error(self) -> bool:
         """Whether certificate verification failed, which a retry will not fix."""
-        return "CERTIFICATE_VERIFY_FAILED" in str(self)
+        return CERTIFICATE_ERROR in str(self)
 
 
 class Broken(Exception):
@@ -151,6 +158,27 @@ class Pages(Protocol[T_co]):
 
     def next_page(self) -> Plan[Sequence[T_co] | None]:
         """Fetch the next page. An empty page means that the caller should try again, and ``None`` marks the end."""
+
+
+class Follower:
+    """The base class of ``Pages`` that may wait for new data, and are therefore ended by closing their client."""
+
+    follows = False
+    """Whether this iteration waits for new data. One that does not is never cut short, because it would look complete."""
+    only_reads = True
+    """Whether every request may be aborted, rather than only the long polls."""
+
+
+def next_page_until_closed(items: Pages[T], closed: StopSignal) -> Plan[Sequence[T] | None]:
+    """Fetch the next page, or return ``None`` if closing the client has ended the iteration."""
+    if isinstance(items, Follower) and items.follows:
+        return until_stopped(items.next_page(), closed, only_idle=not items.only_reads)
+    return until_stopped(items.next_page(), closed, only_idle=True)
+
+
+def ending_signal(items: Pages[Any], closed: StopSignal) -> StopSignal:
+    """Return the signal after which an iterator yields no further item, not even from a page that it has fetched."""
+    return closed if isinstance(items, Follower) and items.follows else StopSignal()
 
 
 class PlanRunner(Generic[T]):

@@ -15,17 +15,19 @@ from typing import Any, Generic
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
 from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError, NotFound
+from ayder.client.following import Following
 from ayder.client.job_batch import JobBatch, close_abandoned
-from ayder.client.plans import Pages, Pause, Plan, Reply, W, Wait, call, pages
+from ayder.client.plans import Follower, Pages, Pause, Plan, Reply, W, Wait, call, pages
 from ayder.client.queue_admin import redrive, settings_call
 from ayder.client.records import Record, as_bytes, seconds_of
+from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Job", "Queue", "Worker"]
 
 WAIT_S = 10.0
-"""Duration, in seconds, of a long poll for records."""
+"""Maximum time, in seconds, that an idle ``Worker`` waits before it checks its state again."""
 INCOMPLETE_PAUSE_S = 0.05
 """Pause, in seconds, before a receive request is repeated because the node could not tell yet whether records are due."""
 MAX_REASON_LENGTH = 1000
@@ -46,7 +48,15 @@ class Queue(Resource[W]):
         self.path = f"/broker/queue/{path_segment(topic)}/{path_segment(group)}"
 
     @pages
-    def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> Pages[Job[W]]:
+    def jobs(
+        self,
+        *,
+        lease: float = 30.0,
+        follow: bool = True,
+        batch: int = 1,
+        worker: str | None = None,
+        idle_timeout: float | None = None,
+    ) -> Pages[Job[W]]:
         """Iterate over jobs. Process each in a ``with job:`` block, which acknowledges it durably on exit.
 
         When the loop ends, the records that it has not reached are returned without using an attempt, and the worker gives up
@@ -60,11 +70,13 @@ class Queue(Resource[W]):
             batch: The maximum number of records to receive in one request. Raise it for short jobs.
             worker: A unique name that is stable across restarts, for queues ordered by partition.
                 Default: a random name.
+            idle_timeout: Wait for more work, but end the iteration after this many seconds without a job.
 
         Raises:
             NotFound: The topic does not exist and ``follow`` is false.
         """
-        return _Jobs(self._session, self, lease, batch, worker, follow=follow)
+        following = Following(self._session.policy, idle_timeout, follow=follow)
+        return _Jobs(self._session, self, lease, batch, worker, following)
 
     def worker(self) -> Worker[W]:
         """Return a ``Worker``, which batches acknowledgements for higher throughput. Use it in a ``with`` block."""
@@ -162,7 +174,9 @@ class Job(BackgroundContext[W]):
         self._lease = lease
         self._retry: dict[str, object] | None = None
         self._is_released = False
-        self._renew_at = 0.0
+        self._renewal = Renewal(session.policy.now, lease)
+        if batch is not None:  # the lease began before the job's turn came
+            self._renewal.renewed_at = batch.renewal.renewed_at
         self._acks = acks
         """The buffered acknowledgements of the ``Worker`` that received this job, if any."""
         self._batch = batch
@@ -221,16 +235,16 @@ class Job(BackgroundContext[W]):
     # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
         self.lacks_block = False
-        self._renew_at = self._session.policy.now() + self._lease / 3
         return
         yield
 
     def work(self) -> Plan[bool]:
         now = self._session.policy.now
         while True:
-            yield Wait(self.wakeup, max(0.0, self._renew_at - now()))
+            yield Wait(self.wakeup, self._renewal.due_in)
             if self.stopping or (self.is_settled and not self._batch):
                 return False
+            sent_at = now()
             try:
                 if not self.is_settled:
                     yield from self.renew()
@@ -240,16 +254,16 @@ class Job(BackgroundContext[W]):
                     self._warn("renew the lease on", error)
                     self.lost = True
                     return True
-            self._renew_at = now() + self._lease / 3
+            self._renewal.renewed_at = sent_at
             if self._batch:
                 yield from self._batch.renew()
 
     def _idle_s(self) -> float:
-        return self._lease / 3
+        return self._renewal.due_in
 
     def renew(self) -> Plan[None]:
         """Return the plan that extends the lease, which raises ``Conflict`` if the lease is lost. For internal use."""
-        return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._lease / 3)
+        return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._renewal.timeout)
 
     def end(self, error: BaseException | None) -> Plan[None]:
         if not self.is_settled and not self.lost:
@@ -326,9 +340,18 @@ class Worker(BackgroundContext[W]):
         self._batches = weakref.WeakSet[JobBatch]()
 
     @pages
-    def jobs(self, *, lease: float = 30.0, follow: bool = True, batch: int = 1, worker: str | None = None) -> Pages[Job[W]]:
+    def jobs(
+        self,
+        *,
+        lease: float = 30.0,
+        follow: bool = True,
+        batch: int = 1,
+        worker: str | None = None,
+        idle_timeout: float | None = None,
+    ) -> Pages[Job[W]]:
         """Iterate over jobs whose acknowledgements this worker batches. The arguments and errors are those of ``Queue.jobs``."""
-        jobs = _Jobs(self._session, self._queue, lease, batch, worker, self._acks, follow=follow)
+        following = Following(self._session.policy, idle_timeout, follow=follow)
+        jobs = _Jobs(self._session, self._queue, lease, batch, worker, following, self._acks)
         self._batches.add(jobs.batch)
         return jobs
 
@@ -374,8 +397,10 @@ class Worker(BackgroundContext[W]):
             self._raise_failure()
 
 
-class _Jobs(Generic[W]):
+class _Jobs(Follower, Generic[W]):
     """Fetches a worker's jobs as pages of one job each, so that each lease is checked just before its job is returned."""
+
+    only_reads = False
 
     def __init__(
         self,
@@ -384,9 +409,8 @@ class _Jobs(Generic[W]):
         lease: float,
         batch: int,
         worker: str | None,
+        following: Following,
         acks: AckBuffer | None = None,
-        *,
-        follow: bool,
     ) -> None:
         lease = _checked_arguments(lease, batch, worker)
         worker = worker or session.new_key()
@@ -395,7 +419,8 @@ class _Jobs(Generic[W]):
         self._session = session
         self._queue: Queue[W] = queue
         self._lease = lease
-        self._follow = follow
+        self._following = following
+        self.follows = following.is_enabled
         self._parameters = {"limit": batch, "lease_ms": round(lease * 1000), "encoding": "b64", "worker": worker}
         if batch > 1:
             self._parameters["prefetch"] = 1
@@ -403,7 +428,7 @@ class _Jobs(Generic[W]):
         weakref.finalize(self, self.batch.abandon)
 
     def next_page(self) -> Plan[Sequence[Job[W]] | None]:
-        if not self.batch and not (yield from self._receive()) and not self._follow:
+        if not self.batch and not (yield from self._receive()) and self._following.is_over:
             yield from self.batch.close()
             return None
         message = yield from self.batch.take()
@@ -412,6 +437,7 @@ class _Jobs(Generic[W]):
         record, receipt, attempt = _record(self._queue.topic, message), message["receipt"], message["attempt"]
         job = Job(self._session, self._queue, self._lease, record, receipt, attempt, self._acks, self.batch)
         job.lacks_block = True
+        self._following.received()
         return [job]
 
     def _receive(self) -> Plan[bool]:
@@ -425,7 +451,13 @@ class _Jobs(Generic[W]):
                 yield from self._acks.flush()  # in an ordered queue, an acknowledgement can make the next record available
         is_incomplete = False
         if not messages:
-            messages, is_incomplete, self.batch.owns_partitions = yield from self._poll()
+            try:
+                messages, is_incomplete, self.batch.owns_partitions = yield from self._poll()
+            except NotFound as error:
+                if self._has_received:
+                    raise
+                yield from self._following.wait_for_topic(error)
+                return False
         self._has_received = True
         self.batch.fill(messages)
         if is_incomplete:
@@ -433,15 +465,11 @@ class _Jobs(Generic[W]):
         return bool(messages) or is_incomplete
 
     def _poll(self) -> Plan[tuple[Messages, bool, bool]]:
-        wait_s = WAIT_S if self._follow else 0.0
+        wait_s = self._following.wait_s()
         parameters = {**self._parameters, "wait_ms": round(wait_s * 1000)}
         # A retry is safe: the records in a lost response are redelivered when their leases expire.
         received = Call("POST", f"{self._queue.path}/receive", _received, parameters, changes=False, wait_s=wait_s)
-        policy = self._session.policy
-        execute = policy.execute
-        if self._follow:
-            execute = policy.execute_until_available if self._has_received else policy.execute_when_topic_exists
-        return execute(received)
+        return self._following.execute(received)
 
 
 def _checked_arguments(lease: float | timedelta, batch: object, worker: object) -> float:

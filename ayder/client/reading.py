@@ -18,7 +18,8 @@ from typing import Generic, TypeAlias, TypeVar
 from urllib.parse import quote
 
 from ayder.client.errors import Invalid, NotFound
-from ayder.client.plans import Pause, Plan, Reply
+from ayder.client.following import Following
+from ayder.client.plans import Follower, Pause, Plan, Reply
 from ayder.client.records import Record, records_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
@@ -29,8 +30,6 @@ Start: TypeAlias = int | str | datetime | timedelta
 before now.
 """
 
-WAIT_S = 10.0
-"""Duration, in seconds, of a long poll for records."""
 POLL_INTERVAL_S = 0.02, 0.25
 """Minimum and maximum polling interval, in seconds, when following several partitions without a topic-wide cursor."""
 PAGE = 2_000
@@ -59,6 +58,7 @@ class Options:
     partitions: Sequence[int] | None
     """The partitions to read; ``None`` means all."""
     group: str = ""
+    idle_timeout: float | None = None
 
     def __post_init__(self) -> None:
         if isinstance(self.limit, str):
@@ -114,12 +114,13 @@ class _Partition(Generic[R]):
         return not self.waiting and (self.next_offset is None or self.next_offset < self.end)
 
 
-class Reader(Generic[R]):
+class Reader(Follower, Generic[R]):
     """Fetches the records of a topic one page at a time."""
 
     def __init__(self, policy: RetryPolicy, topic: str, factory: Callable[..., R], options: Options) -> None:
         """Create a reader of ``topic``. ``factory`` builds each record and takes the same arguments as ``Record``."""
-        self._policy = policy
+        self._following = Following(policy, options.idle_timeout, follow=options.follow)
+        self.follows = self._following.is_enabled
         self._topic = topic
         self._factory = factory
         self._options = options
@@ -138,6 +139,8 @@ class Reader(Generic[R]):
         if self._left == 0:
             return None
         if not self._has_begun:
+            if not self._partitions and not (yield from self._find_partitions()):
+                return None
             yield from self._begin()
             self._has_begun = True
         for one in self._partitions.values():
@@ -145,23 +148,18 @@ class Reader(Generic[R]):
                 yield from self._fill(one)
         if page := self._in_order():
             self._pause_s = POLL_INTERVAL_S[0]
+            self._following.received()
             if self._left is not None:
                 page = page[: self._left]
                 self._left -= len(page)
             return page
-        if not self._options.follow:
+        if self._following.is_over:
             return None
         yield from self._wait()
         return []
 
     def _begin(self) -> Plan[None]:
         """Fetch the first page of each partition. After a cancellation, this continues where it stopped."""
-        if not self._partitions:
-            numbers = self._options.partitions
-            if numbers is None or self._options.follow:
-                ends = yield from self._first_ends()
-                numbers = list(ends) if numbers is None else numbers
-            self._partitions = {number: _Partition(number, self._options.start) for number in numbers}
         for one in self._partitions.values():
             if one.needs_fetch:
                 yield from self._fill(one)
@@ -177,20 +175,26 @@ class Reader(Generic[R]):
                     if one.needs_fetch:
                         yield from self._fill(one)
 
-    def _first_ends(self) -> Plan[dict[int, int]]:
-        """Return the end offset of each partition when reading starts.
+    def _find_partitions(self) -> Plan[bool]:
+        """Determine the partitions to read. Return ``False`` if the idle timeout expired before the topic existed.
 
         When following a topic that does not exist yet, wait for it and then read it from the start, as all of it is new.
         """
-        try:
-            return (yield from self._ends())
-        except NotFound:
-            if not self._options.follow:
-                raise
-        ends = yield from self._policy.execute_when_topic_exists(self._ends_call())
-        if (self._options.start or "").startswith(("latest", "tail:")):
-            self._options = replace(self._options, start=None)
-        return ends
+        numbers = self._options.partitions
+        while numbers is None or self.follows:
+            try:
+                ends = yield from self._ends()
+            except NotFound as error:
+                if self.follows and self._following.is_over:
+                    return False
+                if (self._options.start or "").startswith(("latest", "tail:")):
+                    self._options = replace(self._options, start=None)
+                yield from self._following.wait_for_topic(error)
+            else:
+                numbers = list(ends) if numbers is None else numbers
+                break
+        self._partitions = {number: _Partition(number, self._options.start) for number in numbers}
+        return True
 
     def _fill(self, one: _Partition[R], wait_s: float = 0.0) -> Plan[None]:
         """Fetch the next records of a partition."""
@@ -204,8 +208,7 @@ class Reader(Generic[R]):
         limit = PAGE if self._left is None else min(PAGE, self._left)
         size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
-        execute = self._policy.execute_until_available if options.follow and self._has_begun else self._policy.execute
-        reply = yield from execute(
+        reply = yield from self._following.execute(
             Call("GET", f"/broker/{path}", _unchanged, parameters, headers=_BINARY, changes=False, wait_s=wait_s)
         )
         self._require_identity(reply.headers.get("ayder-topic-id", ""), reply.headers.get("ayder-epoch", ""))
@@ -222,7 +225,7 @@ class Reader(Generic[R]):
         one.next_offset = int(reply.headers["ayder-next-offset"])
         if not records:
             one.end = one.next_offset
-        elif options.follow or one.end < 0:
+        elif self.follows or one.end < 0:
             one.end = end
 
     def _records(self, reply: Reply) -> list[R]:
@@ -282,11 +285,11 @@ class Reader(Generic[R]):
             cursor = yield from self._latest_cursor()
         elif len(self._partitions) == 1:
             (one,) = self._partitions.values()
-            yield from self._fill(one, WAIT_S)
+            yield from self._fill(one, self._following.wait_s())
             if one.waiting or not reads_all:
                 return
         else:
-            yield Pause(self._pause_s, is_idle=True)
+            yield Pause(self._following.wait_s(self._pause_s), is_idle=True)
             self._pause_s = min(2 * self._pause_s, POLL_INTERVAL_S[1])
         ends = yield from self._ends()
         for number, one in self._partitions.items():
@@ -301,7 +304,7 @@ class Reader(Generic[R]):
     def _latest_cursor(self) -> Plan[str]:
         """Return a topic-wide cursor for the current end of the topic, or an empty string if the node has no cursors."""
         try:
-            reply = yield from self._policy.execute_until_available(self._all_records({"from": "latest", "limit": 1}))
+            reply = yield from self._following.execute(self._all_records({"from": "latest", "limit": 1}))
         except NotFound as error:
             if error.code != "not_found":
                 raise
@@ -311,9 +314,10 @@ class Reader(Generic[R]):
     def _next_of_all(self) -> Plan[None]:
         """Wait for records of any partition."""
         group = self._options.group or None  # so that the group does not expire as idle
-        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(WAIT_S * 1000), "group": group}
+        wait_s = self._following.wait_s()
+        parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(wait_s * 1000), "group": group}
         try:
-            reply = yield from self._policy.execute_until_available(self._all_records(parameters, WAIT_S))
+            reply = yield from self._following.execute(self._all_records(parameters, wait_s))
         except Invalid as error:
             if "topic_id" in error.details:
                 raise self._recreated("was deleted and recreated while it was being read") from error
@@ -335,11 +339,7 @@ class Reader(Generic[R]):
 
     def _ends(self) -> Plan[dict[int, int]]:
         """Fetch the end offsets of all partitions in one request."""
-        execute = self._policy.execute_until_available if self._options.follow and self._has_begun else self._policy.execute
-        return execute(self._ends_call())
-
-    def _ends_call(self) -> Call[dict[int, int]]:
-        return Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", self._bounds, changes=False)
+        return self._following.execute(Call("GET", f"/broker/topics/{quote(self._topic, safe='')}", self._bounds, changes=False))
 
     def _bounds(self, reply: Reply) -> dict[int, int]:
         fields = json_of(reply)

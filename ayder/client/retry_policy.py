@@ -11,11 +11,13 @@ import logging
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
-from ayder.client.errors import AyderError, NotFound, OutcomeUnknown, Unavailable, error_class
-from ayder.client.nodes import Nodes
+from ayder.client.errors import AyderError, OutcomeUnknown, Unavailable, error_class
+from ayder.client.liveness import Liveness
+from ayder.client.nodes import Nodes, address
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
 from ayder.client.records import seconds_of
 
@@ -23,8 +25,12 @@ __all__ = ["Call", "RetryPolicy", "json_of"]
 
 CONNECT_S = 3.0
 SILENCE_S = 7.0
-"""Read timeout, in seconds, after which another node is tried. A healthy node responds within 5 seconds, if only with 504."""
+"""Read timeout, in seconds, after which a request is retried. A healthy node responds within 5 seconds, if only with 504.
+
+A node that is gone is usually noticed sooner (``liveness.py``).
+"""
 RETRY_INTERVAL_S = 1.0
+"""Pause, in seconds, before a request that has failed for good is sent anew by a loop that never gives up."""
 LOGGED_PAUSE_S = 0.5
 """Pauses of at least this many seconds are logged at INFO, and shorter ones at DEBUG."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
@@ -79,6 +85,7 @@ class RetryPolicy:
         ``now`` is a monotonic clock. ``again`` is the function with which ``OutcomeUnknown.repeat`` runs a request again.
         """
         self._nodes = nodes
+        self._liveness = Liveness(nodes, now)
         self._token = token
         self._timeout = timeout
         self.now = now
@@ -123,6 +130,7 @@ class RetryPolicy:
                 if unknown and not call.repeatable:
                     raise self._final_error(call, problem, unknown=True) from error
                 continue
+            self._liveness.responded(node, reply.headers)
             if reply.status < 300 or reply.status == 304:
                 self._nodes.succeeded(node, reply.headers.get("ayder-leader", ""), self.now())
                 try:
@@ -144,32 +152,6 @@ class RetryPolicy:
                 if unknown and not call.repeatable:
                     raise self._final_error(call, problem, unknown=True)
 
-    def execute_until_available(self, call: Call[T]) -> Plan[T]:
-        """Send a request, retrying without a time limit while the cluster is unavailable.
-
-        This is for consumers and watches that are already running and should survive an outage.
-        """
-        while True:
-            try:
-                return (yield from self.execute(call))
-            except Unavailable as error:
-                logger.warning("%s %s failed and will be retried: %s", call.method, call.path, error)
-                yield Pause(RETRY_INTERVAL_S, is_idle=True)
-
-    def execute_when_topic_exists(self, call: Call[T]) -> Plan[T]:
-        """Send a request, retrying until its topic exists, because a consumer may start before the first record is produced."""
-        has_logged = False
-        while True:
-            try:
-                return (yield from self.execute(call))
-            except NotFound as error:
-                if error.code != "topic_not_found":
-                    raise
-                if not has_logged:
-                    logger.warning("%s (waiting for its first record)", error.message)
-                has_logged = True
-                yield Pause(RETRY_INTERVAL_S, is_idle=True)
-
     def _exchange(self, call: Call[Any], node: str, left: float) -> Exchange:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}
         if self._nodes.forwards(self.now()):
@@ -179,13 +161,17 @@ class RetryPolicy:
         # without a retry, an early timeout would only leave the outcome unknown
         silence_s = SILENCE_S + call.wait_s if call.repeatable else left
         url = f"{node}{call.path}{query}"
-        return Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
+        exchange = Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
+        if len(self._nodes.known) > 1:
+            exchange.is_gone, exchange.is_repeatable = partial(self._liveness.is_gone, node), call.repeatable
+        return exchange
 
     def _is_final(self, reply: Reply, problem: AyderError, node: str) -> bool:
         """Return whether an error response is final. If it is not, record when and where to retry."""
         now = self.now()
         if leader := _reported_leader(reply, problem.details):
             self._nodes.redirected(node, leader, now)
+            self._liveness.redirected(address(leader), reply.headers)
         elif reply.status in (429, 503):
             self._nodes.busy(node, now, _retry_after_seconds(reply.headers.get("retry-after", "")))
         elif reply.status in _UNKNOWN_OUTCOME_STATUSES:

@@ -142,21 +142,25 @@ class Topic(Resource[W]):
         follow: bool = False,
         limit: int | None = None,
         partition: int | Sequence[int] | None = None,
+        idle_timeout: float | None = None,
     ) -> Pages[Record]:
         """Iterate over records: in offset order within a partition, and roughly in timestamp order across partitions.
 
         Args:
-            start: ``"earliest"``, ``"latest"``, an offset, ``-10`` for the last ten records, a ``datetime``, or a
-                ``timedelta`` before now.
+            start: ``"earliest"``, ``"latest"``, an offset in each partition, ``-10`` for the last ten records
+                of all partitions together, a ``datetime``, or a ``timedelta`` before now.
             follow: Whether to wait for new records at the end, and for the topic if it does not exist yet.
-            limit: The maximum number of records.
+            limit: The maximum number of records, of all partitions together.
             partition: The partition or partitions to read. Default: all.
+            idle_timeout: Wait for new records, but end the iteration after this many seconds without one.
 
         Raises:
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
             ValueError: ``start`` is a time without a time zone.
         """
-        options = Options(from_parameter(start, self._session.now()), follow, limit, partition_numbers(partition))
+        options = Options(
+            from_parameter(start, self._session.now()), follow, limit, partition_numbers(partition), idle_timeout=idle_timeout
+        )
         return Reader(self._session.policy, self.name, Record, options)
 
     @call

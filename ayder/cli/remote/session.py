@@ -63,6 +63,7 @@ class Node:
             idempotency_key=key,
             repeatable=call.is_repeatable or None,
             timeout=timeout_s,
+            wait=(call.query.get("wait_ms") or 0) / 1000,
         )
 
     def json(self, call: Call, timeout_s: float | None = None) -> Any:

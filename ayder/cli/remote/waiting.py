@@ -1,10 +1,11 @@
-"""Tells an interactive user why a command is retrying, instead of staying silent until ``--timeout``.
+"""Waiting in commands: the ``--idle-timeout`` option, and telling an interactive user why a command is retrying.
 
-Retries are detected from the client library's debug log.
+Without that report, a command would stay silent until ``--timeout``. Retries are detected from the client library's debug log.
 """
 
 from __future__ import annotations
 
+import argparse
 import logging
 import sys
 from collections.abc import Iterator
@@ -12,11 +13,21 @@ from contextlib import contextmanager
 from typing import Final
 
 from ayder.cli.output.progress import say
-
-__all__ = ["report_retries"]
+from ayder.cli.parsing.values import duration_ms
+from ayder.cli.runner import value_of
 
 _SILENT_S: Final = 0.5
 """Seconds of retrying before the user is told. A leader election usually finishes sooner."""
+
+
+def add_idle_timeout_argument(parser: argparse.ArgumentParser, item: str) -> None:
+    """Add ``--idle-timeout``, whose value is in seconds, to a command that waits for records or changes."""
+    parser.add_argument(
+        "--idle-timeout",
+        metavar="TIME",
+        type=value_of(lambda text: duration_ms(text) / 1000),
+        help=f"wait for new {item}s, but exit after this long without one",
+    )
 
 
 @contextmanager

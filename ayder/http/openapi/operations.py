@@ -78,7 +78,9 @@ _START_EVENT: Final = query(
 )
 _READ_QUERY: Final = (
     query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
-    query("from", text("Start position: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")),
+    query(
+        "from", text("Start position in each partition: earliest, latest, tail:N or time:RFC3339. Cannot be combined with offset")
+    ),
     query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
     query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
     query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),

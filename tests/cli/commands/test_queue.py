@@ -60,3 +60,13 @@ def test_due_records_are_shown_and_a_deleted_dead_letter_topic_is_empty(cli: Cli
     assert cli("api", "DELETE", "/broker/topics/queue9.dead").code == 0
     said = cli("queue", "redrive", "queue9", "g")
     assert (said.code, said.err) == (0, "ayder: 0 records returned to the queue\n")
+
+
+def test_commands_that_wait_exit_after_their_idle_timeout(cli: Cli) -> None:
+    cli("produce", "queue-idle", "-p", "0", "a", "b")
+    cli("kv", "put", "queue-idle/k", "v")
+    idle = ("--idle-timeout", "50ms")
+    assert cli("consume", "queue-idle", *idle).lines == ["a", "b"]
+    assert cli("tail", "queue-idle", "-n", "1", *idle).lines == ["b"]
+    assert len(cli("kv", "watch", "queue-idle", "--since", "0", *idle).lines) == 1
+    assert cli("work", "queue-idle", "g", "-c", "2", *idle, "--", "true").err == "ayder: 2 records done, 0 failed\n"

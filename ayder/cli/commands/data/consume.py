@@ -25,10 +25,11 @@ from ayder.cli.output.standard_streams import write_bytes
 from ayder.cli.parsing.values import Position, position
 from ayder.cli.remote.offsets import Offsets, offsets_at
 from ayder.cli.remote.session import Node
+from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import OutcomeUnknown, Record, Unavailable
+from ayder.client import OutcomeUnknown, Record, Refused, Unavailable
 
 __all__ = ["add_arguments", "add_reading_arguments", "run"]
 
@@ -45,11 +46,17 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         dest="start",
         metavar="POSITION",
         type=place,
-        help="where to start: an offset, earliest, latest, -10 (the last 10 records), @2h (two hours ago) or "
-        "@2026-12-01T08:00Z (default: earliest)",
+        help="where to start: an offset (in each partition), earliest, latest, -10 (the last 10 records in total), "
+        "@2h (two hours ago) or @2026-12-01T08:00Z (default: earliest)",
     )
-    parser.add_argument("--to", dest="end", metavar="POSITION", type=place, help="stop before this position")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records")
+    parser.add_argument(
+        "--to",
+        dest="end",
+        metavar="POSITION",
+        type=place,
+        help="stop before this position; an offset or -N applies to each partition",
+    )
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records in total")
     parser.add_argument("-f", "--follow", action="store_true", help="wait for new records instead of exiting at the end")
     parser.add_argument(
         "-g",
@@ -65,6 +72,7 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
     parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
+    add_idle_timeout_argument(parser, "record")
 
 
 def run(options: Options) -> int:
@@ -73,8 +81,9 @@ def run(options: Options) -> int:
         text_of = formatter(options.output, options.format)
     except ValueError as error:
         raise UsageError(str(error)) from None
+    options.follow = options.follow or options.idle_timeout is not None
     if options.follow and options.end:
-        raise UsageError("--to cannot be combined with --follow")
+        raise UsageError("--to cannot be combined with --follow or --idle-timeout")
     if (options.count or 0) < 0:
         raise UsageError("--count must not be negative; use --from -N for the last N records")
     node = Node(options)
@@ -118,6 +127,11 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     """Yield records page by page, so that the caller knows when to flush its output. A page may be empty."""
     client = node.client
     about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
+    if options.idle_timeout is not None:
+        about["idle_timeout"] = options.idle_timeout
+    elif options.follow:  # The reader would retry a wrong address indefinitely, instead of for --timeout.
+        with suppress(Refused):
+            client.topic(options.topic).info()
     start = None if options.start is None else _start(options.start)
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)

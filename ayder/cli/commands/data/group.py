@@ -98,7 +98,8 @@ def _seek_flags(parser: argparse.ArgumentParser) -> None:
         "place",
         metavar="POSITION",
         type=place,
-        help="new position: an offset, earliest, latest, -10 (the last 10 records), @2h (two hours ago) or @2026-12-01T08:00Z",
+        help="new position: an offset, earliest, latest, -10 (the last 10 records of each partition), @2h (two hours ago) or "
+        "@2026-12-01T08:00Z",
     )
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="move only this partition's offset")
 

@@ -39,7 +39,7 @@ def run(options: Options) -> int:
     if not options.program:
         raise UsageError("no program given; put it after --, as in: ayder kv lock app/import -- ./import.sh")
     if options.ttl < 1000:
-        raise UsageError("--ttl must be at least 1s, because the lock is renewed three times per TTL")
+        raise UsageError("--ttl must be at least 1s, so that there is time to renew the lock")
     path, node = key_path(options.key), Node(options)
     if options.curl:
         node.print_call(Call("PUT", path, {"cas": 0, "ttl_ms": options.ttl}, b""))

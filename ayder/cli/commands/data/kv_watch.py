@@ -3,25 +3,30 @@
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import sys
+import time
 from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any, Final
 
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
+from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import write_row
 from ayder.cli.parsing.keys import key_text, split_key
 from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.session import Node
+from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import start, wait
+from ayder.client import Unavailable
 
 __all__ = ["add_arguments", "changes", "run"]
 
-_WAIT_MS: Final = 8_000
-"""Long-poll time, in milliseconds. The client library treats a node as dead after 10 seconds of silence."""
+_LONG_POLL_S: Final = 8.0
+_RETRY_INTERVAL_S: Final = 1.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -34,12 +39,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         help="start after this version; 0 replays all retained changes (default: new changes only)",
     )
     parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N changes")
+    add_idle_timeout_argument(parser, "change")
 
 
 def run(options: Options) -> int:
     """Print ``VERSION TYPE KEY VALUE`` for each change, or run the program with the value on its standard input."""
     namespace, prefix = split_key(options.prefix)
-    for seen, change in enumerate(changes(Node(options), namespace, prefix, options.since), 1):
+    for seen, change in enumerate(changes(Node(options), namespace, prefix, options.since, options.idle_timeout), 1):
         if options.program:
             _run_program(options.program, namespace, change)
         elif options.output == "json":
@@ -52,13 +58,30 @@ def run(options: Options) -> int:
     return DONE
 
 
-def changes(node: Node, namespace: str, prefix: str, since: int | None) -> Iterator[dict[str, Any]]:
-    """Yield every change after version ``since`` (from now on, if it is ``None``), waiting indefinitely for more."""
+def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: float | None = None) -> Iterator[dict[str, Any]]:
+    """Yield every change after version ``since`` (from now on, if it is ``None``), until none has come for ``idle_s`` seconds.
+
+    Without ``idle_s``, a watch that has connected waits out any outage.
+    """
+    limit_s = math.inf if idle_s is None else idle_s
+    idle_until, has_connected = time.monotonic() + limit_s, False
     while True:
-        query = {"watch": 1, "prefix": prefix or None, "since": since, "wait_ms": _WAIT_MS if since is not None else 0}
-        page = node.json(Call("GET", path_of("kv", namespace), query))
+        wait_s = 0.0 if since is None else max(0.0, min(_LONG_POLL_S, idle_until - time.monotonic()))
+        query = {"watch": 1, "prefix": prefix or None, "since": since, "wait_ms": round(wait_s * 1000)}
+        try:
+            page = node.json(Call("GET", path_of("kv", namespace), query))
+        except Unavailable as error:
+            if not has_connected or idle_s is not None:
+                raise
+            say(f"{error.message} (retrying until a node is available)")
+            time.sleep(_RETRY_INTERVAL_S)
+            continue
         yield from page["changes"]
-        since = page["next_since"]
+        since, has_connected = page["next_since"], True
+        if page["changes"]:
+            idle_until = time.monotonic() + limit_s
+        elif time.monotonic() >= idle_until:
+            return
 
 
 def _value(change: dict[str, Any]) -> bytes:

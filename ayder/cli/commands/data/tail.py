@@ -15,7 +15,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``ayder tail``."""
     consume.add_reading_arguments(parser)
     parser.add_argument(
-        "-n", "--lines", metavar="N", type=int, default=10, help="number of existing records to show (default: %(default)s)"
+        "-n",
+        "--lines",
+        metavar="N",
+        type=int,
+        default=10,
+        help="number of existing records to show, in total (default: %(default)s)",
     )
 
 

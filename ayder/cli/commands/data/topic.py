@@ -251,7 +251,8 @@ def _trim_flags(parser: argparse.ArgumentParser) -> None:
         metavar="POSITION",
         type=place,
         required=True,
-        help="delete the records before this position: an offset, latest, -10 (keep the last 10 records), @2h (two hours "
+        help="delete the records before this position: an offset, latest, -10 (keep the last 10 records of each "
+        "partition), @2h (two hours "
         "ago) or @2026-12-01T08:00Z",
     )
 

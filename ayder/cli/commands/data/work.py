@@ -12,14 +12,15 @@ Examples:
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import signal
 import socket
 import threading
 import time
 from base64 import b64decode
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
 
@@ -28,10 +29,12 @@ from ayder.cli.output.progress import records_text, say
 from ayder.cli.output.standard_streams import is_output_closed
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.session import Node
+from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import Supervisor, add_grace_argument
 from ayder.client import AyderError, Conflict, NotFound, OutcomeUnknown, Unavailable
+from ayder.client.renewal import Renewal
 
 __all__ = ["add_arguments", "run"]
 
@@ -53,6 +56,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records")
     parser.add_argument("--drain", action="store_true", help="exit when no record is available")
+    add_idle_timeout_argument(parser, "record")
     time_of = value_of(duration_ms)
     parser.add_argument(
         "--lease",
@@ -68,11 +72,11 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: Options) -> int:
-    """Process records until a signal arrives, the output is closed, or ``--count`` or ``--drain`` ends the run."""
+    """Process records until a signal arrives, the output is closed, or an option such as ``--count`` ends the run."""
     if not options.program:
         raise UsageError("no program given; put it after --, as in: ayder work mails sender -- ./send-mail")
     if options.lease < 1000:
-        raise UsageError("--lease must be at least 1s, because the lease is renewed three times per period")
+        raise UsageError("--lease must be at least 1s, so that there is time to renew the lease")
     if options.concurrency < 1:
         raise UsageError("--concurrency must be at least 1")
     supervisor = Supervisor(options.grace / 1000, lets_finish=True)
@@ -108,6 +112,10 @@ class _Workers:
         self._options = options
         self._supervisor = supervisor
         self._left = options.count
+        self._running = 0
+        """The number of records that are being processed."""
+        self._idle_s = math.inf if options.idle_timeout is None else options.idle_timeout
+        self._idle_until = time.monotonic() + self._idle_s
         self._has_connected = False
         self._waiting_for = ""
         self._lock = threading.Lock()
@@ -123,15 +131,32 @@ class _Workers:
             while self._may_take():
                 response = self._receive(worker)
                 if response.get("messages"):
-                    self._process(response["messages"][0])
+                    with self._busy():
+                        self._process(response["messages"][0])
                     continue
                 self._release_slot()
-                if self._options.drain and not response.get("incomplete"):
+                if (self._options.drain or self._idle_left_s() == 0) and not response.get("incomplete"):
                     break
         except Exception as error:
             self.error = self.error or error
         if self._has_connected:
             self._release([], worker)
+
+    @contextmanager
+    def _busy(self) -> Iterator[None]:
+        with self._lock:
+            self._running += 1
+        try:
+            yield
+        finally:
+            with self._lock:
+                self._running -= 1
+                self._idle_until = time.monotonic() + self._idle_s
+
+    def _idle_left_s(self) -> float:
+        """Return the seconds until ``--idle-timeout`` expires. It runs only while no thread has a record."""
+        with self._lock:
+            return self._idle_s if self._running else max(0.0, self._idle_until - time.monotonic())
 
     def _is_stopping(self) -> bool:
         return bool(self._supervisor.stopped_by) or self.error is not None or is_output_closed()
@@ -150,7 +175,7 @@ class _Workers:
     def _receive(self, worker: str) -> dict[str, Any]:
         """Return the response to a receive, or an empty dictionary if the worker should just try again."""
         query = {"limit": 1, "lease_ms": self._options.lease, "encoding": "b64", "worker": worker}
-        wait_ms = _DRAINED_MS if self._options.drain else _WAIT_MS
+        wait_ms = _DRAINED_MS if self._options.drain else round(min(_WAIT_MS, self._idle_left_s() * 1000))
         try:
             return self._ask(Call("POST", f"{self._path}/receive", {**query, "wait_ms": wait_ms}, b""), self._is_stopping)
         except (Unavailable, OutcomeUnknown):
@@ -167,9 +192,10 @@ class _Workers:
     def _ask(self, call: Call, gives_up: Callable[[], bool]) -> dict[str, Any]:
         """Send a request, and retry it through an outage until ``gives_up`` returns true.
 
-        ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and with ``--drain``.
+        ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and to a worker
+        that exits when it has no work.
         """
-        is_patient = self._has_connected and not self._options.drain
+        is_patient = self._has_connected and not self._options.drain and self._options.idle_timeout is None
         while True:
             try:
                 response: dict[str, Any] = self._node.json(call, _RETRY_S if is_patient else None)
@@ -251,19 +277,19 @@ class _Lease:
         self._node = node
         self._path = path
         self._lease_ms = lease_ms
-        self._renew_at = time.monotonic() + lease_ms / 3000
+        self._renewal = Renewal(time.monotonic, lease_ms / 1000)
         self._is_lost = False
 
     def is_held(self) -> bool:
-        """Return whether the lease is still held, renewing it whenever a third of its duration has passed."""
-        began = time.monotonic()
-        if began >= self._renew_at and not self._is_lost:
+        """Return whether the lease is still held, renewing it if that is due."""
+        if not self._renewal.due_in and not self._is_lost:
+            began = time.monotonic()
             body = {"receipts": [self.receipt], "lease_ms": self._lease_ms}
             try:
-                self._node.json(json_call("POST", f"{self._path}/extend", body), self._lease_ms / 3000)
+                self._node.json(json_call("POST", f"{self._path}/extend", body), self._renewal.timeout)
             except AyderError:
                 self._is_lost = True
-            self._renew_at = began + self._lease_ms / 3000
+            self._renewal.renewed_at = began
         return not self._is_lost
 
 

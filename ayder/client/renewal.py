@@ -1,0 +1,29 @@
+"""The schedule on which locks and leases are renewed."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+
+class Renewal:
+    """Times the renewals of one lock or lease, which expires ``duration`` seconds after the last one.
+
+    A renewal is due after a sixth of the duration, and is retried until two thirds have passed. That leaves half of the
+    duration for a failover and for noticing it, and a third for the holder to stop before anyone else can take over.
+    """
+
+    def __init__(self, now: Callable[[], float], duration: float) -> None:
+        self.renewed_at = now()
+        """When the last successful renewal was sent. The node cannot have started counting earlier."""
+        self._now = now
+        self._duration = duration
+
+    @property
+    def due_in(self) -> float:
+        """The seconds until the next renewal; 0 if it is due."""
+        return max(0.0, self.renewed_at + self._duration / 6 - self._now())
+
+    @property
+    def timeout(self) -> float:
+        """The time limit of a renewal that starts now. One that starts late, as after a suspension, still gets a chance."""
+        return max(self.renewed_at + self._duration * 2 / 3 - self._now(), self._duration / 3)
