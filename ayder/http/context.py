@@ -37,6 +37,7 @@ if TYPE_CHECKING:
     from ayder.http.fan_out.limiter import StreamLimiter
     from ayder.http.fan_out.records import FanOut
     from ayder.http.middleware.follower_reads import FollowerReads
+    from ayder.http.middleware.leader_probe import LeaderProbe
     from ayder.http.middleware.rate_limits import RateLimiter
     from ayder.http.webhooks.registry import Webhooks
     from ayder.kv.api import KvApi
@@ -149,6 +150,7 @@ class Context:
     node: NodeServices
     webhooks: Webhooks
     follower_reads: FollowerReads
+    leader_probe: LeaderProbe
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
     group_turns: GroupTurns = attrs.field(factory=GroupTurns)
 

@@ -27,6 +27,7 @@ from ayder.http.fan_out.limiter import StreamLimiter
 from ayder.http.fan_out.records import FanOut
 from ayder.http.frontends.pool import FrontendPool
 from ayder.http.middleware.follower_reads import FollowerReads
+from ayder.http.middleware.leader_probe import Leader, LeaderProbe
 from ayder.http.middleware.rate_limits import RateLimiter
 from ayder.http.reload.access_keys import AccessKeys
 from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
@@ -59,6 +60,7 @@ class ServedNode:
         self.reloader = CredentialReloader(node.metrics, node.supervisor)
         self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
         self._follower_reads = FollowerReads(node.broker)
+        self._leader_probe = LeaderProbe(self._followed_leader)
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
@@ -97,7 +99,7 @@ class ServedNode:
             rate_limiter=RateLimiter(enabled=config.auth.rate_limits),
             metrics=node.metrics, fan_out=self._fan_out,
             stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node, webhooks=self.webhooks,
-            follower_reads=self._follower_reads,
+            follower_reads=self._follower_reads, leader_probe=self._leader_probe,
         )  # fmt: skip
         return HttpApplication(context, table)
 
@@ -107,6 +109,8 @@ class ServedNode:
             Task("credential_reload", Policy.RESTART, self.reloader.run),
             Task("forwarding", Policy.RESTART, self.application.forwarder.run),
             Task("follower_reads", Policy.RESTART, partial(self._follower_reads.run, self.application.forwarder)),
+            Task("leader_probe", Policy.RESTART, partial(self._leader_probe.run, self.application.forwarder)),
+            Task("isolation", Policy.RESTART, self.application.isolation.run),
             Task("webhooks", Policy.RESTART, self.webhooks.run),
         ]
 
@@ -118,6 +122,14 @@ class ServedNode:
     def _leader_changed(self) -> None:
         leader_id = self._node.driver.consensus.leader_id
         self.application.forwarder.leader_changed(self._node.broker.client_urls.get(leader_id or ""))
+        self.application.isolation.leader_changed()
+
+    def _followed_leader(self) -> Leader | None:
+        consensus = self._node.driver.consensus
+        leader_id = consensus.leader_id or ""
+        url = self._node.broker.client_urls.get(leader_id)
+        is_following = leader_id != consensus.node_id and consensus.hears_leader
+        return Leader(leader_id, url) if is_following and url else None
 
     def add_server(self, server: ServerState) -> None:
         """Register a server that handles requests for this node. Its responses carry the node's id and term."""

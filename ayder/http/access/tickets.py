@@ -75,7 +75,7 @@ def issue_ticket(key: bytes, token_digest: bytes, path: bytes, query: bytes, exp
 
 def has_ticket(request: Request) -> bool:
     """Return whether a request relies on a ticket. An ``Authorization`` header takes precedence."""
-    return b"ticket=" in request.query and b"ticket" in parse_query(request.query) and b"authorization" not in request.headers
+    return b"ticket=" in request.query and b"authorization" not in request.headers and b"ticket" in parse_query(request.query)
 
 
 def redeem_ticket(context: Context, request: Request, now_ms: int) -> Principal:

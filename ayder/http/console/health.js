@@ -52,7 +52,7 @@ function quorumStatus(nodes) {
 }
 
 function warningProblem(warning) {
-  if (!/^\d+ continuous quer/.test(warning)) return { level: "warn", text: "Warning", detail: warning };
+  if (!/^(leader \S+: )?\d+ continuous quer/.test(warning)) return { level: "warn", text: "Warning", detail: warning };
   return { level: "warn", text: warning.split(";")[0], href: "#/streams" };
 }
 

@@ -80,6 +80,7 @@ def _counting_route(route: Route, inbound: Inbound, retry_after_s: int) -> Route
 
 
 def _produce(context: Context, request: Request, inbound: Inbound, delivery_id: bytes) -> Answer:
+    request.is_repeatable = bool(delivery_id)
     require_ready(context)
     config = inbound.hook.config
     headers = {

@@ -1,31 +1,57 @@
-"""Ends a client's event streams, with a final event, when its token is removed or loses a scope."""
+"""Rules that apply to every event stream: when it is ended from outside, and how a browser is told to try again."""
 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractContextManager
 from functools import partial
 from typing import Final
 
 from ayder.http.auth import TokenValidity
+from ayder.http.fan_out.feeds import event
 from ayder.http.messages import ChunkSender, Response
-from ayder.http.middleware.revocation import Revoked, until_revoked
+from ayder.http.middleware.isolation import Isolation
+from ayder.http.middleware.revocation import until_revoked
+from ayder.model.errors import AyderError
 
-__all__ = ["end_with_token"]
-
-_EVENT_STREAM: Final = b"text/event-stream"
-_END: Final = b'event: end\ndata: {"reason":"unauthorized"}\n\n'
+EVENT_STREAM: Final = b"text/event-stream"
+TEMPORARY_STATUSES: Final = frozenset((429, 503))
+_HEADERS: Final = ((b"cache-control", b"no-store"),)
 
 
 def end_with_token(response: Response, validity: TokenValidity) -> None:
     """Make an event stream end when ``validity`` is revoked. Other streamed responses run to completion."""
-    if response.stream is not None and response.content_type == _EVENT_STREAM:
-        response.stream = partial(_while_allowed, validity, response.stream)
+    _guard(response, partial(until_revoked, validity))
 
 
-async def _while_allowed(validity: TokenValidity, stream: Callable[[ChunkSender], Awaitable[None]], send: ChunkSender) -> None:
-    """Run ``stream`` until revocation, then send the final event. A chunk that is being sent is completed first."""
+def end_with_cluster(response: Response, isolation: Isolation) -> None:
+    """Make an event stream end when this node has lost its cluster."""
+    _guard(response, isolation.guard)
+
+
+def _guard(response: Response, guard: Callable[[], AbstractContextManager[None]]) -> None:
+    if response.stream is not None and response.content_type == EVENT_STREAM:
+        response.stream = partial(_run_guarded, guard, response.stream)
+
+
+async def _run_guarded(
+    guard: Callable[[], AbstractContextManager[None]], stream: Callable[[ChunkSender], Awaitable[None]], send: ChunkSender
+) -> None:
+    """Run ``stream`` until ``guard`` raises, then send the final event. A chunk that is being sent is completed first."""
     try:
-        with until_revoked(validity):
+        with guard():
             await stream(send)
-    except Revoked:
-        await send(_END)
+    except AyderError as error:
+        await send(event("end", {"reason": error.code.wire}))
+
+
+def retry_stream(refusal: Response) -> Response:
+    """Return an empty event stream in place of a temporary refusal.
+
+    A browser's ``EventSource`` gives up for good after any status but 200, whereas it reconnects after a stream that ends (HTML
+    Living Standard 9.2.3). The connection is closed, so that a load balancer can choose another node.
+    """
+    retry_after = dict(refusal.headers).get(b"retry-after", b"")
+    retry_s = int(retry_after) if retry_after.isdigit() else 1
+    body = b"retry: %d\nevent: retry\ndata: %b\n\n" % (max(1, retry_s) * 1000, refusal.body.replace(b"\n", b" "))
+    return Response(200, body, EVENT_STREAM, _HEADERS, close=True)

@@ -7,14 +7,16 @@ Small writes that arrive together are pipelined on one pooled connection, becaus
 Every other request has a connection to itself, so a slow one delays no other, and closing that connection tells the leader that
 the client has left.
 
-Invariants: requests that wait for records have their own limit, so they cannot shut out writes; every request has a deadline; a
-request that reached the leader is never sent again, and if it was a write, the error says that its outcome is unknown.
+Invariants: requests that wait for records have their own limit, so they cannot shut out writes; every request has a deadline,
+which is brought forward when another node becomes the leader; if a write reached the leader and gets no response, the error says
+that its outcome is unknown. This module sends nothing twice: the application repeats a request after ``repeats.ResponseLost``.
 
 References: RFC 9110 sections 7.6.1 and 7.6.3.
 """
 
 from __future__ import annotations
 
+import itertools
 import math
 import re
 import ssl
@@ -30,6 +32,7 @@ from ayder.http.errors import error_response
 from ayder.http.fan_out.feeds import event
 from ayder.http.local_requests import via_entry
 from ayder.http.messages import JSON, Answer, ChunkSender, Deferred, Request, Response, Work
+from ayder.http.middleware.repeats import ResponseLost, is_repeatable
 from ayder.http.parsing.params import Query, wants_stream
 from ayder.http.upstream.connection import Exchange, UpstreamError
 from ayder.http.upstream.pool import ConnectionPool
@@ -53,9 +56,15 @@ _STALL_S: Final = 60.0
 """Maximum silence, in seconds, within an event stream, which sends a heartbeat every ten seconds."""
 _DOWNLOAD_STALL_S: Final = 3600.0
 """The same for a download from the current leader. An export is silent while its filter matches nothing."""
+_FORMER_LEADER_S: Final = 1.0
+"""Seconds that a former leader has to report the outcome of a write. One that is alive needs a few milliseconds."""
+_FORMER_LEADER_STALL_S: Final = 3.0
+"""Maximum silence, in seconds, within a download from a former leader."""
+_FETCH_S: Final = 5.0
 _SWEEP_S: Final = 0.1
 _EVENT_STREAM: Final = b"text/event-stream"
 _TIMED_OUT: Final = "the request timed out; a larger timeout_ms allows more time"
+_LEADER_CHANGED: Final = "another node has become the leader"
 _SHUTTING_DOWN: Final = "this node is shutting down"
 _NOT_IN_TARGET: Final = re.compile(rb"\s")
 _NOT_LEADER_BODY: Final = re.compile(rb'\{"ok":false,"error":"(?:redirect_to_leader|not_leader)"')
@@ -64,10 +73,8 @@ _HOP_BY_HOP: Final = frozenset(
     b"connection keep-alive proxy-authenticate proxy-authorization proxy-connection te trailer transfer-encoding upgrade".split()
 )
 _NOT_SENT: Final = _HOP_BY_HOP | {b"host", b"content-length", b"expect", b"origin", b"via", _FORWARDED_BY, _FORWARDED_HOST}
-_NOT_RETURNED: Final = _HOP_BY_HOP | {
-    b"date", b"server", b"server-timing", b"ayder-node", b"ayder-term",
-    b"x-ratelimit-limit", b"x-ratelimit-remaining", b"x-ratelimit-reset",
-}  # fmt: skip
+_NOT_RETURNED: Final = _HOP_BY_HOP | {b"date", b"server", b"server-timing", b"ayder-node", b"ayder-term"}
+_RATE_LIMIT_HEADERS: Final = frozenset((b"x-ratelimit-limit", b"x-ratelimit-remaining", b"x-ratelimit-reset"))
 
 
 class Forwarder:
@@ -84,7 +91,13 @@ class Forwarder:
         self._poller = poller
         self._limit = max(MAX_FORWARDED_REQUESTS, config.http.max_connections)
         node_id = config.raft.node_id
-        self._own_lines = b"%b\r\n%b: %b\r\n" % (via_entry(node_id), _FORWARDED_BY, node_id.encode())
+        self._own_lines = b"%b\r\n%b: %b" % (via_entry(node_id), _FORWARDED_BY, node_id.encode())
+        self._numbers = itertools.count(1)
+        """Makes the headers of every request unique. Release 0.2.0 applies the options of a KV put, such as ``cas`` and
+        ``ttl_ms``, to later puts on the same connection whose headers are the same."""
+        self.is_needed = config.cluster.forward or bool(config.webhooks.in_)
+        """Whether clients depend on forwarding, going by the configuration and the requests so far."""
+        self._is_stopping = False
         self._pools: dict[tuple[str, bool], ConnectionPool] = {}
         """The pools by URL. Requests that wait for records have their own, so that writes never queue behind them."""
         self._has_pools = trio.Event()
@@ -105,7 +118,22 @@ class Forwarder:
         query = request.query.split(b"&")
         if b"forward=1" in query or b"forward=0" in query:
             return b"forward=1" in query
-        return self._config.cluster.forward and b"redirect=1" not in query
+        if b"redirect=1" in query:
+            return False
+        # A ticket is for a browser's EventSource, which cannot look for the leader.
+        return self._config.cluster.forward or any(parameter.startswith(b"ticket=") for parameter in query)
+
+    def url_for(self, leader_url: str) -> str:
+        """Return the URL at which this node reaches the leader whose clients use ``leader_url``."""
+        template = self._config.cluster.forward_url
+        return template.replace("{host}", self._leader_host()) if template else leader_url
+
+    async def fetch(self, leader_url: str, path: bytes) -> Response:
+        """Send the leader a ``GET`` request of this node's own, without a token. Raises ``UpstreamError``."""
+        headers = [(_FORWARDED_BY, self._config.raft.node_id.encode())]
+        with trio.move_on_after(_FETCH_S):
+            return await self._pool(leader_url, waits=False).request("GET", path, headers, b"", max_body=MAX_RESPONSE_BYTES)
+        raise UpstreamError("the request timed out", was_sent=True)
 
     def forward(self, request: Request, leader_url: str, *, is_quick: bool = False) -> Answer:
         """Forward a request. ``is_quick`` says that the leader needs only one commit for it, so that it may be pipelined.
@@ -113,10 +141,11 @@ class Forwarder:
         A failure is an ``AyderError``, raised or in the response: overloaded or no_quorum if nothing happened, commit_timeout if
         the outcome is unknown.
         """
-        template = self._config.cluster.forward_url
-        url = template.replace("{host}", self._leader_host()) if template else leader_url
+        self.is_needed = True
+        if self._is_stopping and _is_event_stream(request):
+            raise AyderError(ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
         waits = _waits(request)
-        pool = self._pools[url, waits] if (url, waits) in self._pools else self._add_pool(url, waits)
+        pool = self._pool(leader_url, waits=waits)
         call = _Call(leader_url, request, self._calls[waits], is_exclusive=True)
         call.deadline = trio.current_time() + time_limit_s(self._config.http, request) + _GRACE_S
         if len(call.peers) >= self._limit:
@@ -136,7 +165,8 @@ class Forwarder:
         lines = [b"%b: %b\r\n" % field for field in headers.items() if field[0] not in excluded]
         if request.route.route.always_forward:
             lines.append(b"%b: %b\r\n" % (_FORWARDED_HOST, client_host(request)))
-        lines += (b"via: %b, " % headers[b"via"] if b"via" in headers else b"via: ", self._own_lines)
+        own_lines = b"%b; request=%d\r\n" % (self._own_lines, next(self._numbers))
+        lines += (b"via: %b, " % headers[b"via"] if b"via" in headers else b"via: ", own_lines)
         target = b"%b?%b" % (request.path, request.query) if request.query else request.path
         header_lines = b"".join(lines)
         # HTTP/2 requests are not checked by the HTTP/1.1 parser, and a line break would start a second request on the connection.
@@ -145,7 +175,10 @@ class Forwarder:
         # HEAD is sent as GET, because this node's server computes Content-Length from the body.
         return pool.head("GET" if request.method == "HEAD" else request.method, target, header_lines, len(request.body))
 
-    def _add_pool(self, url: str, waits: bool) -> ConnectionPool:
+    def _pool(self, leader_url: str, *, waits: bool) -> ConnectionPool:
+        url = self.url_for(leader_url)
+        if (url, waits) in self._pools:
+            return self._pools[url, waits]
         max_idle_s = self._config.http.idle_timeout_ms / 2000  # the leader is assumed to have the same setting
         pool = ConnectionPool(url, self._tls_context, self._poller, connect_timeout_s=_CONNECT_S, max_idle_s=max_idle_s)
         self._pools[url, waits] = pool
@@ -156,20 +189,14 @@ class Forwarder:
         return client_context(self._config.cluster.tls_ca, self.own_certificate)
 
     def leader_changed(self, leader_url: str | None) -> None:
-        """Stop waiting for reads and event streams from any node but the new leader, because that node may be frozen or cut off.
-
-        Writes keep waiting, since only the old leader can tell their outcome, and so do downloads that have begun.
-        """
+        """Stop waiting for any node but the new leader, because that node may be frozen or cut off."""
         for call in (*self._calls[False], *self._calls[True]):
-            if leader_url is None or call.leader_url == leader_url:
-                continue
-            if call.is_resumable:
-                call.stop("another node has become the leader")
-            elif call.response is not None:
-                call.stall_s, call.deadline = _STALL_S, min(call.deadline, trio.current_time() + _STALL_S)
+            if leader_url is not None and call.leader_url != leader_url:
+                call.leave_former_leader()
 
     def end_event_streams(self) -> None:
         """End the forwarded event streams at shutdown, so that their clients reconnect to another node."""
+        self._is_stopping = True
         for call in [call for call in self._calls[True] if call.is_event_stream]:
             call.stop(_SHUTTING_DOWN)
 
@@ -181,7 +208,7 @@ class Forwarder:
                 await trio.sleep(_SWEEP_S)
                 now = trio.current_time()
                 for call in [call for calls in self._calls.values() for call in calls if call.deadline <= now]:
-                    call.stop(_TIMED_OUT)
+                    call.stop(call.deadline_reason)
                 for pool in self._pools.values():
                     pool.close_expired()
         finally:
@@ -196,30 +223,46 @@ class _Call(Deferred):
     forwarded: Request
     peers: set[_Call]
     deadline: float = math.inf
+    deadline_reason: str = _TIMED_OUT
     stall_s: float = _STALL_S
+    sending: trio.CancelScope | None = None
+    """The scope in which the request is being sent, until there is an ``exchange``."""
     exchange: Exchange | None = None
     is_event_stream: bool = False
     is_pipelined: bool = False
 
-    @property
-    def is_resumable(self) -> bool:
-        """Whether this node or the client can repeat the request without loss."""
-        return self.is_event_stream or (self.response is None and self.forwarded.method in ("GET", "HEAD"))
+    def leave_former_leader(self) -> None:
+        """End the request at once if that loses nothing, and otherwise as soon as the former leader proves to be silent.
+
+        Only the former leader can tell the outcome of a write, or complete a download.
+        """
+        self.deadline_reason = _LEADER_CHANGED
+        is_pending_read = self.response is None and self.forwarded.method in ("GET", "HEAD")
+        if self.exchange is None or self.is_event_stream or is_pending_read:
+            self.stop(_LEADER_CHANGED)
+        elif self.response is None:
+            self.deadline = min(self.deadline, trio.current_time() + _FORMER_LEADER_S)
+        else:
+            self.stall_s = _FORMER_LEADER_STALL_S
+            if self.deadline != math.inf:  # otherwise this node is waiting for its client
+                self.deadline = min(self.deadline, trio.current_time() + self.stall_s)
 
     async def send(self, pool: ConnectionPool, head: bytes) -> Response:
         """Send the request, connecting first if necessary, and wait for the response."""
         self.peers.add(self)
         try:
-            with trio.fail_at(self.deadline):
+            with trio.move_on_at(self.deadline) as self.sending:
                 exchange = await pool.start(head, self.forwarded.body, MAX_RESPONSE_BYTES)
-        except trio.TooSlowError:
-            raise self._failure(UpstreamError(_TIMED_OUT, was_sent=False)) from None
         except UpstreamError as error:
             raise self._failure(error) from error
         finally:
             self.peers.discard(self)
+        if self.sending.cancelled_caught:
+            raise self._failure(UpstreamError(self.deadline_reason, was_sent=False))
         self.follow(exchange)
         self._progress()
+        if self.deadline_reason == _LEADER_CHANGED and self in self.peers:  # the request was sent just before the change
+            self.leave_former_leader()
         return await response_of(self)
 
     def follow(self, exchange: Exchange) -> _Call:
@@ -233,6 +276,8 @@ class _Call(Deferred):
         if self.exchange is not None:
             self.exchange.abort(reason)
             self.peers.discard(self)
+        elif self.sending is not None:
+            self.sending.cancel()
 
     def abandon(self) -> None:
         super().abandon()
@@ -273,12 +318,16 @@ class _Call(Deferred):
             self.resolve(response)
 
     def _response(self, exchange: Exchange, body: bytes) -> Response:
-        content_type, headers = b"", []
+        content_type, headers, rate_limit_lines = b"", [], b""
         for field in exchange.headers:
             if field[0] == b"content-type":
                 content_type = field[1]
+            elif field[0] in _RATE_LIMIT_HEADERS:
+                rate_limit_lines += b"%b: %b\r\n" % field
             elif field[0] not in _NOT_RETURNED:
                 headers.append(field)
+        if rate_limit_lines:  # they replace this node's, because the leader counts the requests of all nodes
+            self.forwarded.response_lines = rate_limit_lines
         return Response(exchange.status, body, content_type, tuple(headers))
 
     def _name_leader(self) -> None:
@@ -290,9 +339,11 @@ class _Call(Deferred):
         """Return a response that passes on the body. If it is never started, the deadline closes the connection."""
         exchange.ignore_changes()
         exchange.max_buffered = _STREAM_BUFFER_BYTES
-        self._name_leader()
         response = self._response(exchange, b"")
+        self._name_leader()
         self.is_event_stream = response.content_type == _EVENT_STREAM
+        if not self.is_event_stream:
+            self.stall_s = _FORMER_LEADER_STALL_S if self.deadline_reason == _LEADER_CHANGED else _DOWNLOAD_STALL_S
         response.stream = self._relay_events if self.is_event_stream else self._relay_download
         if self.forwarded.method == "HEAD":
             self.stop("only the head is needed")
@@ -315,7 +366,6 @@ class _Call(Deferred):
 
     async def _relay_download(self, send: ChunkSender) -> None:
         """Pass on the body. If it is incomplete, raise ``AyderError``, which makes the server break the client's transfer."""
-        self.stall_s = _DOWNLOAD_STALL_S
         try:
             await self._relay(send)
         except UpstreamError as error:
@@ -340,10 +390,10 @@ class _Call(Deferred):
 
     def _failure(self, error: UpstreamError) -> AyderError:
         if error.was_sent and self.forwarded.method not in ("GET", "HEAD"):
-            return AyderError(
-                ErrorCode.COMMIT_TIMEOUT,
-                f"the request was forwarded to the leader, which did not respond ({error}); it may have been applied",
-            )
+            message = f"the request was forwarded to the leader, which did not respond ({error}); it may have been applied"
+            if str(error) != _TIMED_OUT and is_repeatable(self.forwarded):
+                return ResponseLost(message)
+            return AyderError(ErrorCode.COMMIT_TIMEOUT, message)
         return AyderError(
             ErrorCode.NO_QUORUM, f"could not forward the request to the leader ({error})", leader_url=self.leader_url
         )
@@ -375,7 +425,11 @@ def _waits(request: Request) -> bool:
     """Return whether a request is a long poll or an event stream."""
     if request.route.route.long_poll and request.route.route.time_limit_ms:  # the wait is in the body
         return True
-    return b"wait_ms=" in request.query or (request.method == "GET" and wants_stream(request.header(b"accept") or b""))
+    return b"wait_ms=" in request.query or _is_event_stream(request)
+
+
+def _is_event_stream(request: Request) -> bool:
+    return request.method == "GET" and wants_stream(request.header(b"accept") or b"")
 
 
 def _named_in(connection: bytes) -> frozenset[bytes]:

@@ -1,7 +1,9 @@
 """Holds requests during an election, so that a leader change delays clients instead of failing their requests.
 
 A "no leader" error guarantees that the request was not applied, so it can be retried as soon as this node becomes the leader
-or learns which node is. Waiting requests resume one at a time in arrival order, which keeps each client's writes in order.
+or learns which node is. So can a request that is safe to repeat (``repeats.py``).
+
+Waiting requests resume one at a time in arrival order, which keeps each client's writes in order.
 
 Invariants: at most ``MAX_REQUESTS`` requests wait, their bodies total at most ``http.max_bodies_in_flight_bytes``, and no
 request waits beyond its time limit.
@@ -9,6 +11,7 @@ request waits beyond its time limit.
 
 from __future__ import annotations
 
+import math
 import time
 from typing import Final
 
@@ -18,6 +21,7 @@ from ayder.broker.broker import Broker
 from ayder.config.settings import HttpConfig
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import time_limit_s
+from ayder.http.middleware.repeats import ResponseLost
 from ayder.model.errors import AyderError, ErrorCode
 
 __all__ = ["MAX_REQUESTS", "LeaderWait"]
@@ -45,6 +49,8 @@ class LeaderWait:
         """Return whether an error means that no leader is available, so that a retry may soon succeed."""
         if self._broker.driver.alone:
             return False
+        if isinstance(error, ResponseLost):
+            return True
         return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.details.get("leader_url"))
 
     def moved(self) -> None:
@@ -58,26 +64,27 @@ class LeaderWait:
         for scope in self._scopes:
             scope.deadline = min(scope.deadline, latest)
 
-    async def over(self, request: Request, error: AyderError, since: int) -> bool:
+    async def over(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
         ``since`` is the value of ``moves`` at the previous attempt, or -1 for the first wait. If leadership has not changed
         since then, a retry would fail in the same way, unless the leader was unreachable and may soon be replaced. A request
         whose time limit has already passed is still retried once if another node is known to lead, so that the client learns
-        its address.
+        its address. ``max_wait_s`` limits this wait further.
 
         Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """
-        if self.moves == since and self._is_known and not error.details.get("leader_url"):
+        is_repeat = isinstance(error, ResponseLost)
+        if self.moves == since and self._is_known and not (is_repeat or error.details.get("leader_url")):
             return False
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
         left_s = time_limit_s(self._config, request, for_election=True) - waited_s
         if left_s <= 0:
-            return since < 0 and self._is_known and not self._broker.driver.ready
+            return since < 0 and self._is_known and not (is_repeat or self._broker.driver.ready)
         size = len(request.body)
         if len(self) >= MAX_REQUESTS or self._held_bytes + size > self._config.max_bodies_in_flight_bytes:
             return False
-        with trio.CancelScope(deadline=min(self._latest, trio.current_time() + left_s)) as scope:
+        with trio.CancelScope(deadline=min(self._latest, trio.current_time() + min(left_s, max_wait_s))) as scope:
             self._scopes.add(scope)
             self._held_bytes += size
             try:

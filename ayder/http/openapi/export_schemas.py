@@ -13,6 +13,7 @@ KEY_FILTER: Final = query("key", text("Return only the records with this key. No
 EXPORT_QUERY: Final = (
     query("metadata", text("1: include each record's partition, offset, timestamp, key and headers", choices=("0", "1"))),
     query("raw", text("1: return records as in an NDJSON page, without decoding their values", choices=("0", "1"))),
+    query("end_marker", text("1: end a complete export with the line given in the Ayder-End-Marker header", choices=("0", "1"))),
     query("key", text("Export only the records with this key")),
     query("since", text(f"Earliest record timestamp, inclusive: {_TIME}")),
     query("until", text(f"Latest record timestamp, exclusive: {_TIME}")),

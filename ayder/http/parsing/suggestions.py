@@ -15,7 +15,7 @@ from typing import Final
 __all__ = ["PARAMETERS", "is_typo", "suggest_parameters", "suggest_path"]
 
 PARAMETERS: Final = frozenset(
-    b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_offset epoch"
+    b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
     b" format forward from group idempotency_key key key_b64 key_field lease_ms limit max_bytes metadata offset"
     b" partition prefetch prefix problems raw raw_key receipt redirect since sizes skip_lost start_event ticket"
     b" timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker durable"

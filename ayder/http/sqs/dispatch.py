@@ -55,6 +55,12 @@ _write_locks: WeakKeyDictionary[Context, trio.Lock] = WeakKeyDictionary()
 Operation = Callable[[Call, Any], Answer]
 
 
+class _Destination(msgspec.Struct, rename="pascal"):
+    """The part of a send that a follower reads."""
+
+    queue_url: str
+
+
 async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call, body: object) -> Response:
     """Run a management operation once this node has confirmed that it still leads, so that it never sees stale queues."""
     if not reads_are_current(call.context):
@@ -116,9 +122,27 @@ def handle(context: Context, request: Request) -> Answer:
         if name in _UNSUPPORTED:
             raise SqsError("UnsupportedOperation", f"{name} is not supported. {_UNSUPPORTED[name]}")
         raise SqsError("InvalidAction", f"The action {name} is not valid for this endpoint.")
+    if not context.broker.driver.ready:
+        request.is_repeatable = _is_repeatable(name, request)
     require_ready(context)
     body_type, operation = OPERATIONS[name]
     return operation(Call(context, request, principal, region, body_hash), _decode(name, body_type, request.body))
+
+
+def _is_repeatable(name: str, request: Request) -> bool:
+    """Return whether a follower may send a request to the next leader after the previous one has received it.
+
+    Sends are deduplicated by the SDK's invocation id, or by the deduplication id that a FIFO queue requires.
+    A receive ends with no messages instead, because its wait is in the signed body and so cannot be shortened.
+    """
+    if name not in _SENDS:
+        return name.startswith(("Get", "List", "DeleteMessage", "ChangeMessageVisibility"))
+    if request.headers.get(b"amz-sdk-invocation-id"):
+        return True
+    try:
+        return msgspec.json.decode(request.body, type=_Destination).queue_url.rstrip("/").endswith(".fifo")
+    except (ValueError, RecursionError):
+        return False
 
 
 def _admit(context: Context, request: Request, principal: Principal, name: str, now_s: float) -> None:

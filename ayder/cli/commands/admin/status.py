@@ -61,7 +61,7 @@ def run(options: Options) -> int:
         for status in found:
             for text in (
                 *status.get("reasons", ()),
-                *status.get("warnings", ()),
+                *(text for text in status.get("warnings", ()) if not text.startswith(f"leader {status['leader']}: ")),
                 *([status["error"]] if "error" in status else ()),
             ):
                 print(f"{status['node']}: {text}")

@@ -21,6 +21,7 @@ from ayder.broker.queues.stats import sample as sample_queues
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_json
 from ayder.http.router import Route, Scope
 from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
@@ -59,17 +60,29 @@ def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...])
     return Response(200, _HEALTHY)
 
 
-def ready(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /ready``: return 200 if the node can serve requests, or else 503 with the reasons.
 
-    A full disk is only a warning, because reads still work.
+    A full disk is only a warning, because reads still work. So is a leader that this follower cannot forward to, because
+    all followers would otherwise leave the load balancer together.
     """
-    reasons = context.node.starting_reasons
+    if is_forwarded(request) or not context.leader_probe.is_due:
+        return _readiness(context)
+
+    async def run() -> Response:
+        await context.leader_probe.refresh()
+        return _readiness(context)
+
+    return Work(run)
+
+
+def _readiness(context: Context) -> Response:
+    reasons, warnings = context.node.starting_reasons, context.node.warnings
     consensus = context.broker.driver.consensus
     body = {
         "ready": not reasons,
         "reasons": reasons,
-        "warnings": context.node.warnings,
+        "warnings": warnings + context.leader_probe.warnings(warnings),
         "role": consensus.role.value,
         "leader": consensus.leader_id,
         "term": consensus.current_term,

@@ -4,11 +4,13 @@ An export ends at the offsets that the partitions had when the request arrived. 
 partitions in turn, oldest records first, which keeps it ahead of retention.
 
 Invariant: a response that ends normally contains every selected record. After a failure, the body ends with a line that is not
-JSON and the transfer is aborted, so that the failure is visible even through a proxy that hides the missing last chunk.
+JSON and the transfer is aborted, so that the failure is visible even through a proxy that hides the missing last chunk. A
+node that dies cannot write that line, so with ``end_marker=1`` a complete export ends with a line that a header announces.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Sequence
 from datetime import UTC
 from functools import partial
@@ -63,6 +65,7 @@ class _Options:
     limit: int | None
     metadata: bool
     raw: bool
+    end_marker: bool
     epoch: str
 
 
@@ -80,6 +83,7 @@ def _options(query: Query) -> _Options:
         limit=query.integer("limit", least=1),
         metadata=query.flag("metadata"),
         raw=query.flag("raw"),
+        end_marker=query.flag("end_marker"),
         epoch=query.text("epoch"),
     )
     query.text("format", choices=("ndjson", "jsonl"))
@@ -140,6 +144,8 @@ class _Export:
         self._position = TopicPosition(())
         self._records_left = options.limit
         self._has_more = True
+        # The marker is random, so that no record can be mistaken for it.
+        self._end_marker = b'{"_end":"%b"}' % secrets.token_hex(8).encode() if options.end_marker else b""
 
     async def respond(self, rights: TokenValidity) -> Response:
         """Read the first page, so that most failures get an error status, and return the streamed response."""
@@ -149,6 +155,8 @@ class _Export:
         headers = [(b"accept-ranges", b"none"), (b"cache-control", b"no-store"), (b"x-accel-buffering", b"no")]
         if options.partition is None and options.limit is None:
             headers.append((b"ayder-next-cursor", self._cursors.cursor(TopicPosition(tuple(self._ends)))))
+        if self._end_marker:
+            headers.append((b"ayder-end-marker", self._end_marker))
         return Response(200, content_type=NDJSON, headers=tuple(headers), stream=partial(self._send, rights, first))
 
     def _given_start(self) -> Sequence[int | None]:
@@ -180,6 +188,8 @@ class _Export:
                 while self._has_more:
                     await trio.lowlevel.checkpoint()  # sending nothing does not yield, and a filter may match nothing
                     await send(await self._next_lines(may_skip=False))
+                if self._end_marker:
+                    await send(self._end_marker + b"\n")
         except AyderError as error:
             failure = error
         else:

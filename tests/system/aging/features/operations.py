@@ -84,7 +84,13 @@ class Members(Feature):
     def steps(self):
         if not self.app.nodes.is_cluster:
             return {}
-        return {self.transfer: 1.5, self.stop_or_start_a_member: 2, self.lose_a_disk: 0.5, self.replace_a_member: 0.3}
+        return {
+            self.transfer: 1.5,
+            self.stop_or_start_a_member: 2,
+            self.lose_a_disk: 0.5,
+            self.replace_a_member: 0.3,
+            self.lose_the_majority: 0.3,
+        }
 
     async def transfer(self):
         nodes = self.app.nodes
@@ -95,7 +101,8 @@ class Members(Feature):
         assert nodes.leader == target
         follower = self.random.choice(sorted(set(nodes.running) - {target}))
         assert (await self.app.request("GET", "/ha/nodes?forward=1", node=follower)).json()["leader"] == target
-        self.app.effects.update(["raft", "peer_network", "forwarding"])
+        assert (await self.app.request("GET", "/ready", node=follower)).json()["leader"] == target
+        self.app.effects.update(["raft", "peer_network", "forwarding", "leader_probe"])
         self.app.leader_changed()
 
     async def stop_a_member(self):
@@ -117,6 +124,18 @@ class Members(Feature):
             await self.app.check_state_hashes()
         elif self.app.nodes.settings["cluster.write_mode"] != "sync-all":
             await self.stop_a_member()
+
+    async def lose_the_majority(self):
+        nodes = self.app.nodes
+        await nodes.start()
+        for name in nodes.names:
+            if name != ENTRY:
+                await nodes.stop(name, is_orderly=False)
+        watch = await self.app.request("GET", "/kv/unchanged?watch=1&wait_ms=30000", node=ENTRY)
+        assert (watch.status, watch.json()["error"]) == (503, "no_quorum")
+        await nodes.start()
+        self.app.effects.add("isolation")
+        self.app.leader_changed()
 
     async def lose_a_disk(self):
         self.app.nodes.lose_disk(await self.stop_a_member())

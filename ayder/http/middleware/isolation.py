@@ -1,0 +1,106 @@
+"""Ends watches, long polls and event streams on a node that has lost its cluster, so that their clients move on.
+
+Such a node applies nothing, so it would report "no changes" for as long as it is cut off. A node is in one of three states::
+
+    in contact --(no leader is heard)--> leaderless --(``patience_s`` passes)--> isolated
+         ^-----------------(a leader is heard)-----------------------------------'
+
+A removed node takes the same path, because the leader stops sending to it. A standalone node is always in contact.
+
+Invariant: no block inside ``Isolation.guard`` keeps running on an isolated node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+import trio
+
+from ayder.http.messages import Request
+from ayder.http.parsing.params import parse_query, wants_stream
+from ayder.model.clocks import next_wake
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
+
+_MIN_PATIENCE_S: Final = 2.0
+_CHECK_S: Final = 1.0
+"""Seconds between checks. A node that cannot campaign loses its leader without any event."""
+
+
+class Isolated(AyderError):
+    """A wait was ended or refused because this node has lost its cluster."""
+
+    def __init__(self) -> None:
+        message = "this node has lost contact with its cluster; use another node, or consistency=local to accept stale data"
+        super().__init__(ErrorCode.NO_QUORUM, message, leader_url=None)
+
+
+def waits_for_cluster(request: Request) -> bool:
+    """Return whether a routed request is a watch, long poll or event stream without ``consistency=local``."""
+    route = request.route.route
+    if not (route.long_poll or request.method == "GET"):
+        return False
+    try:
+        query = parse_query(request.query)
+    except AyderError:
+        return False
+    if route.long_poll:
+        return bool(route.time_limit_ms) or b"wait_ms" in query  # with a fixed time limit, the wait is in the body
+    if query.get(b"consistency") == b"local":
+        return False
+    return b"wait_ms" in query or b"watch" in query or wants_stream(request.header(b"accept") or b"")
+
+
+class Isolation:
+    """Tracks how long this node has been without a leader. ``run`` must be running."""
+
+    def __init__(self, driver: Driver, election_timeout_s: float) -> None:
+        self.patience_s = max(_MIN_PATIENCE_S, 2 * election_timeout_s)
+        """Long enough for an election and its repeat after a split vote."""
+        self._driver = driver
+        self._leaderless_since: float | None = None
+        self._guarded: set[trio.CancelScope] = set()
+        self._sleep = trio.CancelScope()
+
+    @property
+    def leaderless_s(self) -> float:
+        """Seconds since this node noticed that it has no leader, or 0 if it has one."""
+        if self._driver.alone or self._driver.consensus.hears_leader:
+            self._leaderless_since = None
+            return 0.0
+        if self._leaderless_since is None:
+            self._leaderless_since = trio.current_time()
+        return trio.current_time() - self._leaderless_since
+
+    def leader_changed(self) -> None:
+        """Check at once whether there is a leader."""
+        self._sleep.cancel()
+
+    async def run(self) -> None:
+        """Cancel the guarded blocks whenever this node is isolated, until cancelled."""
+        while True:
+            left_s = self.patience_s - self.leaderless_s
+            wake_at = next_wake(trio.current_time(), _CHECK_S)
+            if left_s > 0:
+                wake_at = min(wake_at, trio.current_time() + max(left_s, 0.001))
+            else:
+                for scope in self._guarded:
+                    scope.cancel()
+            with trio.CancelScope(deadline=wake_at) as self._sleep:
+                await trio.sleep_forever()
+
+    @contextmanager
+    def guard(self) -> Iterator[None]:
+        """Cancel the ``with`` block and raise ``Isolated`` if this node is or becomes isolated."""
+        if self.leaderless_s < self.patience_s:
+            with trio.CancelScope() as scope:
+                self._guarded.add(scope)
+                try:
+                    yield
+                finally:
+                    self._guarded.remove(scope)
+            if not scope.cancelled_caught:
+                return
+        raise Isolated

@@ -1,0 +1,79 @@
+"""Decides which forwarded requests are sent again after their response was lost, and what the second response proves.
+
+The first attempt may have been applied. A request is therefore repeated only if that does no harm, and an error of the repeat
+that would claim "nothing happened" is replaced by the 504 of the first attempt.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from typing import Final
+
+import msgspec
+
+from ayder.http.messages import Request
+from ayder.http.parsing.params import parse_query
+from ayder.model.errors import AyderError, ErrorCode
+
+_KEYED_ACTIONS: Final = frozenset(("produce", "kv"))
+"""The scopes whose writes take an idempotency key from the query or from a header."""
+_CONCLUSIVE_ERRORS: Final = (409, 422)
+"""The statuses of a failed condition and of a reused key. The leader looks up the idempotency key before it reports either."""
+_WAIT_MS: Final = re.compile(rb"(?:^|(?<=&))wait_ms=([0-9]{1,9})(?=&|$)")
+
+
+class ResponseLost(AyderError):
+    """A request that is safe to repeat reached the leader, but its response will not arrive."""
+
+    def __init__(self, message: str) -> None:
+        super().__init__(ErrorCode.COMMIT_TIMEOUT, message)
+
+
+class _Body(msgspec.Struct):
+    """The fields of a transaction and of a receive that decide whether it can be repeated."""
+
+    idempotency_key: str = ""
+    ack: list[str] | None = None
+
+
+def is_repeatable(request: Request) -> bool:
+    """Return whether applying a request twice has the effect and the response of applying it once.
+
+    A receive counts, because leases that nobody knows of expire. It does not if it carries acknowledgements, which the repeat
+    would report as refused.
+    """
+    route = request.route.route
+    if request.is_repeatable or route.read_only:
+        return True
+    if route.scope is None:
+        return False
+    has_key_header = bool(request.header(b"idempotency-key"))
+    try:
+        if route.scope.action in _KEYED_ACTIONS:
+            return has_key_header or bool(parse_query(request.query).get(b"idempotency_key"))
+        if route.scope.action == "transact":
+            return has_key_header or bool(_body_of(request).idempotency_key)
+        return route.long_poll and not _body_of(request).ack
+    except (AyderError, ValueError, RecursionError):
+        return False
+
+
+def _body_of(request: Request) -> _Body:
+    return msgspec.json.decode(request.body or b"{}", type=_Body)
+
+
+def is_conclusive(status: int) -> bool:
+    """Return whether the response to a repeat also gives the outcome of the first attempt."""
+    return status < 300 or status in _CONCLUSIVE_ERRORS
+
+
+def deduct_time_waited(request: Request) -> None:
+    """Shorten a long poll's ``wait_ms`` before another attempt, so that it still ends when its client expects it to."""
+    wait = _WAIT_MS.search(request.query)
+    if wait is None or b"ticket=" in request.query:  # a ticket's signature covers the query
+        return
+    wait_ms = int(wait[1])
+    waited_ms = min(wait_ms, (time.monotonic_ns() - request.received_ns) // 1_000_000)
+    request.query = b"%b%d%b" % (request.query[: wait.start(1)], wait_ms - waited_ms, request.query[wait.end(1) :])
+    request.received_ns += waited_ms * 1_000_000  # the time limit, which includes wait_ms, ends when it did before
