@@ -1,9 +1,10 @@
 """Compiles field paths, filter conditions and projections into functions that run for every record.
 
-Numbers are exact: integers and decimals of any size compare by value. Two strings compare by code point. When compared with a
-number, a string in JSON number syntax counts as that number (``"10"`` equals ``10`` and ``10.0``, but ``"007"`` does not equal
-``7``); before version 3 of the rules, it always did. ``true`` and ``false`` compare as the strings of their names. ``null``,
-arrays, objects, NaN and missing fields match no comparison, not even ``ne``.
+Numbers are exact: integers and decimals of any size compare by value. A string in JSON number syntax counts as that number when
+it is compared with a number (``"10"`` equals ``10.0``, but ``"007"`` does not equal ``7``), and when it is ordered against
+another such string (``"9"`` is less than ``"10"``). Otherwise two strings compare by code point, so ``"3.10"`` does not equal
+``"3.1"``. ``true`` and ``false`` compare as the strings of their names. ``null``, arrays, objects, NaN and missing fields match
+no comparison, not even ``ne``. Older versions of the rules (``rules.py``) differ for strings in number syntax.
 """
 
 from __future__ import annotations
@@ -19,7 +20,7 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
-from ayder.streams.rules import FIRST, NEWEST, THIRD, Rules
+from ayder.streams.rules import FIRST, FOURTH, NEWEST, THIRD, Rules
 from ayder.streams.spec import Condition, TimeUnit
 from ayder.streams.timestamps import parse_timestamp
 
@@ -197,14 +198,15 @@ def _compile(condition: Condition, search: _Search) -> Predicate:
     if condition.op in ("since", "before"):
         return _in_time(get, condition.value, condition.time_unit, search.zone, wanted=condition.op == "since")
     if condition.value_field is not None:
-        compare, get_other = _comparator(condition.op), getter(condition.value_field, search.rules)
+        compare, get_other = _comparator(condition.op, search.rules), getter(condition.value_field, search.rules)
         return lambda found: compare(get(found), get_other(found))
     return _comparison(get, condition.op, condition.value, search.rules)
 
 
-def _comparator(op: str) -> Callable[[Any, Any], bool]:
+def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
     """Return a function that applies a comparison operator to two values of any types."""
     holds = _OPERATORS[op]
+    orders_numeric_text = rules >= FOURTH and op not in ("eq", "ne")
 
     def compare(left: Any, right: Any) -> bool:
         if type(left) is not str or type(right) is not str:
@@ -213,6 +215,10 @@ def _comparator(op: str) -> Callable[[Any, Any], bool]:
                 return False
             if isinstance(left, str) is not isinstance(right, str):
                 return op == "ne"
+        elif orders_numeric_text and type(right_number := comparable(right)) is not str:
+            left_number = comparable(left)
+            if type(left_number) is not str:
+                left, right = left_number, right_number
         return bool(holds(left, right))
 
     return compare
@@ -236,7 +242,7 @@ def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
         case "in":
             return _among(get, value, rules)
         case _ if _is_numeric_text(value, rules) or (rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")):
-            compare = _comparator(op)
+            compare = _comparator(op, rules)
             return lambda found: compare(get(found), value)
         case "eq" | "ne":
             return _equality(get, comparable(value), wanted=op == "eq")

@@ -15,7 +15,7 @@ from typing import Any, Final
 from ayder.formats.csv_rows import delimiter_of
 from ayder.streams.aggregates import TAKE_NUMBERS
 from ayder.streams.comparisons import comparable
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine
 from ayder.streams.expressions import MISSING, comparisons_in, getter
 from ayder.streams.join_machine import JoinMachine
@@ -26,7 +26,7 @@ from ayder.streams.spec import MAX_RECORDS, MAX_SCAN_MS, Condition, JoinRequest,
 from ayder.streams.timestamps import EARLY_1970, parse_timestamp
 from ayder.streams.windowed_join import LEFT, RIGHT
 
-__all__ = ["incomplete_result", "join_warnings", "query_warnings", "stream_warnings"]
+__all__ = ["incomplete_result", "join_warnings", "query_warnings", "silent_partitions", "stream_warnings"]
 
 _MAX_NAMES: Final = 20
 _MAX_NAME_CHARACTERS: Final = 40
@@ -120,6 +120,23 @@ def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> l
         for field, unit, side in fields
         for sentence in _about_seconds(f"window.{side}_time_field", field, unit, f"{side}_time_unit", run.in_early_1970)
     ]
+
+
+def silent_partitions(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> str:
+    """Say which partitions keep a continuous query's windows open by getting no records, or return an empty string."""
+    silent = run.watermark.silent_partitions()
+    if not silent or not run.waits_for_time:
+        return ""
+    places = []
+    for index, source in enumerate(sources_of(spec)):
+        numbers = [str(partition) for of_source, partition in silent if of_source == index]
+        if numbers:
+            shown = ", ".join(numbers[:_MAX_NAMES]) + (", …" if len(numbers) > _MAX_NAMES else "")
+            places.append(f"{'partition' if len(numbers) == 1 else 'partitions'} {shown} of {source.topic}")
+    waiting = f"windows stay open until records arrive in {' and '.join(places)}"
+    if spec.idle_ms:
+        return f"{waiting}, or until idle_ms ({spec.idle_ms:,}) has passed"
+    return f"{waiting}; recreate the query with an idle_ms above 0, or list only the partitions that are in use"
 
 
 def _records(omitted: Omissions) -> str:

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-__all__ = ["FIRST", "NEWEST", "SECOND", "THIRD", "Rules"]
+__all__ = ["FIRST", "FOURTH", "NEWEST", "SECOND", "THIRD", "Rules"]
 
-Rules = Literal[1, 2, 3]
+Rules = Literal[1, 2, 3, 4]
 """The rules version. It is saved in stored specifications, where an absent version means 1.
 
 Version 1: paths match nested fields only. Numeric times are milliseconds, and leap seconds are rejected. Rows without a key
@@ -23,8 +23,11 @@ written to the table. The JSON and payloads listed above are accepted. Avro and 
 
 Version 3: a filter compares two strings as text, even if both look like numbers. Continuous queries have one watermark per
 partition, and a row that is made from one record keeps that record's key unless the query has ``partition_by``.
+
+Version 4: ``gt``, ``ge``, ``lt`` and ``le`` compare two strings in number syntax as numbers.
 """
 FIRST: Final = 1
 SECOND: Final = 2
 THIRD: Final = 3
-NEWEST: Final = THIRD
+FOURTH: Final = 4
+NEWEST: Final = FOURTH

@@ -43,6 +43,14 @@ def record(random: Random, number: int) -> str:
     return "{" + ",".join(f'"{name}":{value}' for name, value in kept.items()) + "}"
 
 
+def strings_compared(left: str, sign: str, right: str) -> str:
+    """Return the SQL for a comparison of strings, which are ordered as numbers if both are in number syntax."""
+    if sign in ("=", "!="):
+        return f"{left} {sign} {right}"
+    numbers = " and ".join(f"regexp_full_match({side}, '(0|[1-9][0-9]*)([.][0-9]+)?(E[0-9]+)?')" for side in (left, right))
+    return f"if({numbers}, try_cast({left} as double) {sign} try_cast({right} as double), {left} {sign} {right})"
+
+
 def condition(random: Random, depth: int = 0) -> tuple[str, str]:
     """Return a condition in the one-line syntax and in SQL."""
     if depth < 2 and random.random() < 0.4:
@@ -55,9 +63,9 @@ def condition(random: Random, depth: int = 0) -> tuple[str, str]:
     text, sql = random.choice([
         (f"{number} {sign} {value}",) * 2,
         (f"{number} {sign} {other_number}",) * 2,
-        (f"code {sign} other",) * 2,
+        (f"code {sign} other", strings_compared("code", sign, "other")),
         (f"{string} {sign} `name`", f"{string} {sign} name"),
-        (f"{string} {sign} {ours}", f"{string} {sign} {theirs}"),
+        (f"{string} {sign} {ours}", strings_compared(string, sign, theirs)),
         (f"{string} in ({ours}, '3.10')", f"{string} in ({theirs}, '3.10')"),
         (f"{number} in (1, {value})",) * 2,
         (f"{string} contains {ours}", f"contains({string}, {theirs})"),

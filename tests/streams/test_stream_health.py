@@ -68,3 +68,15 @@ async def test_the_warning_about_dropped_records_survives_a_restart(tmp_path):
         await client.post("/admin/snapshot")
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         assert (await report(client))[1] == [0, 1]
+
+
+async def test_a_query_that_waits_for_an_empty_partition_says_so() -> None:
+    window = {"size_ms": 100, "time_field": "at"}
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "t", "partitions": 3})
+        await produce(client, "t", {"at": 1}, {"at": 500})
+        await put(client, "s", {"source": {"topic": "t"}, "window": window, "into": {"topic": "out"}, "idle_ms": 0})
+        assert "partitions 1, 2 of t" in (await until_read(client, "s"))["waits_for"]
+        for partition in (1, 2):
+            await produce(client, "t", {"at": 500}, partition=partition)
+        assert (await until_read(client, "s", lambda status: status["rows_out"] == 1))["waits_for"] is None

@@ -53,6 +53,7 @@ from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.feature_gates import STREAMS_LEVEL
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
+from ayder.streams.query_warnings import silent_partitions
 from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
 
@@ -149,6 +150,13 @@ class StreamRunner:
     """Total number of records consumed by the applied steps."""
     _policy_version: int = -1
     """The catalogue's policy version when the input topics were last checked for new partitions."""
+
+    @property
+    def waits_for(self) -> str:
+        """Why the query writes no output although it has input, or an empty string."""
+        if self.trouble or self._machine is None:
+            return self.trouble
+        return silent_partitions(decode_spec(self.stream.spec), self._machine)
 
     async def run(self) -> None:
         """Run the query until cancelled, or raise ``StreamFailed`` or ``StreamInterrupted``.

@@ -6,13 +6,13 @@ Validation gives the same guarantees as in ``streams/spec.py``.
 
 from __future__ import annotations
 
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 from msgspec import Meta, Struct
 
 from ayder.schemas.decoding import Name
 from ayder.schemas.errors import Mistake
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import THIRD
 from ayder.streams.spec import (
     MAX_DURATION_MS,
     JoinRequest,
@@ -52,7 +52,7 @@ class StreamQuery(QueryRequest, frozen=True, forbid_unknown_fields=True, kw_only
 
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Rules = NEWEST
+    rules: Literal[1, 2, 3] = THIRD
 
 
 class StreamJoin(JoinRequest, frozen=True, forbid_unknown_fields=True, kw_only=True):
@@ -60,7 +60,7 @@ class StreamJoin(JoinRequest, frozen=True, forbid_unknown_fields=True, kw_only=T
 
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Rules = NEWEST
+    rules: Literal[1, 2, 3] = THIRD
 
 
 def read_stream(body: Any) -> StreamQuery | StreamJoin:

@@ -123,7 +123,7 @@ class StreamSupervisor:
     def trouble(self, stream: Stream) -> str:
         """Return why a query is blocked, as far as this node knows, or an empty string if it is not."""
         task = self._tasks.get(stream.incarnation)
-        return self._interruption(stream) if task is None else task.runner.trouble
+        return self._interruption(stream) if task is None else task.runner.waits_for
 
     def _interruption(self, stream: Stream) -> str:
         pause = self._pauses.get(stream.incarnation)

@@ -25,6 +25,8 @@ from ayder.streams.rules import THIRD, Rules
 __all__ = ["CombinedWatermark", "InputWatermark", "PartitionRead", "PartitionWatermarks", "SourcePartition", "input_watermark"]
 
 _SAMPLES_PER_TIMEOUT: Final = 32
+_SILENT_AFTER_MS: Final = 10_000
+"""Time without an event after which a partition that holds back the watermark is reported."""
 
 SourcePartition = tuple[int, int]
 """A source's index and a partition number."""
@@ -59,6 +61,9 @@ class InputWatermark(Protocol):
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
         """Advance the wall clock. ``horizon_ms`` is the watermark at which all pending rows are due, if there are any."""
         ...
+
+    def silent_partitions(self) -> Sequence[SourcePartition]:
+        """Return the partitions that held back the watermark in the last round because they get no records."""
 
     def dump(self) -> Any:
         """Return the state as a tuple that ``state_codec`` can encode. Its third element is ``value``."""
@@ -119,6 +124,7 @@ class PartitionWatermarks:
         self._last_event_at_ms = 0
         """Wall-clock time of the last round with an event in any partition."""
         self._had_event = False
+        self._silent: list[SourcePartition] = []
 
     @property
     def value(self) -> int | None:
@@ -153,8 +159,6 @@ class PartitionWatermarks:
             self._combined.observe(int(self._slowest[0][0]))
 
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
-        if not self._idle_ms:
-            return
         if self._had_event:
             self._had_event, self._last_event_at_ms = False, now_ms
         idle = []
@@ -162,7 +166,7 @@ class PartitionWatermarks:
             one = self._partitions[read.source, read.partition]
             if one.had_event:
                 one.had_event, one.active_at_ms = False, now_ms
-            elif read.at_end and now_ms - one.active_at_ms >= self._idle_ms:
+            elif self._idle_ms and read.at_end and now_ms - one.active_at_ms >= self._idle_ms:
                 idle.append(one)
         newest_ms = max([one.newest_ms for one in self._partitions.values()], default=-math.inf)
         if newest_ms == -math.inf:
@@ -177,6 +181,21 @@ class PartitionWatermarks:
         if idle:
             self._sort()
             self._advance()
+        self._silent = self._find_silent(now_ms, reads, newest_ms)
+
+    def _find_silent(self, now_ms: int, reads: Sequence[PartitionRead], newest_ms: float) -> list[SourcePartition]:
+        slowest_ms = min([partition.reached_ms for partition in self._partitions.values()])
+        silent = []
+        for read in reads:
+            partition = self._partitions[read.source, read.partition]
+            holds_back = partition.newest_ms == slowest_ms < newest_ms
+            is_empty = partition.newest_ms == -math.inf
+            if holds_back and read.at_end and (is_empty or now_ms - partition.active_at_ms >= _SILENT_AFTER_MS):
+                silent.append((read.source, read.partition))
+        return silent
+
+    def silent_partitions(self) -> Sequence[SourcePartition]:
+        return self._silent
 
     def _settle(self, now_ms: int, newest_ms: int) -> float:
         """Record the highest event time, and return what it was ``idle_ms`` ago."""
@@ -220,6 +239,10 @@ class CombinedWatermark:
 
     def track(self, partitions: Iterable[SourcePartition]) -> None:
         """Do nothing, because the sources never change."""
+
+    def silent_partitions(self) -> Sequence[SourcePartition]:
+        """Return nothing, because a single partition never holds back this watermark."""
+        return ()
 
     def observe(self, source: int, partition: int, time_ms: int) -> None:
         newest = self._newest_ms[source]

@@ -36,7 +36,7 @@ from ayder.streams.continuous.steps import StepTooLarge
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, gated_features
 from ayder.streams.query_warnings import stream_warnings
-from ayder.streams.rules import FIRST, NEWEST, SECOND
+from ayder.streams.rules import FIRST, SECOND, THIRD
 from ayder.streams.scheduler import node_scheduler
 from ayder.streams.spec import Source
 from ayder.streams.topic_schemas import implied_decodes
@@ -178,7 +178,7 @@ def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> list[str]:
             "run an older release; recreate it after the upgrade"
         )
     if rules != FIRST:
-        body["rules"] = rules or NEWEST
+        body["rules"] = rules or THIRD
     return warnings
 
 
