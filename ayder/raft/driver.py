@@ -258,7 +258,9 @@ class Driver:
         if not self._is_for_consensus(peer, message):
             return None
         if isinstance(message, AppendEntries):
-            self._unwritten_bytes += sum(len(entry.payload) for entry in message.entries)
+            # A leader resends an entry whose write takes an election timeout. The copies are dropped, so they do not count.
+            term_at = self.consensus.log.term_at
+            self._unwritten_bytes += sum([len(entry.payload) for entry in message.entries if term_at(entry.index) != entry.term])
         self.step(message)
         self._wake_streams(peer)  # a reply may open the window for more appends, or ask for different ones
         return self._wait_for_disk if self._is_disk_behind() else None
@@ -298,11 +300,13 @@ class Driver:
     def _is_disk_behind(self) -> bool:
         """Return whether too much data received from the leader is still waiting to be written.
 
-        Entries that were received twice are counted twice until everything is written.
+        A follower that does not read answers no heartbeats, which can depose the leader. A single entry therefore never counts
+        as too much, whatever its size. Rejected entries are counted until everything is written.
         """
-        if self.consensus.persisted_index == self.consensus.last_index:
+        unwritten_entries = self.consensus.last_index - self.consensus.persisted_index
+        if not unwritten_entries:
             self._unwritten_bytes = 0
-        return self._unwritten_bytes > _MAX_UNWRITTEN_BYTES
+        return self._unwritten_bytes > _MAX_UNWRITTEN_BYTES and unwritten_entries != 1
 
     def peer_lost(self, peer: NodeId) -> None:
         """Handle a closed connection to a peer. Messages in flight to that peer may be lost."""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import math
 import struct
+import threading
 from pathlib import Path
 
 import pytest
 import trio
 
 from ayder.model.entries import EntryKind, LogEntry
+from ayder.raft import driver
 from ayder.raft.consensus import Role
 from ayder.raft.messages import AppendEntries, Barrier, SnapshotChunk
 from ayder.raft.peers import outbound
@@ -129,3 +132,51 @@ async def test_a_transfer_that_takes_several_election_timeouts_causes_no_electio
         term = cluster.leader.node.driver.consensus.current_term
         await cluster.leader.post("/broker/topics/t/produce?timeout_ms=25000", bytes(4 * MIB))
         assert cluster.leader.node.driver.consensus.current_term == term
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("limit", [MIB // 2, 3 * MIB // 2], ids=["one entry is too much", "two copies are too much"])
+async def test_a_follower_keeps_reading_while_it_writes_an_entry_that_is_sent_again(monkeypatch, limit) -> None:
+    """The leader resends an entry that is not acknowledged within an election timeout. The copies must not pause reading."""
+    monkeypatch.setattr(driver, "_MAX_UNWRITTEN_BYTES", limit)
+    async with three_nodes() as cluster:
+        leader, follower = cluster.leader, cluster.followers[0]
+        await leader.produce("t", b"x")
+        await cluster.settle()
+        store, may_write = follower.node.broker.store, threading.Event()
+        append_now = store.append
+        monkeypatch.setattr(store, "append", lambda *args, **options: may_write.wait(60) and append_now(*args, **options))
+        counters = follower.node.directory.network._counters[name_of(leader)]
+        try:
+            await leader.post("/broker/topics/t/produce", bytes(MIB))
+            if limit > MIB:
+                await leader.post("/broker/topics/t/produce", b"a second unwritten entry")
+            await until(lambda: counters.received_bytes > 3 * MIB)
+        finally:
+            may_write.set()
+        await cluster.settle()
+
+
+@pytest.mark.slow
+async def test_a_cluster_stops_while_a_write_to_a_peer_is_blocked(monkeypatch: pytest.MonkeyPatch) -> None:
+    blocked, ended = trio.Event(), []
+
+    async def watched(stream: trio.abc.SendStream, pieces: list[bytes], _timeout_s: float) -> int:
+        if sum(map(len, pieces)) > MIB // 2:
+            blocked.set()
+        try:
+            return await write(stream, pieces, math.inf)
+        except trio.Cancelled:
+            ended.append(stream)
+            raise
+
+    monkeypatch.setattr(outbound, "write", watched)
+    async with three_nodes() as cluster:
+        await cluster.leader.produce("t", b"x")
+        for follower in cluster.followers:
+            follower.node.directory.network._inbound._receive = lambda _peer, _message: trio.sleep_forever
+        cluster.nursery.start_soon(cluster.leader.call, "POST", "/broker/topics/t/produce", bytes(7 * MIB))
+        cluster.leader.node.driver.consensus.leadership.begin_round()
+        cluster.leader.node.driver.advance()
+        await blocked.wait()
+    assert ended

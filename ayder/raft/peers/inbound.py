@@ -316,6 +316,7 @@ class InboundPeers:
             if connection.pause is not None:
                 await connection.pause()
                 connection.pause = None
+                connection.heard_at = trio.current_time()  # the peer was not silent; this node was not reading
                 self._handle(connection)
             elif self._poller is not None and io is not None:
                 await self._until_paused(connection, self._poller, io)
