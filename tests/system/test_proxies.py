@@ -1,0 +1,149 @@
+"""The proxy configurations in ``deploy/``, each with the real proxy in front of a real node."""
+
+import http.client
+import json
+import os
+import shutil
+import socket
+import ssl
+import subprocess
+import urllib.request
+from contextlib import closing, contextmanager
+
+import pytest
+
+from ayder.config.loading import token_hash
+from tests.support.ports import free_ports
+from tests.support.server import Server
+from tests.system import test_nginx
+from tests.system.cluster.local import wait_for
+from tests.system.deploy_files import DEPLOY, LIMIT_S
+from tests.system.test_nginx import NAME, TOKEN, make_certificate
+
+pytestmark = pytest.mark.slow
+STREAM = {"Accept": "text/event-stream"}
+
+
+def adapted(name, replacements):
+    text = (DEPLOY / name).read_text()
+    for before, after in replacements.items():
+        assert before in text, before
+        text = text.replace(before, after)
+    return text
+
+
+@contextmanager
+def running(folder, command, environment=None):
+    with (folder / "proxy.log").open("w") as log, subprocess.Popen(command, env=environment, stderr=log) as process:
+        try:
+            yield
+        finally:
+            process.kill()
+
+
+def nginx(folder, node_port, port):
+    return test_nginx.running_nginx(folder, test_nginx.adapted(folder, node_port, port), port)
+
+
+def haproxy(folder, node_port, port):
+    (folder / "both.pem").write_text((folder / f"{NAME}.pem").read_text() + (folder / f"{NAME}.key").read_text())
+    replacements = {":443": f"127.0.0.1:{port}", ":1109": f":{node_port}", f"/etc/haproxy/{NAME}.pem": f"{folder}/both.pem"}
+    (folder / "haproxy.cfg").write_text(adapted("haproxy.cfg", replacements))
+    return running(folder, ["haproxy", "-db", "-n", "100", "-f", folder / "haproxy.cfg"])
+
+
+def caddy(folder, node_port, port):
+    only_local = "admin off\nauto_https off\nocsp_stapling off\ndefault_bind 127.0.0.1\nlog {"
+    replacements = {"log {": only_local, f"{NAME} {{": f"{NAME}:{port} {{", ":1109": f":{node_port}", "/etc/caddy/": f"{folder}/"}
+    (folder / "Caddyfile").write_text(adapted("Caddyfile", replacements))
+    environment = os.environ | dict.fromkeys(("HOME", "XDG_CONFIG_HOME", "XDG_DATA_HOME"), str(folder))
+    return running(folder, ["caddy", "run", "--config", folder / "Caddyfile"], environment)
+
+
+class Site:
+    """A node behind a proxy."""
+
+    def __init__(self, server, port, folder):
+        self.server, self.folder = server, folder
+        self._port = port
+        self._context = ssl.create_default_context(cafile=str(folder / f"{NAME}.pem"))
+
+    def send(self, method, target, body=None, headers=None):
+        """Send a request through the proxy, and return its connection."""
+        connection = http.client.HTTPConnection(NAME, self._port, timeout=LIMIT_S)
+        plain = socket.create_connection(("127.0.0.1", self._port), LIMIT_S)
+        connection.sock = self._context.wrap_socket(plain, server_hostname=NAME)
+        token = {} if "ticket=" in target else {"Authorization": f"Bearer {TOKEN}"}
+        connection.request(method, target, body, token | (headers or {}))
+        return closing(connection)
+
+    def ask(self, *request):
+        with self.send(*request) as connection, connection.getresponse() as response:
+            return response, response.read()
+
+    def json(self, *request):
+        response, body = self.ask(*request)
+        assert response.status == 200, body
+        return json.loads(body)
+
+    def is_up(self):
+        try:
+            return self.ask("GET", "/ready")[0].status == 200 or None
+        except OSError:
+            return None
+
+    def gauge(self, name):
+        with urllib.request.urlopen(f"{self.server.url}/metrics", timeout=LIMIT_S) as response:
+            return next(float(line.split()[1]) for line in response.read().decode().splitlines() if line.startswith(name + " "))
+
+
+@pytest.fixture(scope="module", params=[nginx, haproxy, caddy], ids=lambda proxy: proxy.__name__)
+def site(request, tmp_path_factory):
+    if not (shutil.which(request.param.__name__) and shutil.which("openssl")):
+        pytest.skip(f"{request.param.__name__} or openssl is not installed")
+    folder, (port,) = tmp_path_factory.mktemp("proxy"), free_ports(1)
+    make_certificate(folder)
+    tokens = f'[{{name = "operator", sha256 = "{token_hash(TOKEN)}"}}]'
+    with Server(folder / "node", auth__tokens=tokens) as server:
+        server.start()
+        with request.param(folder, server.port, port):
+            site = Site(server, port, folder)
+            wait_for(site.is_up, "the proxy does not respond", LIMIT_S)
+            yield site
+
+
+def test_records_keep_their_headers_and_keys_their_escapes(site):
+    site.json("POST", "/broker/topics/t/produce?partition=0", b"x", {"Ayder-Header-trace_id": "7"})
+    assert site.json("GET", "/broker/topics/t/0/records")["messages"][0]["headers"] == {"trace_id": "7"}
+    site.json("PUT", "/kv/app/a%2F%2Fb%25", b"v")
+    assert site.json("GET", "/kv/app")["items"][0]["key"] == "a//b%"
+
+
+def test_the_poll_of_a_worker_that_has_disconnected_takes_no_record(site):
+    site.json("POST", "/broker/topics", b'{"name":"jobs","partitions":1}')
+    with site.send("POST", "/broker/queue/jobs/g/receive?wait_ms=60000", b"{}", {"Content-Type": "application/json"}):
+        wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") or None, "the poll did not arrive", LIMIT_S)
+    wait_for(lambda: site.gauge("ayder_http_bodies_in_flight_bytes") == 0 or None, "the poll is still waiting", 20)
+    site.json("POST", "/broker/topics/jobs/produce", b"job")
+    assert site.json("POST", "/broker/queue/jobs/g/receive")["messages"][0]["value"] == "job"
+
+
+def test_an_export_ends_with_its_marker(site):
+    site.json("POST", "/broker/topics/exported/produce", b"1")
+    response, body = site.ask("GET", "/broker/topics/exported/export?end_marker=1")
+    assert body.decode().splitlines() == ["1", response.headers["Ayder-End-Marker"]]
+
+
+def test_a_stream_with_a_ticket_is_not_buffered_and_gets_200_while_the_node_is_down(site):
+    """This test must be the last, because it stops the node."""
+    site.json("POST", "/broker/topics/streamed/produce", b"1")
+    url = site.json("POST", "/tickets", b'{"url":"/broker/topics/streamed/records?from=earliest"}')["url"]
+    with site.send("GET", url, None, STREAM) as connection, connection.getresponse() as stream:
+        assert any(line.startswith(b"data: ") for line in iter(stream.readline, b""))
+    assert site.ask("GET", url + "x", None, STREAM)[0].status == 401
+    site.server.kill()
+    response, body = site.ask("GET", url, None, STREAM)
+    assert (response.status, response.headers["Content-Type"]) == (200, "text/event-stream") and b"data:" not in body
+    assert response.headers["Access-Control-Allow-Origin"] == "*"
+    assert site.ask("POST", "/broker/topics/t/produce", b"x")[0].status in (502, 503)
+    assert not any("ticket=" in log.read_text() for log in site.folder.glob("proxy.log"))
