@@ -279,10 +279,11 @@ def link_or_copy(files: Files, old: str, new: str) -> None:
         files.close(source)
 
 
-def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
+def replace_file(files: Files, directory: str, name: str, data: bytes | Iterator[bytes]) -> None:
     """Atomically replace a file: write a temporary file, fsync it, rename it, and fsync the directory.
 
-    On ``OSError``, the file keeps its old contents.
+    Data that is given in parts is synced part by part, so that a sync of the log never waits behind all of it. On ``OSError``,
+    the file keeps its old contents.
     """
     path = f"{directory}/{name}"
     aside = path + TEMPORARY_SUFFIX
@@ -290,7 +291,12 @@ def replace_file(files: Files, directory: str, name: str, data: bytes) -> None:
     fd = files.open(aside, create=True)
     try:
         try:
-            write_exactly(files, fd, data, 0)
+            position = 0
+            for part in data if isinstance(data, Iterator) else (data,):
+                if position:
+                    files.fdatasync(fd)
+                write_exactly(files, fd, part, position)
+                position += len(part)
             files.fsync(fd)
         finally:
             files.close(fd)

@@ -489,4 +489,6 @@ class CheckpointStore(Protocol):
         ``keys_mark`` is a fingerprint of the KV store at ``index``, which is stored separately, or 0 if unknown. Raises
         ``StorageFull`` or ``StoragePoisoned``.
         """
-        ...
+
+    def write_pieces(self, index: LogIndex, pieces: Sequence[bytes], keys_mark: int = 0) -> None:
+        """Like ``write``, for a large state that is given in pieces and should not be held in memory twice."""

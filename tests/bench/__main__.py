@@ -40,6 +40,7 @@ DIAGNOSTIC = {
     "continuous": "continuous",
     "continuous_state": "continuous_state",
     "stalls": "stalls",
+    "pauses": "pauses",
     "holds": "holds",
 }
 SCRIPTS = PUBLISHED | DIAGNOSTIC

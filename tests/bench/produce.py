@@ -48,9 +48,14 @@ WORKLOADS = {
     "20-topics": Workload(topics=TOPICS),
     "key": Workload("key"),
     "idempotency-key": Workload("idempotency_key"),
+    "app-idempotent": Workload(f"{wrk.APP},idempotency_key", LIMITED),
     "tls": Workload("request_id", tls=True),
     "everything": Workload(f"{wrk.APP},idempotency_key", LIMITED, TOPICS),
 }
+
+
+TARGETS = {"app": 0.5, "idempotency-key": 0.4, "app-idempotent": 0.4, "everything": 0.35}
+"""The request rate that one process should reach, relative to Redis."""
 
 
 def tokens_setting() -> str:
@@ -103,7 +108,8 @@ def compare(name: str, nodes: dict[str, Node], peer: Redis, options: argparse.Na
         for label in list(nodes)[:: 1 if number % 2 else -1]:
             seen, cpu_us = measure(nodes[label], WORKLOADS[name], options.connections, seconds)
             results[label].append((seen.records_per_s, seen.records_per_s / baseline[-1], seen.p50_ms, seen.p99_ms, cpu_us))
-    print(f"{name}, {options.connections} connections (Redis {median(baseline):,.0f}/s)")
+    target = f"; target {TARGETS[name]:.2f} x Redis" if name in TARGETS else ""
+    print(f"{name}, {options.connections} connections (Redis {median(baseline):,.0f}/s{target})")
     for label, rounds in results.items():
         rate, ratio, p50, p99, cpu_us = map(median, zip(*rounds, strict=True))
         spread = f"{min(one[1] for one in rounds):.2f} to {max(one[1] for one in rounds):.2f}"

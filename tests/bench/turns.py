@@ -1,7 +1,7 @@
 """Runs ayder and records how long its event loop is blocked: ``python -m tests.bench.turns FILE serve ...``.
 
 For each event-loop iteration it records two CPU times, which other processes cannot inflate: that of the loop itself, and
-that of other threads while the loop was waiting for them. Full garbage collections are recorded too. SIGUSR2 starts
+that of other threads while the loop was waiting for them. Garbage collections over 1 ms are recorded too. SIGUSR2 starts
 recording, and a second SIGUSR2 writes ``FILE`` as JSON.
 
 A thread that holds the GIL while the loop is idle delays the loop's wake-up, which is recorded as an iteration of its own.
@@ -50,7 +50,7 @@ class Turns(trio.abc.Instrument):
         self.turns: list[tuple[float, float]] = []
         """The duration of each iteration in milliseconds, without and with the threads that it waited for."""
         self.collections: list[float] = []
-        """The CPU time of each full garbage collection, in milliseconds."""
+        """The CPU time of each garbage collection that took over 1 ms, in milliseconds."""
 
     def toggle(self, *_: object) -> None:
         self._on = not self._on
@@ -84,11 +84,11 @@ class Turns(trio.abc.Instrument):
         while True:
             await trio.sleep(0.002 if self._on else 0.01)
 
-    def collected(self, phase: str, info: dict[str, Any]) -> None:
+    def collected(self, phase: str, _info: dict[str, Any]) -> None:
         if phase == "start":
             self._collection_began = time.thread_time_ns()
-        elif self._on and info["generation"] == 2:
-            self.collections.append((time.thread_time_ns() - self._collection_began) / 1e6)
+        elif self._on and (taken_ms := (time.thread_time_ns() - self._collection_began) / 1e6) > 1:
+            self.collections.append(taken_ms)
 
     def _look(self) -> tuple[int, int, int, int]:
         """Return, in nanoseconds: the clock, the loop's CPU time, its time waiting for a CPU, and other threads' CPU time."""
@@ -126,7 +126,7 @@ def line(path: Path) -> str:
 
     return (
         f"turns {len(held):,}: {counts}; longest {longest(held)}, of the loop alone {longest(loop)}; "
-        f"{len(collections)} collections of the oldest generation: {longest(collections)} ms"
+        f"{len(collections)} collections over 1 ms: {longest(collections)} ms"
     )
 
 

@@ -67,3 +67,11 @@ def test_every_byte_is_counted(steps: list[tuple[int, int, int, bool]]) -> None:
     for uid in range(3):
         cache.forget(uid)
     assert (cache.size_bytes, cache._encoded, cache._readers) == (0, {}, {})
+
+
+def test_the_garbage_collector_does_not_visit_cached_runs_and_a_cache_is_still_freed():
+    cache, cached = RunCache(1 << 20), CachedRun(0, 1, 0, b"", 0, 0)
+    cache.add(1, cached)
+    assert cached.cache is cache and not gc.is_tracked(cached)
+    del cache
+    assert cached.cache is None

@@ -138,3 +138,24 @@ def test_a_damaged_checkpoint_is_not_kept_in_place_of_an_intact_one() -> None:
     assert store.newest() == (1, b"old")
     store.write(3, b"newer")
     assert store.newest_until(2) == (1, b"old") and name not in files.names
+
+
+def test_a_checkpoint_in_pieces_is_the_same_file_and_is_synced_part_by_part() -> None:
+    dice, whole, in_parts = random.Random(0), RecordingFiles(), RecordingFiles()
+    pieces = [dice.randbytes(dice.choice((0, 3, 15_000))) for _ in range(700)]
+    FileCheckpointStore("/c", whole).write(7, b"".join(pieces), 5)
+    FileCheckpointStore("/c", in_parts).write_pieces(7, pieces, 5)
+    assert in_parts.tree() == whole.tree()
+    steps = [step for step in in_parts.operations if step.kind in ("write", "fdatasync", "fsync")]
+    assert [step.kind for step in steps] == ["write", "fdatasync"] * 3 + ["write", "fsync"]
+    assert max(len(step.data) for step in steps[::2]) < 1_100_000
+
+
+def test_a_checkpoint_in_pieces_is_written_again_from_its_start_after_the_disk_was_full() -> None:
+    files = FaultFiles(RecordingFiles())
+    store, pieces = FileCheckpointStore("/c", files), [bytes([number]) * 600_000 for number in range(5)]
+    for index in (1, 2):
+        store.write(index, b"old")
+    files.fail("pwrite", 2, errno.ENOSPC)
+    store.write_pieces(3, pieces)
+    assert store.newest() == (3, b"".join(pieces))

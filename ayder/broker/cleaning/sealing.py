@@ -44,6 +44,8 @@ _LOG_RATIO = 4
 """Bytes of log that must be written for each byte of checkpoint."""
 _FREE_CHECKPOINT_BYTES = 4 << 10
 """A checkpoint up to this size is never postponed, because it takes only one disk block."""
+_MAX_JOINED_BYTES = 2 << 20
+"""A larger checkpoint is written in parts."""
 _FULL_RETRY_S = 1.0
 _ENCODING_PAUSE_S = 0.001
 _SEALED_POLL_S = 0.02
@@ -166,9 +168,13 @@ class Sealer:
 
     def _write_checkpoint(self, end: SegmentEnd) -> None:
         """Write a checkpoint in a worker thread, pausing between chunks so that the event loop can take the GIL."""
-        state = end.state.encode(partial(time.sleep, _ENCODING_PAUSE_S))
-        self._checkpoints.write(end.applied_index, state, end.keys_mark)
-        self.checkpoint_bytes = len(state)
+        pieces = end.state.encode_pieces(partial(time.sleep, _ENCODING_PAUSE_S))
+        size_bytes = sum(map(len, pieces))
+        if size_bytes > _MAX_JOINED_BYTES:
+            self._checkpoints.write_pieces(end.applied_index, pieces, end.keys_mark)
+        else:
+            self._checkpoints.write(end.applied_index, b"".join(pieces), end.keys_mark)
+        self.checkpoint_bytes = size_bytes
 
     def _unsealed(self) -> list[SegmentInfo]:
         return [info for info in self._store.segments() if not info.sealed]

@@ -188,6 +188,10 @@ class Snapshot:
 
     def encode(self, pause: Callable[[], None] = lambda: None) -> bytes:
         """Return the magic bytes, a version byte and the MessagePack image. Calls ``pause`` about every 64 KiB."""
+        return b"".join(self.encode_pieces(pause))  # releases the GIL while copying
+
+    def encode_pieces(self, pause: Callable[[], None]) -> list[bytes]:
+        """Return the result of ``encode`` in pieces. Chunks of idempotency keys are shared with the state, not copied."""
         pieces: list[bytes] = []
         since_pause = 0
         for piece in self._pieces(pause):
@@ -200,7 +204,7 @@ class Snapshot:
             if since_pause >= _PAUSE_BYTES:
                 since_pause = 0
                 pause()
-        return b"".join(pieces)  # releases the GIL while copying
+        return pieces
 
     def _pieces(self, pause: Callable[[], None]) -> Iterator[bytes | tuple[bytes, bytes]]:
         committed, committed_at = self._groups

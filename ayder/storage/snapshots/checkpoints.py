@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -39,6 +39,8 @@ _MAGIC = b"AYCK"
 _HEADER = struct.Struct("<HHIQQ")
 _HEADER_BYTES = PREFIX_BYTES + _HEADER.size
 _PIECE_BYTES = 256 << 10
+_PART_BYTES = 1 << 20
+"""A large checkpoint is synced after about this many bytes."""
 _NAME = re.compile(r"checkpoint-([0-9a-fA-F]{16})\.ckp")
 
 
@@ -151,15 +153,27 @@ class FileCheckpointStore:
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
         """Durably add a checkpoint. Raises ``StorageFull`` (the newest existing one is kept) or ``StoragePoisoned``."""
-        self._poison.check()
         data = write_checkpoint(index, state, keys_mark)
+        self._store(index, lambda: data)
+
+    def write_pieces(self, index: LogIndex, pieces: Sequence[bytes], keys_mark: int = 0) -> None:
+        """Like ``write``, for a large state. It is never joined, because filling and freeing a large buffer stalls the node."""
+        checked = [_HEADER.pack(FORMAT_VERSION, 0, keys_mark, index, sum(map(len, pieces))), *pieces]
+        crc = 0
+        for part in _parts(checked):
+            crc = crc32c(part, crc)
+        self._store(index, partial(_parts, [_MAGIC, crc.to_bytes(4, "little"), *checked]))
+
+    def _store(self, index: LogIndex, contents: Callable[[], bytes | Iterator[bytes]]) -> None:
+        """Write a checkpoint file and remove the oldest. ``contents`` is called again if the first attempt finds no space."""
+        self._poison.check()
         try:
             try:
-                replace_file(self._files, self._directory, checkpoint_name(index), data)
+                replace_file(self._files, self._directory, checkpoint_name(index), contents())
             except OSError as error:
                 if error.errno not in NO_SPACE or not self._remove_older():
                     raise
-                replace_file(self._files, self._directory, checkpoint_name(index), data)
+                replace_file(self._files, self._directory, checkpoint_name(index), contents())
             self._damaged_indexes.discard(index)
             # A damaged checkpoint must not take the place of an intact older one.
             for old in sorted(self._indexes(), key=lambda at: at in self._damaged_indexes)[KEPT:]:
@@ -181,6 +195,16 @@ class FileCheckpointStore:
             self._files.unlink(f"{self._directory}/{checkpoint_name(index)}")
         self._files.fsync_dir(self._directory)
         return True
+
+
+def _parts(pieces: Sequence[bytes]) -> Iterator[bytes]:
+    """Join pieces into parts of about ``_PART_BYTES``."""
+    first = size = 0
+    for end, piece in enumerate(pieces, 1):
+        size += len(piece)
+        if size >= _PART_BYTES or end == len(pieces):
+            yield b"".join(pieces[first:end])
+            first, size = end, 0
 
 
 def write_checkpoint(index: LogIndex, state: bytes, keys_mark: int = 0) -> bytes:
@@ -242,3 +266,6 @@ class MemoryCheckpointStore:
         self._states[index] = state
         for old in sorted(self._states)[:-KEPT]:
             del self._states[old]
+
+    def write_pieces(self, index: LogIndex, pieces: Sequence[bytes], keys_mark: int = 0) -> None:
+        self.write(index, b"".join(pieces), keys_mark)
