@@ -127,6 +127,8 @@ constraints:
 	$(UV_COMPILE) --extra build --extra archive --extra speed --extra sql --extra dev --extra spark -o constraints/spark.txt
 	sed -n '/^archive = \[/,/^\]/s/^ *"\(.*\)",$$/\1/p' pyproject.toml \
 		| $(UV_COMPILE:pyproject.toml=-) --constraint constraints/dev.txt -o constraints/archive.txt
+	sed -n 's/^speed = \["\(.*\)"\]$$/\1/p' pyproject.toml \
+		| $(UV_COMPILE:pyproject.toml=-) --constraint constraints/dev.txt -o constraints/speed.txt
 
 clean:
 	rm -rf $(VENV) build .mypy_cache .ruff_cache .pytest_cache .import_linter_cache .hypothesis

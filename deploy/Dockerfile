@@ -6,9 +6,9 @@ ARG PYTHON_IMAGE=python:3.11-slim-bookworm
 FROM ${PYTHON_IMAGE} AS build
 WORKDIR /build
 RUN python -m venv --without-pip /opt/ayder
-COPY constraints/runtime.txt constraints/archive.txt constraints/
+COPY constraints/runtime.txt constraints/archive.txt constraints/speed.txt constraints/
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \
-    --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt
+    --only-binary=:all: --require-hashes -r constraints/runtime.txt -r constraints/archive.txt -r constraints/speed.txt
 COPY pyproject.toml README.md CHANGELOG.md ./
 COPY ayder ayder
 RUN pip --python /opt/ayder/bin/python --disable-pip-version-check install --no-cache-dir \

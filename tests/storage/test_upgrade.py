@@ -47,6 +47,7 @@ from tests.storage.write_fixture import (
     feature_contents,
     idempotent_writes,
     receive_and_release,
+    share_a_run,
     visit,
 )
 from tests.support.backups import download
@@ -192,6 +193,8 @@ async def test_the_log_of_a_release_replays_to_the_state_that_it_had(
         if level >= 2:
             (partition,) = (await client.get("/broker/groups/by-key"))["partitions"]
             assert partition["committed_offset"] == 0, "END_DELAY let the queue remove an erased record"
+        if level >= 3:
+            assert await share_a_run(client) == [True, True]
 
 
 @pytest.mark.parametrize("release", RELEASES)

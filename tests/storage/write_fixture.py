@@ -148,6 +148,21 @@ async def erase_a_delayed_record(client: Client) -> None:
 async def use_level_3(client: Client) -> None:
     """Raise the feature level, and use what release 0.3.0 lacks."""
     await client.post("/admin/feature-level/raise")
+    await client.post("/broker/topics", {"name": "shared", "partitions": 1})
+
+
+async def share_a_run(client: Client) -> list[Any]:
+    """Produce two records with idempotency keys at once, so that they share a run. Returns their ``duplicate`` flags."""
+    responses = []
+
+    async def produce(key: str) -> None:
+        responses.append(await client.post(f"/broker/topics/shared/produce?idempotency_key={key}", key.encode()))
+
+    async with trio.open_nursery() as nursery:
+        for key in "ab":
+            nursery.start_soon(produce, key)
+    assert responses[0]["batch_id"] == responses[1]["batch_id"], responses
+    return [response["duplicate"] for response in responses]
 
 
 async def feature_contents(client: Client) -> Any:
@@ -208,6 +223,7 @@ async def write(target: Path) -> None:
             await put(client, b"after the backup", b"x")
             expected["after the backup"] = "x"
             await idempotent_writes(client)  # retries after the last checkpoint: a replay must recognise them too
+            await share_a_run(client)
             await receive_and_release(client)
             await client.post("/broker/queue/delayed/by-key/receive")
             live = client.node.broker.state

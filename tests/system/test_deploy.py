@@ -104,12 +104,13 @@ def test_every_dependency_has_a_hash() -> None:
     assert all("==" in line and "--hash=sha256:" in line for line in requirements if line)
 
 
-def test_the_image_has_the_archive_extra_in_the_tested_versions() -> None:
+@pytest.mark.parametrize("name", ["archive", "speed"])
+def test_the_image_has_the_extra_in_the_tested_versions(name: str) -> None:
     (install,) = [argument for word, argument in instructions() if word == "RUN" and "--require-hashes" in argument]
-    assert "-r constraints/archive.txt" in install
-    archive, dev = ((ROOT / "constraints" / f"{name}.txt").read_text() for name in ("archive", "dev"))
-    pins = dict(re.findall(r"^([\w.-]+)==(\S+).*\n +--hash=sha256:", archive, re.MULTILINE))
-    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["archive"]
+    assert f"-r constraints/{name}.txt" in install
+    pinned, dev = ((ROOT / "constraints" / f"{file}.txt").read_text() for file in (name, "dev"))
+    pins = dict(re.findall(r"^([\w.-]+)==(\S+).*\n +--hash=sha256:", pinned, re.MULTILINE))
+    extra = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"][name]
     assert {re.split("[<>=;]", requirement)[0] for requirement in extra} <= pins.keys()
     assert pins.items() <= dict(re.findall(r"^([\w.-]+)==(\S+)", dev, re.MULTILINE)).items(), "run `make constraints`"
 

@@ -1,9 +1,10 @@
 """A cluster is upgraded from release 0.3.0 and rolled back under continuous writes, and loses and duplicates nothing.
 
 In between, this release uses the features that change stored data. Release 0.3.0 must then open its data directories, and
-restore its backup and its archive.
+restore its backup and its archive. Once the feature level is 3, older releases must refuse all of these instead.
 """
 
+import shutil
 import subprocess
 import sys
 
@@ -20,6 +21,7 @@ from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replac
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
+RAISE = "/admin/feature-level/raise"
 NEW = EAGER + "import ayder.node.member_directory as members\nmembers._REPORT_INTERVAL_S = 1.0\n"
 """This release, with frequent peer reports, from which the leader learns that an erasure is complete."""
 
@@ -125,3 +127,51 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
             assert releases(cluster) == {"0.3.0"}
         load.check()
         assert contents(client) == expected
+
+
+def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_then_refused(tmp_path):
+    (tmp_path / "old").mkdir()
+    old = old_code(released_source("0.3.0", tmp_path / "old"))
+    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
+        cluster.mistakes = {"n3": old}
+        cluster.start()
+        cluster.wait_founded()
+        cluster.hand_lead("n1", 30)
+        client.topic("t").send("before")
+        assert cluster.client("n1").request("POST", RAISE).json["nodes"] == ["n3"]
+        replace(cluster, "n3", "")
+        wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began", 30)
+        assert levels(cluster, cluster.names) == {0}
+        assert cluster.insist("POST", RAISE).json["previous_level"] == 0
+        wait_for(lambda: levels(cluster, cluster.names) == {3} or None, "the level did not reach every node", 30)
+        cluster.stop("n3")
+        shutil.rmtree(cluster.nodes["n3"].data)
+        cluster.mistakes["n3"] = old
+        cluster.start("n3")
+        wait_for(lambda: "no common protocol version" in cluster.nodes["n3"].stderr or None, "it was not refused", 30)
+        assert client.topic("t").send("after").duplicate is False
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "0.2.0"])
+def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_level_3(release, tmp_path):
+    source, backup = tmp_path / "old", tmp_path / "backup.tar"
+    source.mkdir()
+    released_source(release, source)
+
+    def refusal(*arguments):
+        command = [sys.executable, "-m", "ayder", *arguments, "--set", f"raft.node_id={server.node_id}"]
+        done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+        assert done.returncode != 0
+        return done.stderr
+
+    with Server(tmp_path / "new") as server:
+        with Client(server.start(), token="dev") as client:
+            client.topic("t").send("record")
+        server.terminate()
+        assert "is unknown to this release" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        with Client(server.start(), token="dev") as client:
+            assert [value for *_, value in records(client, "t")] == [b"record"], "the attempt did no harm"
+            backup.write_bytes(client.api("GET", "/admin/backup").body)
+        server.terminate()
+        assert "version 7" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
+        assert "version 7" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
