@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import json
 from collections.abc import Mapping
 from dataclasses import dataclass
 from datetime import UTC, datetime
@@ -13,6 +12,7 @@ from urllib.parse import quote
 from ayder.client.plans import Reply
 from ayder.client.records import Data, as_bytes, milliseconds_of
 from ayder.client.retry_policy import Call, json_of
+from ayder.client.typed_values import JsonValue
 
 __all__ = ["Change", "Entry", "delete_call", "get_call", "key_path", "list_call", "put_call", "watch_call"]
 
@@ -20,7 +20,7 @@ PAGE = 500
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class Entry(JsonValue):
     """A key of the KV store with its value and version."""
 
     key: str
@@ -34,10 +34,6 @@ class Entry:
     def text(self) -> str:
         """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
         return self.value.decode()
-
-    def json(self) -> Any:
-        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
-        return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)

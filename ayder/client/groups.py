@@ -140,16 +140,23 @@ def commit_fields(group: str, record: Record) -> dict[str, object]:
     return fields | {"topic_id": record.topic_id} if isinstance(record, GroupRecord) and record.topic_id else fields
 
 
-def execute_commits(policy: RetryPolicy, request: Callable[[], Call[T]], commits: Sequence[dict[str, object]]) -> Plan[T]:
+def execute_commits(
+    policy: RetryPolicy,
+    request: Callable[[], Call[T]],
+    commits: Sequence[dict[str, object]],
+    execute: Callable[[Call[T]], Plan[T]] | None = None,
+) -> Plan[T]:
     """Send a request that contains ``commits``. If the node rejects their ``topic_id``, remove it and build the request again.
 
-    That happens during a rolling upgrade, when the records came from a newer leader than the current one.
+    That happens during a rolling upgrade, when the records came from a newer leader than the current one. ``execute`` replaces
+    that of the policy.
     """
+    execute = execute or policy.execute
     try:
-        return (yield from policy.execute(request()))
+        return (yield from execute(request()))
     except Invalid as error:
         if "topic_id" not in error.message:
             raise
     for commit in commits:
         commit.pop("topic_id", None)
-    return (yield from policy.execute(request()))
+    return (yield from execute(request()))

@@ -13,7 +13,9 @@ import os
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from urllib.parse import unquote
 
+from ayder.client import tracing
 from ayder.client.background import BackgroundContext, SharedContext
 from ayder.client.batches import batch_call
 from ayder.client.errors import OutcomeUnknown
@@ -50,6 +52,7 @@ class Producer(SharedContext[W, "_Block[W]"]):
         """Create a producer for the topic at ``path``. It waits ``linger`` seconds for more records before sending a batch."""
         super().__init__(session)
         self._path = path
+        self._topic = unquote(path.rpartition("/")[2])
         self._linger = seconds_of("linger", linger or 0)
         self._buffers: dict[int, _Buffer] = {}
         """The buffer of each process, so that a forked child does not send its parent's records again."""
@@ -80,7 +83,10 @@ class Producer(SharedContext[W, "_Block[W]"]):
             TypeError: An argument has the wrong type, or the value cannot be encoded as JSON.
         """
         message = Message(value, key, headers, partition, timestamp_ms, delay)
-        return self._buffer().add(_Entry(message, message.line()))
+        line = message.line()
+        if tracing.is_enabled() and (traced := tracing.traced_message(self._topic, message)) is not message:
+            line = traced.line()
+        return self._buffer().add(_Entry(message, line))
 
     @call
     def flush(self) -> Plan[None]:

@@ -12,6 +12,7 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Generic
 
+from ayder.client import tracing
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
 from ayder.client.background import BackgroundContext
 from ayder.client.errors import AyderError, NotFound
@@ -23,6 +24,7 @@ from ayder.client.records import Record, as_bytes, seconds_of
 from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
+from ayder.client.typed_values import JsonValue
 
 __all__ = ["Job", "Queue", "Worker"]
 
@@ -135,7 +137,7 @@ class Queue(Resource[W]):
         return self._session.policy.execute(Call("GET", self.path, json_of, changes=False))
 
 
-class Job(BackgroundContext[W]):
+class Job(BackgroundContext[W], JsonValue):
     """A leased record. Leaving its ``with`` block acknowledges it; an exception fails the attempt and propagates.
 
     Ctrl-C and an orderly ``SystemExit`` release the record without using the attempt. Cancellation does use it, because it may
@@ -182,6 +184,7 @@ class Job(BackgroundContext[W]):
         self._batch = batch
         """The records that wait behind this job."""
         self._is_in_transaction = False
+        self._span: tracing.ProcessSpan | None = None
 
     def __repr__(self) -> str:
         return f"Job({self.record}, attempt={self.attempt})"
@@ -210,10 +213,6 @@ class Job(BackgroundContext[W]):
         """The value decoded as UTF-8. Raises ``UnicodeDecodeError`` if it is not valid."""
         return self.record.text
 
-    def json(self) -> Any:
-        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
-        return self.record.json()
-
     def retry(self, after: float | timedelta | None = None, reason: str = "") -> None:
         """Release the record for redelivery at the end of the block, instead of acknowledging it.
 
@@ -235,6 +234,8 @@ class Job(BackgroundContext[W]):
     # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
         self.lacks_block = False
+        if tracing.is_enabled():
+            self._span = tracing.ProcessSpan(self.record, self.queue.group)
         return
         yield
 
@@ -266,8 +267,11 @@ class Job(BackgroundContext[W]):
         return self._settle("extend", {"lease_ms": round(self._lease * 1000)}, timeout=self._renewal.timeout)
 
     def end(self, error: BaseException | None) -> Plan[None]:
-        if not self.is_settled and not self.lost:
-            yield from self._report(error)
+        try:
+            if not self.is_settled and not self.lost:
+                yield from self._report(error)
+        finally:
+            self._end_span(error)
         if not self._batch:
             return
         if self.lost:
@@ -276,6 +280,17 @@ class Job(BackgroundContext[W]):
             yield from self._batch.release(self.at_most(self._lease / 3))
         elif self._retry is not None:
             self._batch.check_before_next()
+
+    def _end_span(self, error: BaseException | None) -> None:
+        span, self._span = self._span, None
+        if span is None:
+            return
+        if self._is_released or _is_shutdown(error):
+            span.end(None)
+        elif self.lost:
+            span.end(error, "lease_lost")
+        else:
+            span.end(error, "" if self._retry is None else "nacked")
 
     def _report(self, error: BaseException | None) -> Plan[None]:
         verb, fields = "ack", dict[str, object]()

@@ -12,6 +12,8 @@ from datetime import time as time_of_day
 from json.encoder import encode_basestring
 from typing import Any, TypeAlias, TypeVar
 
+from ayder.client.typed_values import JsonValue, plain_value
+
 __all__ = [
     "Data",
     "Delay",
@@ -26,7 +28,9 @@ __all__ = [
 ]
 
 Data: TypeAlias = object
-"""A value to send: ``bytes`` are sent unchanged, ``str`` as UTF-8, and anything else as JSON."""
+"""A value to send: ``bytes`` are sent unchanged, ``str`` as UTF-8, and anything else, including a dataclass, an attrs
+class, an enum or a pydantic model, as JSON.
+"""
 Delay: TypeAlias = float | timedelta | datetime
 """When queues may first deliver a record: after a number of seconds or a ``timedelta``, or at a ``datetime``."""
 
@@ -34,8 +38,8 @@ MAX_DELAY_S = 10 * 366 * 86_400
 """The longest delay that a node accepts."""
 
 
-def _json_default(value: object) -> str:
-    """Return the JSON string for a date, time, UUID or decimal. A decimal would lose digits as a JSON number."""
+def _json_default(value: object) -> object:
+    """Convert an object that JSON lacks. A decimal becomes a string, because it would lose digits as a JSON number."""
     from decimal import Decimal  # noqa: PLC0415 - most programs need neither, and the CLI's start-up time matters
     from uuid import UUID  # noqa: PLC0415
 
@@ -45,7 +49,9 @@ def _json_default(value: object) -> str:
         return str(value)
     if isinstance(value, Message):
         raise TypeError("a Message is not a value: pass it to send_batch() in a list")
-    raise TypeError(f"an object of type {type(value).__name__} is not JSON serializable: convert it, or send bytes")
+    if isinstance(value, JsonValue):
+        raise TypeError(f"a {type(value).__name__} is not JSON serializable: send its .value")
+    return plain_value(value)
 
 
 _to_json = json.JSONEncoder(ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_default).encode
@@ -62,7 +68,7 @@ R = TypeVar("R")
 
 
 @dataclass(frozen=True, slots=True)
-class Record:
+class Record(JsonValue):
     """A record that was read from a topic."""
 
     topic: str
@@ -84,10 +90,6 @@ class Record:
     def time(self) -> datetime:
         """The timestamp in UTC."""
         return _EPOCH + timedelta(milliseconds=self.timestamp_ms)
-
-    def json(self) -> Any:
-        """Return the value parsed as JSON. Raises ``ValueError`` if it is not valid."""
-        return json.loads(self.value)
 
 
 @dataclass(frozen=True, slots=True)

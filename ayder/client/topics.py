@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
+from ayder.client import tracing
 from ayder.client.batches import batch_call
 from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
@@ -16,6 +17,8 @@ from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 __all__ = ["Receipt", "Topic"]
+
+T = TypeVar("T")
 
 _MAX_QUERY_KEY_LENGTH = 1024
 """Maximum length of a key that is sent in the query string. A longer one could exceed the limit on the request line."""
@@ -83,9 +86,7 @@ class Topic(Resource[W]):
         raw_key = None if key is None else key_bytes(key) or None
         if headers or timestamp_ms is not None or delay is not None or (raw_key and not _fits_in_query(raw_key)):
             message = Message(value, key, headers, partition, timestamp_ms, delay)
-            return self._session.policy.execute(
-                batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout)
-            )
+            return self._send(batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout), [message])
         parameters = {"partition": partition, "key": raw_key, "ack": ack}
         produce = Call(
             "POST",
@@ -96,7 +97,7 @@ class Topic(Resource[W]):
             {"idempotency-key": request_key},
             timeout=timeout,
         )
-        return self._session.policy.execute(produce)
+        return self._send(produce)
 
     @call
     def send_batch(
@@ -121,10 +122,16 @@ class Topic(Resource[W]):
         """
         if isinstance(messages, str | bytes | bytearray | Mapping | Message):
             raise TypeError(f"send_batch() takes a list of values, not one {type(messages).__name__}: use send(), or a list")
-        lines = b"\n".join(one.line() if isinstance(one, Message) else Message(one).line() for one in messages)
+        records = [message if isinstance(message, Message) else Message(message) for message in messages]
+        lines = b"\n".join([record.line() for record in records])
         request_key = idempotency_key or self._session.new_key()
         batch = batch_call(self._path, lines, request_key, _receipts, partition=partition, ack=ack, timeout=timeout)
-        return self._session.policy.execute(batch)
+        return self._send(batch, records, is_batch=True)
+
+    def _send(self, request: Call[T], messages: Sequence[Message] = (), *, is_batch: bool = False) -> Plan[T]:
+        if tracing.is_enabled():
+            return tracing.traced_send(self._session.policy, request, self.name, messages, is_batch=is_batch)
+        return self._session.policy.execute(request)
 
     def producer(self, *, linger: float = 0.0) -> Producer[W]:
         """Return a ``Producer``, which sends records in batches in the background.

@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Mapping, Sequence
 from types import TracebackType
 from typing import Any
 
+from ayder.client import tracing
 from ayder.client.groups import commit_fields, execute_commits
 from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
@@ -103,10 +104,16 @@ class Transaction(Resource[W]):
             yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
             commits = [one["commit"] for one in self._operations if "commit" in one]
-            self.results = yield from execute_commits(self._session.policy, self._request, commits)
+            self.results = yield from execute_commits(self._session.policy, self._request, commits, self._execute)
             self._is_applied = True
         for job in self._jobs:
             job.is_settled = True
+
+    def _execute(self, request: Call[Sequence[Mapping[str, Any]]]) -> Plan[Sequence[Mapping[str, Any]]]:
+        topics = [str(operation["produce"]["topic"]) for operation in self._operations if "produce" in operation]
+        if topics and tracing.is_enabled():
+            return tracing.traced_transaction(self._session.policy, request, topics)
+        return self._session.policy.execute(request)
 
     def _discard(self) -> None:
         """Drop the operations of a block that raised, so that another block on this object does not apply them."""

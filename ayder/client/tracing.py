@@ -1,0 +1,163 @@
+"""OpenTelemetry spans and context propagation, following the semantic conventions for messaging.
+
+Nothing happens unless the application has imported ``opentelemetry.trace``: until then it can have neither a tracer provider
+nor a current span, and importing the package here would slow down every start.
+
+A request with a caller's idempotency key carries its trace context in HTTP headers, which the node copies to the records. The
+body, by which every release recognises a retry, is therefore the same with and without tracing.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from functools import cache
+from typing import Any, TypeVar
+
+from ayder.client.errors import AyderError, Invalid
+from ayder.client.plans import Plan
+from ayder.client.records import Message, Record
+from ayder.client.retry_policy import Call, RetryPolicy
+
+T = TypeVar("T")
+
+_W3C_HEADERS = ("traceparent", "tracestate")
+_MAX_RECORD_HEADERS = 64
+"""A node's default limit, which trace headers must not make a record exceed."""
+_MAX_BATCH_CONTEXT_BYTES = 1 << 20
+"""Size of all copies of a batch's context above which only ``traceparent`` is propagated."""
+
+
+def is_enabled() -> bool:
+    """Return whether the application uses OpenTelemetry."""
+    return "opentelemetry.trace" in sys.modules
+
+
+class _Api:
+    """The modules of the OpenTelemetry API, and the client's tracer."""
+
+    def __init__(self) -> None:
+        from opentelemetry import context, propagate, trace  # noqa: PLC0415 - an optional dependency
+
+        self.context, self.propagate, self.trace = context, propagate, trace
+        self.tracer = trace.get_tracer("ayder.client")  # a proxy, if the application sets its provider later
+
+
+_api = cache(_Api)
+
+
+def traced_send(
+    policy: RetryPolicy, call: Call[T], topic: str, messages: Sequence[Message] = (), *, is_batch: bool = False
+) -> Plan[T]:
+    """Execute a produce request in a ``send`` span. ``messages`` are the records of a typed batch, if the request is one."""
+    attributes = {"messaging.batch.message_count": len(messages)} if is_batch else {}
+    span = _start("send", topic, "PRODUCER", attributes)
+    carrier = _carrier(span)
+    if messages:
+        headers = {f"ayder-header-{name}": value for name, value in _fitting(carrier, messages).items()}
+    else:
+        headers = {name if name in _W3C_HEADERS else f"ayder-header-{name}": value for name, value in carrier.items()}
+    return (yield from _execute(policy, call, span, headers))
+
+
+def traced_transaction(policy: RetryPolicy, call: Call[T], topics: Sequence[str]) -> Plan[T]:
+    """Execute a transaction in a ``send`` span. ``topics`` has the topic of each record that it produces."""
+    attributes = {"messaging.batch.message_count": len(topics)} if len(topics) > 1 else {}
+    span = _start("send", topics[0] if len(set(topics)) == 1 else "", "PRODUCER", attributes)
+    headers = {name: value for name, value in _carrier(span).items() if name in _W3C_HEADERS}
+    return (yield from _execute(policy, call, span, headers))
+
+
+def traced_message(topic: str, message: Message) -> Message:
+    """Return a producer's record with the context of a ``create`` span. Its batch is sent later, outside that context."""
+    span = _start("create", topic, "PRODUCER", {})
+    headers = _fitting(_carrier(span), [message])
+    span.end()
+    return replace(message, headers={**headers, **dict(message.headers or {})}) if headers else message
+
+
+class ProcessSpan:
+    """The ``process`` span of a job. It is the current span from its creation until ``end``.
+
+    Its parent is the span that sent the record. It is also linked to that span, and to the one that was current before.
+    """
+
+    def __init__(self, record: Record, group: str) -> None:
+        api = _api()
+        parent = api.propagate.extract(record.headers, api.context.get_current())
+        related = [api.trace.get_current_span(context).get_span_context() for context in (parent, None)]
+        links = [api.trace.Link(context) for context in related if context.is_valid] if related[0] != related[1] else []
+        attributes = {"messaging.consumer.group.name": group, **_position(record.partition, record.offset)}
+        self._span = _start("process", record.topic, "CONSUMER", attributes, context=parent, links=links)
+        self._token = api.context.attach(_context_of(self._span, parent))
+
+    def end(self, error: BaseException | None, failure: str = "") -> None:
+        """End the span. ``failure`` is the ``error.type`` of an attempt that failed without an exception."""
+        _api().context.detach(self._token)
+        _end(self._span, error, failure)
+
+
+def _start(operation: str, topic: str, kind: str, attributes: Mapping[str, object], **options: Any) -> Any:
+    api = _api()
+    named: dict[str, Any] = {"messaging.system": "ayder", "messaging.operation.name": operation, **attributes}
+    named["messaging.operation.type"] = operation
+    if topic:
+        named["messaging.destination.name"] = topic
+    return api.tracer.start_span(f"{operation} {topic}".rstrip(), kind=api.trace.SpanKind[kind], attributes=named, **options)
+
+
+def _execute(policy: RetryPolicy, call: Call[T], span: Any, headers: Mapping[str, str]) -> Plan[T]:
+    try:
+        try:
+            result = yield from policy.execute(replace(call, headers={**call.headers, **headers}))
+        except Invalid as error:
+            if not headers or "headers; the maximum is" not in error.message:
+                raise
+            result = yield from policy.execute(call)  # this node's limit leaves no room for the trace context
+    except BaseException as error:
+        _end(span, error)
+        raise
+    receipt: Any = result
+    if hasattr(receipt, "offset"):
+        span.set_attributes(_position(receipt.partition, receipt.offset))
+    span.end()
+    return result
+
+
+def _end(span: Any, error: BaseException | None, failure: str = "") -> None:
+    if isinstance(error, Exception):
+        span.record_exception(error)
+        failure = error.code if isinstance(error, AyderError) and error.code else type(error).__qualname__
+    elif error is not None:
+        failure = "cancelled"
+    if failure:
+        span.set_attribute("error.type", failure)
+        span.set_status(_api().trace.StatusCode.ERROR)
+    span.end()
+
+
+def _position(partition: int, offset: int) -> dict[str, str]:
+    return {"messaging.destination.partition.id": str(partition), "messaging.message.id": f"{partition}:{offset}"}
+
+
+def _context_of(span: Any, parent: Any = None) -> Any:
+    """Return a context in which ``span`` is current. Without a tracer provider it may be invalid, and the parent's is kept."""
+    return _api().trace.set_span_in_context(span, parent) if span.get_span_context().is_valid else parent
+
+
+def _carrier(span: Any) -> dict[str, str]:
+    """Return the headers that the application's propagators write for a span."""
+    carrier: dict[str, str] = {}
+    _api().propagate.inject(carrier, _context_of(span))
+    return carrier
+
+
+def _fitting(carrier: dict[str, str], messages: Sequence[Message]) -> dict[str, str]:
+    """Return the part of a trace context that all of these records can be given."""
+    own = [dict(message.headers or {}) for message in messages if message.headers]
+    is_large = len(messages) * sum(map(len, carrier.values())) > _MAX_BATCH_CONTEXT_BYTES
+    if is_large or any("traceparent" in headers for headers in own):  # the rest would not belong to a record's own context
+        carrier = {name: value for name, value in carrier.items() if name == "traceparent"}
+    has_room = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # one more may hold a delay
+    return carrier if has_room else {}
