@@ -13,7 +13,6 @@ from ayder.model.redriven import ONLY_FOR
 from ayder.model.runs import decode_headers
 
 __all__ = [
-    "DELAY_PREFIX",
     "DELIVER_AFTER_MS",
     "DELIVER_AT",
     "MAX_DELAY_MS",
@@ -27,8 +26,6 @@ DELIVER_AFTER_MS: Final = "ayder-deliver-after-ms"
 """Header that delays delivery by a number of milliseconds, counted from when the record was appended."""
 DELIVER_AT: Final = "ayder-deliver-at"
 """Header that delays delivery until an RFC 3339 time."""
-DELAY_PREFIX: Final = b"ayder-deliver-"
-"""Occurs in the encoded headers of every delayed record."""
 MAX_DELAY_MS: Final = 10 * 366 * 86_400_000
 _MAX_DIGITS: Final = 15
 _NUMBER: Final = re.compile(rb"[+-]?[0-9]{1,30}(\.[0-9]{0,30})?([eE][+-]?[0-9]{1,2})?")

@@ -12,6 +12,7 @@ import msgspec
 from ayder.broker.erased_copies import Copy
 from ayder.broker.group_reader import hidden_from
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, KeyChange, Operation, Settle
+from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
@@ -28,19 +29,19 @@ from ayder.http.handlers.consume.commit import (
 )
 from ayder.http.handlers.produce.delay_warnings import first_delay_warning
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, JsonRecord, typed_record
-from ayder.http.handlers.produce.options import idempotency_key_of
+from ayder.http.handlers.produce.options import idempotency_key_of, with_trace_context
 from ayder.http.handlers.produce.submission import choose_partition
 from ayder.http.handlers.queues.responses import ranges_of
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, AckBody, Milliseconds, existing
 from ayder.http.messages import Request
 from ayder.http.parsing.large_json import too_many_operations
-from ayder.http.parsing.params import invalid
+from ayder.http.parsing.params import Query, invalid
 from ayder.kv.api import MAX_TTL_MS
 from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QueueOpKind
 from ayder.model.records import Record, check_name, partition_uid
-from ayder.model.runs import encode_records
+from ayder.model.runs import decode_headers, encode_headers, encode_records
 
 __all__ = ["OperationBody", "Plan", "TransactionBody", "begin"]
 
@@ -129,6 +130,7 @@ class Plan:
     context: Context
     principal: Principal
     idempotency_key: bytes
+    request_headers: dict[bytes, bytes]
     operations: list[Operation] = attrs.field(factory=list)
     records: dict[int, list[Record]] = attrs.field(factory=dict)
     """The records to append, by partition uid."""
@@ -136,6 +138,8 @@ class Plan:
     """The dead letters among ``records``, by partition uid."""
     values: dict[str, tuple[Topic, list[int], list[bytes]]] = attrs.field(factory=dict)
     """For each topic name: the topic, the indexes of its produce operations, and their values for schema validation."""
+    json_values: list[bytes] = attrs.field(factory=list)
+    """The values of records and KV keys that were given as ``json``."""
     ttls_ms: list[int] = attrs.field(factory=list)
     """The time to live of each changed KV key, in operation order."""
     scope: str = ""
@@ -250,6 +254,11 @@ class Plan:
     def _produce(self, body: ProduceOperation) -> None:
         topic, topics = self._topic("produce", body.topic), self.context.config.topics
         record, requested = typed_record(body, topics.max_key_bytes, topics.max_headers_per_record)
+        if b"traceparent" in self.request_headers:
+            own = decode_headers(record.headers) if isinstance(record.headers, bytes) else record.headers
+            traced = with_trace_context(self.context, self.request_headers, tuple(own))
+            record = attrs.evolve(record, headers=encode_headers(traced))
+        self._note_json(body)
         number = choose_partition(self.context.broker, topic, requested, record.key, self.idempotency_key)
         uid = topic.partitions[number].uid
         records = self.records.setdefault(uid, [])
@@ -261,6 +270,10 @@ class Plan:
         numbers.append(len(self.operations) - 1)
         values.append(record.value)
 
+    def _note_json(self, body: JsonKeyValue) -> None:
+        if isinstance(body.json, msgspec.Raw):
+            self.json_values.append(bytes(body.json))
+
     def _namespace(self, name: str) -> str:
         self.principal.require("kv", check_name("namespace", name))
         self.scope = self.scope or f"_keys.{name}"
@@ -270,6 +283,7 @@ class Plan:
         namespace, key, kv = self._namespace(body.namespace), body.key_bytes(), self.context.kv
         command = kv.put_body(namespace, key, body.value_bytes(), ttl_ms=body.ttl_ms)
         self.operations.append(KeyChange(kv.stored_key(namespace, key), KV_PUT, command, body.cas))
+        self._note_json(body)
         self.ttls_ms.append(body.ttl_ms)
         self.key_bytes += len(command)
 
@@ -392,4 +406,9 @@ def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
         raise AyderError(ErrorCode.MISSING_FIELDS, "operations: must contain at least one operation", parameter="operations")
     if len(body.operations) > limit:
         raise too_many_operations(limit)
-    return Plan(context, request.principal, idempotency_key_of(context, body.idempotency_key.encode(), request.headers))
+    if request.query:
+        Query(request.query).refuse_delay(
+            f"a delay belongs to an operation: delay_ms of a nack, or a record's {DELIVER_AFTER_MS} header"
+        )
+    idempotency_key = idempotency_key_of(context, body.idempotency_key.encode(), request.headers)
+    return Plan(context, request.principal, idempotency_key, request.headers)

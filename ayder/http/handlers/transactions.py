@@ -7,7 +7,6 @@ to the log.
 
 from __future__ import annotations
 
-import hashlib
 from collections.abc import Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
@@ -17,12 +16,14 @@ import msgspec
 from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
+from ayder.formats.trace_headers import without_trace_headers
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
 from ayder.http.handlers.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.handlers.consume.commit import group_evictions
 from ayder.http.handlers.produce.delay_warnings import with_warning
+from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.handlers.write_acks import WriteAck, ack_options
 from ayder.http.messages import Answer, Request, Response, Work
@@ -31,7 +32,7 @@ from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import run_first_steps, run_steps
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import KvDecided, namespace_prefix
-from ayder.kv.idempotency import DIGEST_BYTES, Use
+from ayder.kv.idempotency import Use
 from ayder.kv.transactions import NO_USE, first_outcome
 from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
@@ -137,11 +138,12 @@ def _use(context: Context, request: Request, plan: Plan) -> Use:
     """Return the request's idempotency key and digest. The key is scoped to the first operation's topic or namespace."""
     if not plan.idempotency_key:
         return NO_USE
-    digest = hashlib.blake2b(request.body, digest_size=DIGEST_BYTES).digest()
     prefix = namespace_prefix(plan.scope)
     identity = prefix + plan.idempotency_key
     window = context.kv.idempotency_window(prefix, context.kv.is_new_idempotency_key(identity))
-    return Use(identity, digest, window.maximum_ms, window.entries, window.minimum_s)
+    use = Use(identity, b"", window.maximum_ms, window.entries, window.minimum_s)
+    untraced = without_trace_headers(request.body, plan.json_values)
+    return use._replace(digest=request_digest(context.node.levels, request.body, untraced, partial(_stored_digest, context, use)))
 
 
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> Response:
@@ -181,10 +183,15 @@ async def _check_values(context: Context, plan: Plan) -> None:
 
 def _is_retry(context: Context, use: Use) -> bool:
     """Return whether the request is a retry. A retry gets the original result, even if a topic's schema has since changed."""
+    return _stored_digest(context, use) is not None
+
+
+def _stored_digest(context: Context, use: Use) -> bytes | None:
     try:
-        return first_outcome(context.kv.store, use, context.broker.now_ms()) is not None
+        known = first_outcome(context.kv.store, use, context.broker.now_ms())
     except KvDamaged:
-        return False
+        return None
+    return None if known is None else known[0].digest
 
 
 def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:

@@ -237,6 +237,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
             query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
             query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
             header("Idempotency-Key", text("Same as the `idempotency_key` field")),
+            *_TRACE,
         ),
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.CONDITION_FAILED, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END,

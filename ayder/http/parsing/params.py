@@ -22,7 +22,7 @@ from ayder.formats.lenient_json import as_utf8, describe_json_error, with_line
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.errors import abbreviated
 from ayder.http.parsing.field_errors import describe_field_error
-from ayder.http.parsing.suggestions import PARAMETERS, is_typo, suggest_parameters
+from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo, suggest_parameters
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION
 
@@ -131,6 +131,12 @@ class Query:
         """Reject the request if it has the parameter ``name``. Use this for unsupported parameters that are unsafe to ignore."""
         if name.encode() in self._values:
             raise invalid(name, message)
+
+    def refuse_delay(self, message: str) -> None:
+        """Reject a request that asks for a delay which the endpoint would ignore. An empty delay, or one of 0, is harmless."""
+        for name, value in self._values.items():
+            if name.startswith((b"d", b"D")) and value.strip(b"0.") and is_delay_name(name):
+                raise invalid(name.decode("latin-1"), message)
 
     def refuse_partition(self, message: str) -> None:
         """Reject ``partition`` on an endpoint that always reads all partitions. The value -1 counts as absent."""

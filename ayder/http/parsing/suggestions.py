@@ -8,11 +8,10 @@ are harmless to ignore.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
-
-__all__ = ["PARAMETERS", "is_typo", "suggest_parameters", "suggest_path"]
 
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
@@ -24,6 +23,11 @@ PARAMETERS: Final = frozenset(
 """All query parameters, followed by those that only the C implementation has. None of them is treated as a typo."""
 _UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
+OWN_DELAY_PREFIX: Final = b"ayder-del"
+"""The start of the headers that delay a record, and of their likely misspellings."""
+_DELAY_NAME: Final = re.compile(
+    rb"(delay(ed|by|for|until)?|deliver(y)?(after|at|in|delay|time))(ms|millis(econds)?|s|secs?|seconds)?"
+)
 _MIN_LETTERS: Final = 5
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1
 _MAX_SEGMENTS: Final = 8
@@ -57,6 +61,11 @@ def _suggest_parameters(name: bytes) -> tuple[bytes, ...]:
         if (len(right) >= _MIN_LETTERS and is_typo(name, right))
         or (right in _UNSAFE_TO_IGNORE and letters in (_letters(right), _letters(right.removesuffix(b"_ms"))))
     )
+
+
+def is_delay_name(name: bytes) -> bool:
+    """Return whether a name is one that people give to a delay, such as ``delay``, ``delayMs`` or ``deliver_after``."""
+    return _DELAY_NAME.fullmatch(_letters(name)) is not None
 
 
 def _letters(name: bytes) -> bytes:

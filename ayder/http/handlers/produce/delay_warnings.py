@@ -1,4 +1,7 @@
-"""Warn a producer whose delayed records can never be delivered. The records are still stored, because others can read them."""
+"""Warn a producer whose delay will not work: its header is misspelt, or retention deletes the record first.
+
+The records are still stored, because a header may have any name, and because others can read them.
+"""
 
 from __future__ import annotations
 
@@ -7,18 +10,22 @@ from collections.abc import Iterable
 import attrs
 
 from ayder.broker.broker import Broker
-from ayder.broker.queues.delays import DELAY_PREFIX, delivery_of
+from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, delivery_of
 from ayder.broker.state.topics import Topic
 from ayder.http.handlers.write_acks import AckOptions
+from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX, is_delay_name
 from ayder.model.records import Record
+from ayder.model.runs import decode_headers
 
 __all__ = ["delay_warning", "first_delay_warning", "with_warning"]
 
 
 def delay_warning(broker: Broker, topic: Topic, partition: int, headers: bytes) -> str:
-    """Return a warning if retention deletes a record with these encoded headers before it is due, or else an empty string."""
-    if DELAY_PREFIX not in headers:
+    """Return a warning about the delay of a record with these encoded headers, or else an empty string."""
+    if OWN_DELAY_PREFIX not in headers:
         return ""
+    if _encoded_name(DELIVER_AFTER_MS) not in headers and _encoded_name(DELIVER_AT) not in headers:
+        return _misspelling_warning(headers)
     ttl_ms, now_ms = broker.state.catalogue.effective_retention(topic, partition).ttl_ms, broker.driver.clock_ms()
     if not ttl_ms or delivery_of(headers, now_ms, broker.state.timestamps.correction_ms)[0] < now_ms + ttl_ms:
         return ""
@@ -28,12 +35,22 @@ def delay_warning(broker: Broker, topic: Topic, partition: int, headers: bytes) 
     )
 
 
+def _encoded_name(name: str) -> bytes:
+    return b"%c%b" % (len(name), name.encode())
+
+
+def _misspelling_warning(headers: bytes) -> str:
+    for name, _ in decode_headers(headers):
+        if name.startswith("ayder-") and is_delay_name(name.removeprefix("ayder-").encode()):
+            return f"the header {name} does not delay a record; did you mean {DELIVER_AFTER_MS} or {DELIVER_AT}?"
+    return ""
+
+
 def first_delay_warning(broker: Broker, topic: Topic, partition: int, records: Iterable[Record]) -> str:
     """Return the first ``delay_warning`` for the records of one partition, or an empty string."""
-    if broker.state.catalogue.effective_retention(topic, partition).ttl_ms:
-        for record in records:
-            if isinstance(record.headers, bytes) and (warning := delay_warning(broker, topic, partition, record.headers)):
-                return warning
+    for record in records:
+        if isinstance(record.headers, bytes) and (warning := delay_warning(broker, topic, partition, record.headers)):
+            return warning
     return ""
 
 

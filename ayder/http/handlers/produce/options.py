@@ -17,6 +17,7 @@ from ayder.http.handlers.produce.ndjson import TypedRecord, checked_headers
 from ayder.http.handlers.write_acks import AckOptions, ack_options
 from ayder.http.messages import HeadMemo, Request
 from ayder.http.parsing.params import Query, decode_value, invalid, parse_query
+from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX, is_delay_name
 from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import DIGEST_BYTES, encode_headers
 
@@ -33,6 +34,7 @@ __all__ = [
     "producer_section",
     "record_head",
     "record_headers",
+    "with_trace_context",
 ]
 
 CLOUDEVENTS_BATCH = b"application/cloudevents-batch+json"
@@ -117,6 +119,7 @@ def _delivery(query: Query) -> tuple[tuple[str, bytes], ...]:
     if after_ms is not None:
         return ((DELIVER_AFTER_MS, b"%d" % after_ms),)
     if not at:
+        query.refuse_delay("there is no such parameter; did you mean deliver_after_ms (milliseconds) or deliver_at?")
         return ()
     try:
         parse_time(at)
@@ -151,7 +154,9 @@ class _RecordHeaders(msgspec.Struct, frozen=True):
 def _locate_record_headers(context: Context, request: Request, memo: HeadMemo) -> _RecordHeaders:
     groups = memo.groups
     found = {
-        name: at for name, at in groups.items() if name.startswith(_HEADER_PREFIX) or name in (b"traceparent", b"tracestate")
+        name: at
+        for name, at in groups.items()
+        if name.startswith((_HEADER_PREFIX, OWN_DELAY_PREFIX)) or name in (b"traceparent", b"tracestate")
     }
     found |= {name: groups[name] for name in _cloudevent_names(request.headers)}  # the memo is specific to a Content-Type
     if list(found) == [b"traceparent"] and context.config.topics.max_headers_per_record > 0:
@@ -199,7 +204,9 @@ def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHea
             "applies to single records only; in a batch of typed records, give each record the header "
             f'"{name}":"{value.decode()}"',
         )
-    given = {name: value for name, value in request.headers.items() if name.startswith((_HEADER_PREFIX, b"ce-"))}
+    given = {
+        name: value for name, value in request.headers.items() if name.startswith((_HEADER_PREFIX, OWN_DELAY_PREFIX, b"ce-"))
+    }
     if request.headers.get(b"content-type", b"").lower().startswith(CLOUDEVENTS_BATCH):
         given[b"content-type"] = b"application/cloudevents+json"
     headers = encode_headers(record_headers(context, given)) if given else b""
@@ -211,6 +218,10 @@ def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple
 
     Raises ``AyderError`` (invalid_request) if they exceed the limits.
     """
+    for name in headers:
+        if name.startswith(OWN_DELAY_PREFIX) and is_delay_name(name.removeprefix(b"ayder-")):
+            hint = f"Ayder-Header-{DELIVER_AFTER_MS} or Ayder-Header-{DELIVER_AT}"
+            raise invalid(name.decode("latin-1"), f"there is no such request header; did you mean {hint}?")
     found = [
         (name[len(_HEADER_PREFIX) :].decode("latin-1"), value)
         for name, value in headers.items()
@@ -220,7 +231,7 @@ def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple
         (name.decode("latin-1"), headers[name]) for name in _cloudevent_names(headers) if _HEADER_PREFIX + name not in headers
     ]
     own = checked_headers(found, context.config.topics.max_headers_per_record) if found else ()
-    return own if b"traceparent" not in headers else _traced(context, headers, own)
+    return own if b"traceparent" not in headers else with_trace_context(context, headers, own)
 
 
 def _cloudevent_names(headers: dict[bytes, bytes]) -> list[bytes]:
@@ -230,7 +241,9 @@ def _cloudevent_names(headers: dict[bytes, bytes]) -> list[bytes]:
     return [b"content-type"] if headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents") else []
 
 
-def _traced(context: Context, headers: dict[bytes, bytes], own: tuple[tuple[str, bytes], ...]) -> tuple[tuple[str, bytes], ...]:
+def with_trace_context(
+    context: Context, headers: dict[bytes, bytes], own: tuple[tuple[str, bytes], ...]
+) -> tuple[tuple[str, bytes], ...]:
     """Append the trace context to ``own``, unless it is invalid, already present, or would exceed the header limit.
 
     See https://www.w3.org/TR/trace-context/, sections 3.2 and 3.3.

@@ -103,7 +103,7 @@ def store_lines(context: Context, request: Request, topic: Topic, head: ProduceH
 
 
 def store_records(
-    context: Context, request: Request, topic: Topic, head: ProduceHead, records: Sequence[TypedRecord]
+    context: Context, request: Request, topic: Topic, head: ProduceHead, records: Sequence[TypedRecord], untraced_body: bytes
 ) -> Deferred:
     """Store a batch of typed records in one or more partitions. If this raises ``AyderError``, nothing was stored."""
     started_ns = time.monotonic_ns()
@@ -113,7 +113,7 @@ def store_records(
     choices = _choices(context, live, topic, head.idempotency_key, asked, first.key)
     groups = by_partition(records, head.options.partition, partial(_place, live, topic, choices, head.idempotency_key))
     runs = [(number, encode_records(topic.topic_id, number, group)) for number, group in groups.items()]
-    taken = context.rocket.append_runs(topic, live, runs, producer_section(head.idempotency_key, request.body))
+    taken = context.rocket.append_runs(topic, live, runs, producer_section(head.idempotency_key, untraced_body))
     results = [RunResult(number, base, count, taken.duplicate) for number, base, count in taken.parts]
     rest = b',"results":' + msgspec.json.encode(results) + _optional_fields(head.options, started_ns)
     return _held(context, _batch_response(live, taken, rest))

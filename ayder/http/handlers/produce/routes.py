@@ -13,12 +13,12 @@ from typing import cast
 import trio
 
 from ayder.broker.pending_block import AppendWaiter
-from ayder.broker.queues.delays import DELAY_PREFIX
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.topics import Topic
 from ayder.formats.csv_numbers import DECIMALS, Decimals
 from ayder.formats.csv_rows import delimiter_of
 from ayder.formats.record_files import COMPRESSED_MAGIC
+from ayder.formats.trace_headers import without_trace_headers
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.produce.batch_defaults import encode_lines, require_repeatable, with_defaults
@@ -34,10 +34,12 @@ from ayder.http.handlers.produce.options import (
     record_head,
 )
 from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatchAck, TypedRunWaiter
+from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
 from ayder.http.handlers.produce.submission import Submission, choose_partition, require_no_epoch
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
+from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX
 from ayder.http.router import Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
@@ -83,7 +85,7 @@ def _submit_record(context: Context, request: Request, head: ProduceHead, topic:
     else:
         number = choose_partition(broker, topic, options.partition, options.key, head.idempotency_key)
     ack = options.ack
-    if head.headers and DELAY_PREFIX in head.headers:
+    if head.headers and OWN_DELAY_PREFIX in head.headers:
         ack = with_warning(ack, delay_warning(broker, topic, number, head.headers))
     write_ack = RecordAck.start(context, ack, topic.write_mode, number)
     if head.idempotency_key:
@@ -256,12 +258,13 @@ class _LinesSubmission(Submission):
 class _TypedSubmission(Submission):
     """Submits a batch of typed records, grouped by partition."""
 
-    __slots__ = ("_encoded", "_records", "_warning")
+    __slots__ = ("_encoded", "_records", "_untraced", "_warning")
 
     def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
         super().__init__(context, request, head)
         self._records = with_defaults(context.config, head, records)
         self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
+        self._untraced: bytes | None = None
         self._warning = ""
 
     def respond_typed(self) -> Answer:
@@ -284,20 +287,33 @@ class _TypedSubmission(Submission):
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
             self._encoded = topic, choices, runs
+            self._untraced_body()  # now, because a large batch is encoded in a thread
             self._warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
         return self._encoded[2]
 
     def submit(self, topic: Topic) -> Deferred:
         context, head = self._context, self._head
         if topic.storage == ROCKET:
-            return store_records(context, self._request, topic, head, self._records)
+            return store_records(context, self._request, topic, head, self._records, self._untraced_body())
         require_no_epoch(head)
         encoded = self.encode(topic, self.choices(topic))
         write_ack = TypedBatchAck.start(context, with_warning(head.options.ack, self._warning), topic.write_mode, len(encoded))
         waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number) for number in encoded]
         runs = [(topic.partitions[number].uid, run) for number, run in encoded.items()]
-        context.broker.produce_batch(runs, waiters, producer=producer_section(head.idempotency_key, self._request.body))
+        producer = head.idempotency_key
+        if producer:
+            stored_digest = partial(self.stored_digest, topic)
+            producer = request_digest(context.node.levels, self._request.body, self._untraced_body(), stored_digest) + producer
+        context.broker.produce_batch(runs, waiters, producer=producer)
         return write_ack
+
+    def _untraced_body(self) -> bytes:
+        """Return the body without its records' trace headers, if the request has an idempotency key."""
+        if self._untraced is None:
+            body, values = self._request.body, (record.value for record, _ in self._records)
+            has_headers = self._head.idempotency_key and any(record.headers for record, _ in self._records)
+            self._untraced = without_trace_headers(body, values) if has_headers else body
+        return self._untraced
 
     def values(self) -> Sequence[bytes]:
         return [record.value for record, _ in self._records]

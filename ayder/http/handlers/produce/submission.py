@@ -96,11 +96,13 @@ class Submission(ABC):
 
         A retry stores nothing and gets the result of the first attempt, even if the topic's schema has changed since.
         """
-        key = self._head.idempotency_key
-        if not key:
-            return False
+        return bool(self._head.idempotency_key) and self.stored_digest(topic) is not None
+
+    def stored_digest(self, topic: Topic) -> bytes | None:
+        """Return the digest of the request that first used this request's idempotency key, if there was one."""
         window = topic.partitions[self.first_partition(topic)].window
-        return window.find(key, self._context.broker.now_ms()) is not None
+        first = window.find(self._head.idempotency_key, self._context.broker.now_ms())
+        return None if first is None else first.digest
 
     @property
     def must_wait(self) -> bool:

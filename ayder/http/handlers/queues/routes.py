@@ -274,6 +274,8 @@ def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> A
     """Handle ``POST /broker/queue/{topic}/{group}/nack``."""
     require_ready(context)
     body: NackBody = decode_json(_decode_nack, request.body)
+    if request.query and body.delay_ms is None:
+        Query(request.query).refuse_delay("there is no such parameter; give delay_ms in the JSON body")
     delay_ms = BACKOFF_MS if body.delay_ms is None else body.delay_ms
     topic, group = target(context, parameters)
     queue = context.queues.find(topic, group)

@@ -1,0 +1,51 @@
+"""Removes trace headers from the JSON text of records, so that a retry under a new span looks like the first attempt.
+
+The text is edited rather than parsed and written again. The result is then exactly what the same client would have sent without
+tracing, and so has the digest that every release computes for that.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterable
+from typing import Final
+
+_NAMES: Final = (b'"traceparent"', b'"tracestate"', b'"baggage"')
+_ANY_NAME: Final = re.compile(b"|".join(_NAMES))
+_STRING: Final = rb'"(?:[^"\\]++|\\.)*+"'
+_MEMBER: Final = rb"%b\s*+:\s*+%b" % (_STRING, _STRING)
+_LISTED_MEMBER: Final = re.compile(rb"(\s*+,\s*+)?(%b)" % _MEMBER)
+_HEADERS: Final = re.compile(
+    rb'(?P<opening>(?P<before>[{,])\s*+"headers"\s*+:\s*+\{\s*+)(?P<members>%b(?:\s*+,\s*+%b)*+)'
+    rb"(?P<closing>\s*+\}(?P<after>\s*+,\s*+)?)" % (_MEMBER, _MEMBER)
+)
+"""Matches a ``headers`` field and the commas around it. It cannot match inside a JSON string, where quotes are escaped."""
+
+
+def without_trace_headers(body: bytes, values: Iterable[bytes]) -> bytes:
+    """Return the bytes that identify a request, whatever its records' ``traceparent``, ``tracestate`` and ``baggage`` headers.
+
+    That is ``body`` itself if it has none. ``values`` are the values in the body. One that is given as ``json`` may contain
+    something that looks like a record's headers. It is data, and is appended so that it still counts in full.
+    """
+    stripped = _strip(body)
+    if len(stripped) == len(body):
+        return body
+    if b'"json"' not in body:
+        return stripped
+    lookalikes = [b"\0%d:%b" % (number, value) for number, value in enumerate(values) if len(_strip(value)) != len(value)]
+    return b"".join([stripped, *lookalikes])
+
+
+def _strip(text: bytes) -> bytes:
+    return _HEADERS.sub(_untraced_field, text) if b'"headers"' in text and _ANY_NAME.search(text) else text
+
+
+def _untraced_field(field: re.Match[bytes]) -> bytes:
+    kept = [(comma, member) for comma, member in _LISTED_MEMBER.findall(field["members"]) if not member.startswith(_NAMES)]
+    if kept:
+        others = [comma + member for comma, member in kept[1:]]
+        return b"".join([field["opening"], kept[0][1], *others, field["closing"]])
+    if field["before"] == b"{":
+        return b"{"
+    return field["after"] or b""
