@@ -7,6 +7,7 @@ import os
 import ssl
 import threading
 import time
+from collections import deque
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import TypeVar, assert_never
@@ -63,11 +64,14 @@ class BlockingBackend:
 
     def _items(self, items: Pages[T], closed: StopSignal) -> Iterator[T]:
         ended = ending_signal(items, closed)
-        while not ended.is_set and (page := self.run(next_page_until_closed(items, closed))) is not None:
-            for item in page:
-                yield item
-                if ended.is_set:
-                    return
+        page: deque[T] = deque()
+        while not ended.is_set:
+            if page:
+                yield page.popleft()
+            elif (fetched := self.run(next_page_until_closed(items, closed))) is not None:
+                page.extend(fetched)
+            else:
+                return
 
     def spawn(self, plan: Plan[None]) -> bool:
         """Run a plan in a thread that the interpreter waits for at exit. Return ``False`` if that is impossible.

@@ -8,6 +8,7 @@ import math
 from collections.abc import Iterable, Mapping
 from typing import Any, Final
 
+from ayder.client.following import Following
 from ayder.client.plans import Pause, Plan, W, call
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
@@ -65,7 +66,7 @@ class Erasure(Resource[W]):
         while not self.done and (left := deadline - policy.now()) > 0:
             yield Pause(min(POLL_INTERVAL_S, left))
             if timeout is None:
-                self.info = yield from policy.execute_until_available(progress_call(self.id))
+                self.info = yield from Following(policy, None, follow=True).execute(progress_call(self.id))
             else:
                 self.info = yield from policy.execute(progress_call(self.id, max(left, POLL_INTERVAL_S)))
         return self.done
