@@ -39,7 +39,7 @@ class LevelRaiser:
         self._levels = levels
         self._releases = releases
         self._settings = broker.config.cluster
-        self._may_be_new = broker.store.last_index == 0
+        self._may_be_new = broker.driver.consensus.last_index == 0
         self._is_new = False
         self.has_proposed = False
         """Whether this node has proposed the newest level since it started."""
