@@ -10,12 +10,13 @@ import json
 import logging
 import re
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
 from ayder.client.errors import AyderError, OutcomeUnknown, Unavailable, error_class
+from ayder.client.exports import needs_end_marker, without_end_marker
 from ayder.client.liveness import Liveness
 from ayder.client.nodes import Nodes, address
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
@@ -114,7 +115,7 @@ class RetryPolicy:
             if left <= 0:  # on a busy machine, a pause can overrun the deadline
                 raise self._final_error(call, problem, unknown=unknown)
             try:
-                reply: Reply = yield self._exchange(call, node, left)
+                reply = yield from self._attempt(call, node, left)
             except Unreachable as error:
                 problem = Unavailable(f"{node} cannot be reached: {_ERRNO.sub('', str(error))}")
                 if error.is_certificate_error:
@@ -151,6 +152,14 @@ class RetryPolicy:
                 unknown = call.changes
                 if unknown and not call.repeatable:
                     raise self._final_error(call, problem, unknown=True)
+
+    def _attempt(self, call: Call[Any], node: str, left: float) -> Plan[Reply]:
+        """Send a request once. Raises ``Unreachable`` or ``Broken``."""
+        is_export = needs_end_marker(call.method, call.path, call.parameters)
+        if is_export:
+            call = replace(call, parameters={**call.parameters, "end_marker": 1})
+        reply: Reply = yield self._exchange(call, node, left)
+        return without_end_marker(reply) if is_export else reply
 
     def _exchange(self, call: Call[Any], node: str, left: float) -> Exchange:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}
