@@ -7,17 +7,20 @@ from ayder.client import AsyncClient, Client
 from ayder.client.following import Following
 from tests.client.fake_cluster import FakeCluster
 
+REVISIONS = {}
+"""By name, the revision before ``fill``. Other tests compact the history of the shared node, so 0 would not do."""
 LOOPS = {
     "read": lambda client, name, **more: client.topic(name).read(follow=True, **more),
     "partitions": lambda client, name, **more: client.topic(name).read(follow=True, partition=[0, 1], **more),
     "group": lambda client, name, **more: client.group(name).read(name, follow=True, **more),
     "jobs": lambda client, name, **more: client.queue(name, "g").jobs(batch=2, **more),
-    "watch": lambda client, name, **more: client.kv(name).watch(since=0, **more),
+    "watch": lambda client, name, **more: client.kv(name).watch(since=REVISIONS.get(name), **more),
 }
 
 
 def fill(ayder, name):
     ayder.topic(name).send_batch(range(5), partition=0)
+    REVISIONS[name] = ayder.kv(name).put("start", "v")
     for number in range(5):
         ayder.kv(name).put(str(number), "v")
 
