@@ -191,8 +191,8 @@ class IdleGroups:
                 yield group
 
     def _must_keep(self, group: str, queues: Sequence[Queue]) -> bool:
-        """Return whether a group without recent requests records redrives, has a pending commit or holds an unexpired lease."""
-        if any(map(is_redrive_queue, queues)) or group in self._activity.with_pending_commits():
+        """Return whether an unused group is paused, records redrives, has a pending commit or holds an unexpired lease."""
+        if any(queue.is_paused or is_redrive_queue(queue) for queue in queues) or group in self._activity.with_pending_commits():
             return True
         now_ms = self._broker.now_ms()
         return any(records.busy(now_ms) for queue in queues for records in queue.in_flight.values())

@@ -243,6 +243,8 @@ class Settle:
     """Uids of the dead-letter partitions, which must still exist."""
     erased: tuple[tuple[int, int, int, int], ...] = ()
     """Ranges of erased records that are nacked on their last attempt. They are acknowledged, and get no dead letters."""
+    notes: tuple[QueueOp, ...] = ()
+    """The operations that keep the reason of a nack."""
 
     @property
     def held(self) -> tuple[tuple[int, int, int, int], ...]:
@@ -292,6 +294,7 @@ class Settle:
         """The encoded command."""
         ending = [(one, QueueOpKind.DEAD_LETTER) for one in self.buried] + [(one, QueueOpKind.ACK) for one in self.erased]
         steps = [QueueOp(kind, *one, 0) for one, kind in sorted(ending)]  # partition ordering finishes records in order
+        steps += self.notes
         steps += [
             QueueOp(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges
         ]

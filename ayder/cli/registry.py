@@ -22,7 +22,7 @@ CLIENT_COMMANDS: Final = {
     "Topics and other resources": {
         "topic": "list, create, show, change, trim and delete topics",
         "group": "list, show, reset and delete consumer groups",
-        "queue": "list, configure and purge work queues, and redrive dead letters",
+        "queue": "manage work queues: pause them, cancel jobs, redrive dead letters",
         "webhook": "show the status of inbound and outbound webhooks",
         "kv": "read, write, list, lock and watch keys in the KV store",
         "schema": "list, show, register, check and delete schemas",

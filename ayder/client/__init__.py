@@ -17,6 +17,7 @@ from ayder.client.locks import Lock, LockLost
 from ayder.client.plans import Awaits, Blocks, Reply
 from ayder.client.producer import Producer
 from ayder.client.queries import Incomplete
+from ayder.client.queue_admin import JobInfo
 from ayder.client.queues import Job, Queue, Worker
 from ayder.client.records import Message, Record
 from ayder.client.topics import Receipt, Topic
@@ -38,6 +39,7 @@ __all__ = [
     "Incomplete",
     "Invalid",
     "Job",
+    "JobInfo",
     "Keys",
     "Lock",
     "LockLost",

@@ -1,10 +1,11 @@
-"""The requests that change a queue's settings and redrive its dead letters."""
+"""The requests that change a queue's settings, list and control its jobs, and redrive or discard its dead letters."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, Protocol
 
 from ayder.client.errors import AyderError
 from ayder.client.node_warnings import json_with_warning
@@ -12,11 +13,96 @@ from ayder.client.plans import Plan, Reply
 from ayder.client.records import as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
-__all__ = ["redrive", "settings_call"]
-
 _MAX_REDRIVE_LIMIT = 10_000
 _REDRIVE_WAIT_S = 30.0
 """Extra time, in seconds, for a request that scans many dead letters."""
+_MAX_JOBS = 1000
+
+
+class HasPosition(Protocol):
+    """Anything that says where a record is, such as a ``Record``, a ``JobInfo`` or the result of ``Topic.send``."""
+
+    @property
+    def partition(self) -> int: ...
+
+    @property
+    def offset(self) -> int: ...
+
+
+JobReference = HasPosition | tuple[int, int]
+
+
+@dataclass(frozen=True, slots=True)
+class JobInfo:
+    """A job as listed by ``Queue.list_jobs``. Pass it to ``cancel``, ``run_now``, ``dead_letter``, ``redrive`` or ``discard``."""
+
+    partition: int
+    offset: int
+    state: str
+    """``"waiting"``, ``"delayed"``, ``"leased"``, ``"retrying"`` or ``"dead"``."""
+    attempt: int
+    """The number of deliveries so far."""
+    ends_in: float
+    """Seconds until the lease, delay or backoff expires."""
+    reason: str | None
+    """Why the last attempt failed, if that is known."""
+    timestamp_ms: int
+    key: str
+    preview: str
+    """The first 256 bytes of the value, as text."""
+
+
+class JobPages:
+    """Fetches the list of a queue's jobs."""
+
+    def __init__(self, policy: RetryPolicy, path: str, state: str | None) -> None:
+        self._policy = policy
+        self._path = path
+        self._parameters: dict[str, object] | None = {"state": state, "limit": _MAX_JOBS}
+
+    def next_page(self) -> Plan[Sequence[JobInfo] | None]:
+        if self._parameters is None:
+            return None
+        call = Call("GET", f"{self._path}/jobs", json_of, self._parameters, changes=False, wait_s=_REDRIVE_WAIT_S)
+        page = yield from self._policy.execute(call)
+        self._parameters = {**self._parameters, "cursor": page["next_cursor"]} if page["next_cursor"] else None
+        return [
+            JobInfo(
+                job["partition"], job["offset"], job["state"], job["attempt"], job["ends_in_ms"] / 1000, job["reason"],
+                job["timestamp_ms"], job["key"], job["preview"],
+            )
+            for job in page["jobs"]
+        ]  # fmt: skip
+
+
+def _job_ids(jobs: Sequence[JobReference]) -> list[dict[str, int]]:
+    if len(jobs) > _MAX_JOBS:
+        raise ValueError(f"at most {_MAX_JOBS} jobs can be given in one call, got {len(jobs)}")
+    ids = []
+    for job in jobs:
+        position: tuple[Any, ...] = (
+            job if isinstance(job, tuple) else (getattr(job, "partition", None), getattr(job, "offset", None))
+        )
+        if list(map(type, position)) != [int, int]:
+            raise TypeError(f"a job must be a (partition, offset) pair or have those attributes, not {job!r}")
+        ids.append({"partition": position[0], "offset": position[1]})
+    return ids
+
+
+def change_jobs(policy: RetryPolicy, url: str, jobs: Sequence[JobReference], **more: str) -> Plan[None]:
+    """Send a cancel, run-now or dead-letter request. Raises ``AyderError`` if any of the jobs was refused."""
+    if jobs:
+        body = as_bytes({"jobs": _job_ids(jobs), **more})
+        # A retry would be refused if the first request took effect, and the caller would conclude that the job has run.
+        fields = yield from policy.execute(Call("POST", url, json_of, body=body, repeatable=False))
+        _raise_if_refused(fields["refused"])
+
+
+def _raise_if_refused(refused: Sequence[Mapping[str, Any]]) -> None:
+    if refused:
+        first = "{partition}:{offset} ({reason})".format_map(refused[0])
+        message = f"{len(refused)} of the jobs were refused, starting with {first}; the others were changed"
+        raise AyderError(message, details={"refused": refused})  # not ``Conflict``, which says that nothing happened
 
 
 def settings_call(
@@ -38,9 +124,17 @@ def _log_warning(reply: Reply) -> None:
 
 
 def redrive(
-    policy: RetryPolicy, path: str, reason: str | None, condition: Mapping[str, Any] | None, limit: int | None
+    policy: RetryPolicy,
+    path: str,
+    reason: str | None,
+    condition: Mapping[str, Any] | None,
+    limit: int | None,
+    jobs: Sequence[JobReference] | None = None,
+    *,
+    discard: bool = False,
+    **flags: bool,
 ) -> Plan[int]:
-    """Send redrive requests until the redrive is complete or has reached ``limit``, and return the number of records moved."""
+    """Send redrive or discard requests until they are complete or have reached ``limit``, and return the number of records."""
     if limit is not None and (isinstance(limit, bool) or not isinstance(limit, int)):
         raise TypeError(f"limit must be an int, not {type(limit).__name__}")
     if limit is not None and limit < 0:
@@ -52,21 +146,30 @@ def redrive(
     conditions = [] if condition is None else [dict(condition)]
     conditions += [{"field": "reason", "op": "contains", "value": reason}] if reason else []
     body: dict[str, Any] = {"filter": conditions}
+    body |= {name: True for name, is_set in flags.items() if is_set}  # older nodes reject the fields even if false
+    if jobs is not None:
+        body["jobs"] = _job_ids(list(jobs))
+        if not body["jobs"]:
+            return 0
+    action, done = ("discard", "discarded") if discard else ("redrive", "redriven")
     redriven = failed = 0
+    refused = []
     while limit is None or redriven < limit:
         if limit is not None:
             body["limit"] = min(limit - redriven, _MAX_REDRIVE_LIMIT)
         # A retry never moves a dead letter twice, but it could exceed the limit or make the count wrong.
-        call = Call("POST", f"{path}/redrive", json_of, body=as_bytes(body), repeatable=False, wait_s=_REDRIVE_WAIT_S)
+        call = Call("POST", f"{path}/{action}", json_of, body=as_bytes(body), repeatable=False, wait_s=_REDRIVE_WAIT_S)
         fields = yield from policy.execute(call)
-        redriven += fields["redriven"]
+        redriven += fields[done]
+        refused += fields.get("refused", [])
         failed += fields.get("failed", 0)
         if "next_cursor" in fields:
             body["cursor"] = fields["next_cursor"]
         elif not fields["more"]:
             break
-        elif not fields["redriven"]:  # release 0.2.0 has no cursor and would scan the same records
+        elif not fields[done]:  # release 0.2.0 has no cursor and would scan the same records
             raise AyderError(f"{redriven} dead letters were redriven, but the node's release cannot examine the rest; upgrade it")
     if failed:
-        raise AyderError(f"{redriven} dead letters were redriven, but {failed} could not be moved; see the node's log")
+        raise AyderError(f"{redriven} dead letters were {done}, but {failed} could not be moved; see the node's log")
+    _raise_if_refused(refused)
     return redriven

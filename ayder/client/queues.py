@@ -15,11 +15,11 @@ from typing import Any, Generic
 from ayder.client import tracing
 from ayder.client.acks import ACK_DELAY_S, AckBuffer, Messages
 from ayder.client.background import BackgroundContext
-from ayder.client.errors import AyderError, NotFound
+from ayder.client.errors import AyderError, Invalid, NotFound
 from ayder.client.following import Following
 from ayder.client.job_batch import JobBatch, close_abandoned
 from ayder.client.plans import Follower, Pages, Pause, Plan, Reply, W, Wait, call, pages
-from ayder.client.queue_admin import redrive, settings_call
+from ayder.client.queue_admin import JobInfo, JobPages, JobReference, change_jobs, redrive, settings_call
 from ayder.client.records import Record, as_bytes, seconds_of
 from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call, json_of
@@ -123,17 +123,75 @@ class Queue(Resource[W]):
 
     @call
     def redrive(
-        self, *, reason: str | None = None, filter: Mapping[str, Any] | None = None, limit: int | None = None
+        self,
+        *,
+        jobs: Sequence[JobReference] | None = None,
+        reason: str | None = None,
+        filter: Mapping[str, Any] | None = None,
+        limit: int | None = None,
+        include_acknowledged: bool = False,
     ) -> Plan[int]:
         """Return up to ``limit`` of the current dead letters to the queue, and return how many were moved.
 
         ``reason`` selects those whose reason contains the text, and ``filter`` those that match a query condition.
+        ``jobs`` selects those of particular jobs, with the errors of ``cancel`` if they are not dead. Dead letters that
+        a queue on the dead-letter topic has acknowledged are left out, unless ``include_acknowledged`` is true.
         """
-        return redrive(self._session.policy, self.path, reason, filter, limit)
+        return redrive(self._session.policy, self.path, reason, filter, limit, jobs, include_acknowledged=include_acknowledged)
+
+    @call
+    def discard(
+        self,
+        *,
+        jobs: Sequence[JobReference] | None = None,
+        reason: str | None = None,
+        filter: Mapping[str, Any] | None = None,
+        limit: int | None = None,
+        all: bool = False,
+    ) -> Plan[int]:
+        """Give up the dead letters that ``redrive`` would select, and return how many. Without a selection, pass ``all=True``."""
+        return redrive(self._session.policy, self.path, reason, filter, limit, jobs, discard=True, all=all)
+
+    @call
+    def pause(self) -> Plan[None]:
+        """Stop delivering records to all workers until ``resume``. Jobs that are already leased can still finish."""
+        return self._session.policy.execute(Call("POST", f"{self.path}/pause", lambda _reply: None))
+
+    @call
+    def resume(self) -> Plan[None]:
+        """Deliver records again after ``pause``."""
+        return self._session.policy.execute(Call("POST", f"{self.path}/resume", lambda _reply: None))
+
+    @pages
+    def list_jobs(self, state: str | None = None) -> Pages[JobInfo]:
+        """Iterate over the unfinished jobs without leasing them, or over those in one ``JobInfo.state``, including ``"dead"``."""
+        return JobPages(self._session.policy, self.path, state)
+
+    @call
+    def cancel(self, *jobs: JobReference) -> Plan[None]:
+        """Cancel up to 1,000 jobs that no worker is processing.
+
+        A job is a ``(partition, offset)`` pair, or anything with those attributes, such as the result of ``Topic.send``.
+
+        Raises:
+            Conflict: Every job was leased, finished or unknown. ``details["refused"]`` gives the reasons.
+            AyderError: Only the jobs in ``details["refused"]`` were, and the others have been cancelled.
+        """
+        return change_jobs(self._session.policy, f"{self.path}/cancel", jobs)
+
+    @call
+    def run_now(self, *jobs: JobReference) -> Plan[None]:
+        """End the delay or backoff of jobs. The arguments and errors are those of ``cancel``."""
+        return change_jobs(self._session.policy, f"{self.path}/run-now", jobs)
+
+    @call
+    def dead_letter(self, *jobs: JobReference, reason: str = "") -> Plan[None]:
+        """Take leased jobs from their workers and dead-letter them. A worker calls ``Job.dead_letter`` instead."""
+        return change_jobs(self._session.policy, f"{self.path}/dead-letter", jobs, reason=reason)
 
     @call
     def info(self) -> Plan[Mapping[str, Any]]:
-        """Return the queue's settings and its numbers of ready, in-flight, delayed and dead-lettered records."""
+        """Return the queue's settings and counts, whether it is paused, and the workers that polled recently."""
         return self._session.policy.execute(Call("GET", self.path, json_of, changes=False))
 
 
@@ -176,6 +234,7 @@ class Job(BackgroundContext[W], JsonValue):
         self._lease = lease
         self._retry: dict[str, object] | None = None
         self._is_released = False
+        self._is_dead = False
         self._renewal = Renewal(session.policy.now, lease)
         if batch is not None:  # the lease began before the job's turn came
             self._renewal.renewed_at = batch.renewal.renewed_at
@@ -218,18 +277,26 @@ class Job(BackgroundContext[W], JsonValue):
 
         Args:
             after: The delay before redelivery, in seconds or as a ``timedelta``. Default: the queue's backoff.
-            reason: Stored with the dead letter if this was the last attempt; truncated to 1,000 characters.
+            reason: Shown while the job awaits its retry, or stored with its dead letter; truncated to 1,000 characters.
         """
         if not isinstance(reason, str):
             raise TypeError(f"reason must be a str, not {type(reason).__name__}")
         seconds = None if after is None else max(0.0, seconds_of("after", after))
         if seconds is not None and seconds > MAX_RETRY_DELAY.total_seconds():
             raise ValueError(f"after must be at most {MAX_RETRY_DELAY.days} days")
-        self._retry, self._is_released = _nack_fields(seconds, reason), False
+        self._retry, self._is_released, self._is_dead = _nack_fields(seconds, reason), False, False
+
+    def dead_letter(self, reason: str = "") -> None:
+        """Report a permanent failure: at the end of the block, dead-letter the record, even if an exception leaves the block.
+
+        If the queue has no dead-letter topic, a warning is logged and the record is retried, so that it is not lost.
+        """
+        self.retry(reason=reason)
+        self._is_dead = True
 
     def release(self) -> None:
         """Return the record without using the attempt at the end of the block, even if an exception leaves the block."""
-        self._retry, self._is_released = _nack_fields(0, ""), True
+        self._retry, self._is_released, self._is_dead = _nack_fields(0, ""), True, False
 
     # -- background work ---------------------------------------------------------------------------------------------
     def begin(self) -> Plan[None]:
@@ -294,7 +361,9 @@ class Job(BackgroundContext[W], JsonValue):
 
     def _report(self, error: BaseException | None) -> Plan[None]:
         verb, fields = "ack", dict[str, object]()
-        if self._is_released or _is_shutdown(error):
+        if self._is_dead:
+            verb, fields = "dead-letter", self._retry or {}
+        elif self._is_released or _is_shutdown(error):
             verb = "release"
         elif error is not None:
             verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, _describe(error))
@@ -307,10 +376,14 @@ class Job(BackgroundContext[W], JsonValue):
         try:
             try:
                 yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
-            except NotFound:
-                if verb != "release":
+            except (NotFound, Invalid) as refusal:
+                if verb == "dead-letter":  # the queue has no dead-letter topic, or the node's release is older
+                    self._warn("dead-letter", refusal)
+                elif verb == "release" and isinstance(refusal, NotFound):  # a node of release 0.2.0
+                    fields = {"delay_ms": 0}
+                else:
                     raise
-                yield from self._settle("nack", {"delay_ms": 0}, timeout=self.at_most(self._lease))  # a node of release 0.2.0
+                yield from self._settle("nack", fields, timeout=self.at_most(self._lease))
         except AyderError as problem:  # the record is redelivered when its lease expires
             self._warn("acknowledge or release", problem)
             self.lost = True

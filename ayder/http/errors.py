@@ -41,6 +41,7 @@ STATUS: Final[dict[ErrorCode, int]] = {
     ErrorCode.EPOCH_CHANGED: 409,
     ErrorCode.QUEUE_BUSY: 409,
     ErrorCode.LEASE_LOST: 409,
+    ErrorCode.WRONG_JOB_STATE: 409,
     ErrorCode.CAS_MISMATCH: 409,
     ErrorCode.CONDITION_FAILED: 409,
     ErrorCode.REVISION_COMPACTED: 410,

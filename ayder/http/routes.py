@@ -19,6 +19,7 @@ from ayder.http.handlers.consume import partition as consume_partition
 from ayder.http.handlers.consume import topic as consume_topic
 from ayder.http.handlers.kv import routes as kv
 from ayder.http.handlers.produce import routes as produce
+from ayder.http.handlers.queues import jobs as queue_jobs
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings as queue_settings
 from ayder.http.handlers.streams import continuous, queries
@@ -53,6 +54,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *groups.ROUTES,
         *queues.ROUTES,
         *queue_settings.ROUTES,
+        *queue_jobs.ROUTES,
         *webhooks.ROUTES,
         *sqs.ROUTES,
         *queries.ROUTES,

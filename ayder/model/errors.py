@@ -51,6 +51,7 @@ class ErrorCode(enum.Enum):
     SCHEMA_MISMATCH = ("schema_mismatch", Outcome.NOT_APPLIED)
     QUEUE_BUSY = ("queue_busy", Outcome.NOT_APPLIED)
     LEASE_LOST = ("lease_lost", Outcome.NOT_APPLIED)
+    WRONG_JOB_STATE = ("wrong_job_state", Outcome.NOT_APPLIED)
     CAS_MISMATCH = ("cas_mismatch", Outcome.NOT_APPLIED)
     CONDITION_FAILED = ("condition_failed", Outcome.NOT_APPLIED)
     REVISION_COMPACTED = ("revision_compacted", Outcome.NOT_APPLIED)

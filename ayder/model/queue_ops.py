@@ -7,7 +7,7 @@ command per block. ``broker/state/queues.py`` applies the operations.
 The body is ``u64 queue id`` followed by the operations, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64
 first | u64 lease | i64 milliseconds``. With flag 1, ``count`` 64-bit hashes of the records' keys follow. With flag 2, each
 record has its own lease, numbered upwards from ``lease``, so that workers that receive one record each can share an
-operation.
+operation. With flag 4, ``u16 length`` and that many bytes of data follow.
 
 A receipt is 32 hexadecimal digits: the offset (16), the partition (4) and the lease number (12). Lease numbers are never
 reused, so a stale receipt is detected without a lookup table.
@@ -47,6 +47,8 @@ _COUNT: Final = struct.Struct("<I")
 _COUNT_AT: Final = 4
 _HAS_KEYS: Final = 1
 _IS_EACH: Final = 2
+_HAS_DATA: Final = 4
+_LENGTH: Final = struct.Struct("<H")
 _RECEIPT_CHARACTERS: Final = 32
 LEASE_BITS: Final = 48
 """Width of the lease number in a receipt. The partition number occupies the bits above it."""
@@ -77,6 +79,15 @@ class QueueOpKind(enum.IntEnum):
     """Make the records available at once, without counting the attempt. With partition ordering, all later records too."""
     END_DELAY = 9
     """Make the records that are not leased due at once. Used for erased records, so that they can be removed."""
+    # The remaining kinds need feature level 3.
+    PAUSE = 10
+    """Pause the whole queue if ``ms`` is 1, or resume it if ``ms`` is 0. The range of records is ignored."""
+    CANCEL = 11
+    """Finish the records, read or unread, that have no unexpired lease."""
+    RUN_NOW = 12
+    """End the delay or backoff of the records, read or unread, that have no unexpired lease."""
+    NOTE_FAILURE = 13
+    """Keep ``data`` as the reason why the current attempt of the leased record ``first`` failed. A ``NACK`` follows."""
 
 
 class QueueOp(NamedTuple):
@@ -93,6 +104,8 @@ class QueueOp(NamedTuple):
     """A hash of each record's key (0 for no key). Set only in queues that are ordered by key."""
     is_each: bool = False
     """Whether each record has its own lease, numbered upwards from ``lease``. Valid only for ``LEASE`` and ``ACK``."""
+    data: bytes = b""
+    """The encrypted reason of a ``NOTE_FAILURE``."""
 
 
 _EACH_KINDS: Final = (QueueOpKind.LEASE, QueueOpKind.ACK)
@@ -100,7 +113,9 @@ _EACH_KINDS: Final = (QueueOpKind.LEASE, QueueOpKind.ACK)
 
 def encode_op(op: QueueOp) -> bytes:
     """Encode an operation for a command's body."""
-    kind, partition, first, count, lease, ms, keys, is_each = op
+    kind, partition, first, count, lease, ms, keys, is_each, data = op
+    if data:
+        return _OP.pack(kind, _HAS_DATA, partition, count, first, lease, ms) + _LENGTH.pack(len(data)) + data
     if keys is None:
         return _OP.pack(kind, _IS_EACH if is_each else 0, partition, count, first, lease, ms)
     assert len(keys) == count and not is_each, (len(keys), count)
@@ -120,15 +135,21 @@ def decode_ops(payload: bytes, position: int, length: int) -> Iterator[QueueOp]:
             raise CorruptLog("a queue command is truncated inside an operation")
         kind, flags, partition, count, first, lease, ms = _OP.unpack_from(payload, at)
         at += _OP.size
-        keys = None
+        keys, data = None, b""
         if flags == _HAS_KEYS:
             if at + 8 * count > end:
                 raise CorruptLog("a queue command is truncated inside an operation's keys")
             keys = array("Q", payload[at : at + 8 * count])
             at += 8 * count
+        elif flags == _HAS_DATA and kind == QueueOpKind.NOTE_FAILURE:
+            start = at + _LENGTH.size
+            at = start + int.from_bytes(payload[at:start], "little")
+            if at > end:
+                raise CorruptLog("a queue command is truncated inside an operation's data")
+            data = bytes(payload[start:at])
         elif flags and (flags != _IS_EACH or kind not in _EACH_KINDS):
             raise CorruptLog(f"a queue operation of kind {kind} has flags {flags}, which this release does not support")
-        yield QueueOp(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH)
+        yield QueueOp(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH, data)
 
 
 # -- receipts -----------------------------------------------------------------------------------------------------

@@ -87,6 +87,7 @@ class QueueSample:
     dead: int
     removed: int
     oldest_s: float
+    paused: bool = False
 
 
 @attrs.define(slots=True)
@@ -430,6 +431,7 @@ class _Families(Collector):
                 labels=labels,
             ),
             "oldest_s": GaugeMetricFamily("ayder_queue_oldest_seconds", "Age of the oldest unacknowledged record", labels=labels),
+            "paused": GaugeMetricFamily("ayder_queue_paused", "1 while the queue is paused", labels=labels),
             "dead": CounterMetricFamily("ayder_queue_dead_records", "Records that were dead-lettered", labels=labels),
             "removed": CounterMetricFamily(
                 "ayder_queue_removed_records", "Unacknowledged records removed by retention", labels=labels

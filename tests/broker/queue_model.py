@@ -31,14 +31,20 @@ class ModelQueue:
     last_lease: int = 0
     removed: int = 0
     dead: int = 0
+    is_paused: bool = False
+    cancelled: set[int] = attrs.field(factory=set)
+    expedited: set[int] = attrs.field(factory=set)
+    failures: dict[int, bytes] = attrs.field(factory=dict)
 
     def take(self, op: QueueOp, end: int, now: int) -> Any:
         """Apply an operation and return its outcome. ``end`` is the number of records in the partition."""
         if op.is_each:
             return self.take_each(op, end, now)
         offsets = range(op.first, op.first + op.count)
+        if op.kind >= QueueOpKind.PAUSE:
+            return self.control(op, end, now)
         if op.kind in (QueueOpKind.LEASE, QueueOpKind.PARK, QueueOpKind.SKIP) and op.first == self.frontier:
-            if offsets.stop > end:
+            if offsets.stop > end or (op.kind != QueueOpKind.SKIP and self.cancelled.intersection(offsets)):
                 return 0
             self.frontier = offsets.stop
             keys = op.keys or [0] * op.count
@@ -46,6 +52,8 @@ class ModelQueue:
                 return 1
             if op.kind == QueueOpKind.PARK:
                 self.records |= {o: ModelRecord(op.ms, 0, 0, key) for o, key in zip(offsets, keys, strict=True)}
+                for offset in self.expedited.intersection(offsets):
+                    self.records[offset].until = 0
                 return 1
             self.last_lease += 1
             self.records |= {o: ModelRecord(now + op.ms, self.last_lease, 1, key) for o, key in zip(offsets, keys, strict=True)}
@@ -69,12 +77,43 @@ class ModelQueue:
                 self.settle(offset, op, now)
         return tuple(refused)
 
+    def control(self, op: QueueOp, end: int, now: int) -> Any:
+        offsets, refused = range(op.first, op.first + op.count), []
+        if op.kind == QueueOpKind.PAUSE:
+            self.is_paused = bool(op.ms)
+            return ()
+        if offsets.stop > end:
+            return tuple((offset, "not_found") for offset in offsets)
+        if op.kind == QueueOpKind.NOTE_FAILURE:
+            if not self.refusal(op.first, op.lease):
+                self.failures[op.first] = op.data
+            return ()
+        for offset in offsets:
+            record = self.records.get(offset)
+            if record is None and (offset < self.frontier or offset in self.cancelled):
+                refused.append((offset, "finished"))
+            elif record is None and op.kind == QueueOpKind.CANCEL:
+                self.cancelled.add(offset)
+                while self.frontier in self.cancelled:
+                    self.frontier += 1
+            elif record is None:
+                self.expedited.add(offset)
+            elif record.lease and record.until > now:
+                refused.append((offset, "leased"))
+            elif op.kind == QueueOpKind.CANCEL:
+                del self.records[offset]
+            elif record.until > now:
+                record.until = 0
+        return tuple(refused)
+
     def take_each(self, op: QueueOp, end: int, now: int) -> Any:
         """Apply one operation per record, except that the leases are granted either all together or not at all."""
         singles = [
             QueueOp(op.kind, op.partition, op.first + nth, 1, op.lease + nth if op.lease else 0, op.ms) for nth in range(op.count)
         ]
         if op.kind == QueueOpKind.LEASE and (op.first != self.frontier or op.first + op.count > end):
+            return 0
+        if op.kind == QueueOpKind.LEASE and self.cancelled.intersection(range(op.first, op.first + op.count)):
             return 0
         outcomes = [self.take(one, end, now) for one in singles]
         return outcomes[0] if op.kind == QueueOpKind.LEASE else sum(outcomes, ())
@@ -125,7 +164,7 @@ class ModelQueue:
     def trim(self, log_start: int, *, counted: bool = True) -> None:
         gone = [offset for offset in self.records if offset < log_start]
         if counted:
-            self.removed += len(gone) + max(0, log_start - self.frontier)
+            self.removed += len(gone) + len(set(range(self.frontier, log_start)) - self.cancelled)
         for offset in gone:
             del self.records[offset]
         self.frontier = max(self.frontier, log_start)
@@ -150,4 +189,8 @@ def assert_same(queue: Queue, uid: int, model: ModelQueue) -> None:
     assert (ledger.frontier, ledger.size, ledger.floor) == (model.frontier, len(found), model.floor)
     assert ledger.leased == sum(record.lease > 0 for record in found.values())
     assert all(chunk.offsets for chunk in ledger.chunks)
-    assert (queue.removed, queue.dead) == (model.removed, model.dead)
+    assert (queue.removed, queue.dead, queue.is_paused) == (model.removed, model.dead, model.is_paused)
+    assert ledger.cancelled == {offset for offset in model.cancelled if offset >= model.frontier}
+    assert ledger.expedited == {offset for offset in model.expedited - model.cancelled if offset >= model.frontier}
+    reasons = {offset: failure.encrypted for offset, failure in ledger.failures.items()}
+    assert reasons == {offset: reason for offset, reason in model.failures.items() if offset in found}

@@ -148,7 +148,12 @@ class Machine(RuleBasedStateMachine):
         skipped = data.draw(st.integers(0, count - 1))
         ms = data.draw(st.sampled_from([0, 30, BACKOFF_MS] if kind == QueueOpKind.NACK else [30]))
         lease = data.draw(st.sampled_from([lease, lease, lease, lease, 0, 1]))
-        self.ops(QueueOp(kind, 0, first + skipped, count - skipped, lease, ms))
+        reason = b"attempt at %d" % self.now if kind == QueueOpKind.NOTE_FAILURE else b""
+        self.ops(QueueOp(kind, 0, first + skipped, count - skipped, lease, ms, data=reason))
+
+    @rule(kind=st.sampled_from([QueueOpKind.CANCEL, QueueOpKind.RUN_NOW]), distance=st.integers(-3, 4), count=st.integers(1, 2))
+    def control(self, kind: QueueOpKind, distance: int, count: int) -> None:
+        self.ops(QueueOp(kind, 0, max(0, self.model.frontier + distance), count, 0, 0))
 
     @rule(ms=times)
     def wait(self, ms: int) -> None:
@@ -185,7 +190,8 @@ class Machine(RuleBasedStateMachine):
         self.apply(encode_command(CommitOffsets((CommitOffset(1, 0, "g", offset, True),))))
         self.committed = offset
         start = self.state.catalogue.by_name["t"].partitions[0].log_start_offset
-        self.model.records.clear()
+        for column in (self.model.records, self.model.cancelled, self.model.expedited, self.model.failures):
+            column.clear()
         self.model.frontier = max(offset + 1, start)
 
     @rule()
@@ -193,7 +199,7 @@ class Machine(RuleBasedStateMachine):
         """A snapshot keeps the state from when it was taken, even if it is encoded after further changes."""
         snapshot = self.state.snapshot()
         image = self.state.capture()
-        if self.end > self.model.frontier:
+        if self.end > self.model.frontier and self.model.frontier not in self.model.cancelled:
             self.read_on(QueueOpKind.LEASE, 1, 1)
             self.settle_newest()
         assert snapshot.encode() == image

@@ -31,6 +31,7 @@ COMMAND_HASHES = {
     "put-queue": "a19fc7c7b8d1512a",
     "put-stream": "e98b770a585ef12a",
     "raise-level": "23e8287c1db98b5e",
+    "require-level": "38d53d6b5c2addc4",
     "set-idempotency-policy": "4a3bebeb29398804",
     "set-retention-partition": "4c5b13dbc44b215e",
     "set-retention": "f62db858ba43036e",
@@ -49,6 +50,10 @@ OPERATION_HASHES = {
     "DEAD_LETTER": "f6a8f12da8fe89e8",
     "RELEASE": "65214bfd579e9982",
     "END_DELAY": "42bf6d685d02864d",
+    "PAUSE": "42bf6d685d02864d",
+    "CANCEL": "5c18af3d14865587",
+    "RUN_NOW": "450f882037d4110c",
+    "NOTE_FAILURE": "2f09ecbca11decd4",
 }
 
 

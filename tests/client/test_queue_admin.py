@@ -1,8 +1,10 @@
 """Changing a queue's settings and redriving its dead letters, against a real node."""
 
+from contextlib import suppress
+
 import pytest
 
-from ayder.client import Client
+from ayder.client import AyderError, Client, Conflict, Invalid
 
 
 def test_redrive_selects_by_reason_filter_and_limit(ayder: Client) -> None:
@@ -36,3 +38,37 @@ def test_a_delay_longer_than_retention_is_logged_once(ayder: Client, caplog: pyt
     for _ in range(2):
         ayder.topic("short-retention").send("x", delay=3600)
     assert caplog.text.count("longer than the retention") == 1
+
+
+def test_jobs_are_controlled_by_what_send_and_list_jobs_return(ayder: Client) -> None:
+    topic, queue = ayder.topic("controlled"), ayder.queue("controlled", "g")
+    first, second, third = (topic.send(value, partition=0, delay=3600) for value in "abc")
+    queue.configure(dead_letter="controlled.dead")
+    queue.pause()
+    queue.cancel(first)
+    with pytest.raises(Conflict):
+        queue.cancel((0, 0))
+    with pytest.raises(AyderError, match="the others were changed"):
+        queue.run_now(first, second, third)
+    assert not list(queue.jobs(follow=False))
+    queue.resume()
+    for job in queue.jobs(follow=False):
+        with suppress(ValueError), job:
+            job.dead_letter(f"{job.text} is invalid")
+            raise ValueError("invalid")
+    dead = list(queue.list_jobs("dead"))
+    assert [job.reason for job in dead] == ["b is invalid", "c is invalid"]
+    with pytest.raises(Invalid):
+        queue.discard()
+    assert (queue.redrive(jobs=[]), queue.discard(jobs=dead[:1]), queue.redrive(jobs=dead[1:])) == (0, 1, 1)
+    assert [job.preview for job in queue.list_jobs()] == ["c"]
+
+
+def test_a_permanent_failure_is_retried_without_a_dead_letter_topic(ayder: Client, caplog: pytest.LogCaptureFixture) -> None:
+    ayder.topic("no-dead-letters").send("x")
+    queue = ayder.queue("no-dead-letters", "g")
+    queue.configure(backoff=[3600])
+    for job in queue.jobs(follow=False):
+        with job:
+            job.dead_letter("invalid")
+    assert "cannot dead-letter" in caplog.text and [job.reason for job in queue.list_jobs("retrying")] == ["invalid"]

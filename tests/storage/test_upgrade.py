@@ -44,6 +44,7 @@ from tests.storage.write_fixture import (
     VISITORS,
     VOTERS,
     contents,
+    controlled_jobs,
     feature_contents,
     idempotent_writes,
     receive_and_release,
@@ -92,6 +93,8 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
     assert known_fields(found, expected) == {name: expected[name] for name in found}
     if "features" in expected:  # from feature level 1 on
         assert known_fields(await feature_contents(client), expected["features"]) == expected["features"]
+    if "controlled jobs" in expected:  # from feature level 3 on
+        assert await controlled_jobs(client) == expected["controlled jobs"]
 
 
 async def go_on(client: Client, expected: Any) -> None:

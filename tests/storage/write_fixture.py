@@ -25,6 +25,7 @@ from tests.support.in_process import BELOW_LEVEL_3, Client
 from tests.support.lives import delete, keys_of, living, put
 
 FIXTURES = Path(__file__).parent / "fixtures"
+CONTROLLED = "/broker/queue/controlled/workers"
 YEARS_MS = 10 * 365 * 86_400_000
 VOTERS = ("n1", "n2", "n3")
 
@@ -149,6 +150,25 @@ async def use_level_3(client: Client) -> None:
     """Raise the feature level, and use what release 0.3.0 lacks."""
     await client.post("/admin/feature-level/raise")
     await client.post("/broker/topics", {"name": "shared", "partitions": 1})
+    await control_jobs(client)
+
+
+async def control_jobs(client: Client) -> None:
+    """Leave a paused queue with a failure reason, an unread record that is cancelled, and one that is to run now."""
+    await client.post("/broker/topics", {"name": "controlled", "partitions": 1})
+    await client.produce("controlled", b"failed", b"waiting", b"cancelled")
+    await client.post("/broker/topics/controlled/produce?deliver_after_ms=86400000", b"run now")
+    (message,) = (await client.post(f"{CONTROLLED}/receive?limit=1"))["messages"]
+    await client.post(f"{CONTROLLED}/nack", {"receipts": [message["receipt"]], "reason": "smtp down"})
+    await client.post(f"{CONTROLLED}/cancel", {"jobs": [{"partition": 0, "offset": 2}]})
+    await client.post(f"{CONTROLLED}/run-now", {"jobs": [{"partition": 0, "offset": 3}]})
+    await client.post(f"{CONTROLLED}/pause")
+
+
+async def controlled_jobs(client: Client) -> Any:
+    """What ``control_jobs`` left behind."""
+    jobs = (await client.get(f"{CONTROLLED}/jobs"))["jobs"]
+    return [(await client.get(CONTROLLED))["paused"], *([job["preview"], job["state"], job["reason"]] for job in jobs)]
 
 
 async def share_a_run(client: Client) -> list[Any]:
@@ -219,6 +239,7 @@ async def write(target: Path) -> None:
             visitors = await visit(client, range(1))
             expected = await contents(client) | {"visitors": visitors}
             expected["features"], expected["responses"] = await feature_contents(client), responses
+            expected["controlled jobs"] = await controlled_jobs(client)
             await download(client, target / "backup.tar")
             await put(client, b"after the backup", b"x")
             expected["after the backup"] = "x"

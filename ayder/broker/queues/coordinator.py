@@ -15,26 +15,30 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position
 from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.queues.failure_reasons import failure_notes
 from ayder.broker.queues.health import QueueMonitor
 from ayder.broker.queues.last_attempts import (
     NackPlan,
     NackResult,
     Range,
     dead_letter_exhausted,
+    dead_letter_now,
     nack,
     plan_nack,
     split_by_last_attempt,
     submit_and_wait,
 )
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
-from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter
+from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter, Outcome
 from ayder.broker.queues.page_source import CacheMiss
 from ayder.broker.queues.prefetcher import PREFETCH_TASK, Prefetcher
+from ayder.broker.queues.recent_workers import WorkerPoll
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
-from ayder.model.commands import QUEUES_LEVEL, PutQueue, QueueSettings
+from ayder.model.commands import LEVEL_3, QUEUES_LEVEL, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind
 from ayder.supervision import Policy, Supervisor, Task
@@ -59,6 +63,7 @@ class QueueCoordinator:
 
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels, supervisor: Supervisor) -> None:
         self.monitor = QueueMonitor(broker, supervisor)
+        self.dead_letters = DeadLetterIndex(broker.state, fetcher)
         self._supervisor = supervisor
         self._broker = broker
         self._fetcher = fetcher
@@ -72,7 +77,8 @@ class QueueCoordinator:
         self._groups_expire = broker.config.topics.group_idle_ms > 0
         broker.erased.holders.append(self._forget_records)
 
-    def _forget_records(self, _uids: Collection[int]) -> None:
+    def _forget_records(self, uids: Collection[int]) -> None:
+        self.dead_letters.forget(uids)
         for dispatcher in self._dispatchers.values():
             dispatcher.forget_records()
 
@@ -88,6 +94,7 @@ class QueueCoordinator:
         dispatchers = list(self._dispatchers.values())
         self._dispatchers.clear()
         self._active.clear()
+        self.dead_letters.clear()
         self._supervisor.callbacks.call_each(dispatcher.close for dispatcher in dispatchers)
 
     def find(self, topic: Topic, group: str) -> Queue | None:
@@ -158,19 +165,20 @@ class QueueCoordinator:
         ``settlement`` holds the worker's acknowledgements, which are submitted together with the leases. They have not been
         submitted if this returns ``None`` or raises ``AyderError``.
         """
-        dispatcher = self.dispatcher(queue, topic)
+        dispatcher, now_ms = self.dispatcher(queue, topic), self._broker.driver.clock_ms()
+        dispatcher.workers.polled(options.worker, now_ms)
         if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
             return None
         if self._must_end_delays(dispatcher):
             return None
-        batch = dispatcher.acquire(options, self._broker.driver.clock_ms(), settlement)
+        batch = dispatcher.acquire(options, now_ms, settlement)
         return batch if batch.count else None
 
     async def receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch:
         """Lease records to a worker, waiting up to ``wait_ms`` for some. Raises ``AyderError``.
 
-        An empty batch means that no record is due, unless its ``incomplete`` is set. If the call is cancelled, no record stays
-        leased or loses an attempt, and the worker gives up its partitions.
+        An empty batch means that the queue is paused or no record is due, unless its ``incomplete`` is set. If the call is
+        cancelled, no record stays leased or loses an attempt, and the worker gives up its partitions.
         """
         try:
             with self._broker.group_activity.reading(queue.group):
@@ -191,6 +199,7 @@ class QueueCoordinator:
             if self._is_deleted(queue):
                 return empty_batch(Incomplete.SCAN)
             dispatcher = self.dispatcher(queue, topic)
+            dispatcher.workers.polled(options.worker, self._broker.driver.clock_ms())
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
                     await self._load_page(dispatcher)
@@ -376,8 +385,68 @@ class QueueCoordinator:
 
     async def nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
         """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
+        await self.note_failures(queue, topic, ranges, reason)
         return await nack(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, delay_ms, reason)
 
     async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
-        """Prepare a transactional nack of records, some of which are on their last attempt. Raises ``AyderError``."""
-        return await plan_nack(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)
+        """Prepare a transactional nack that has a reason or includes a last attempt. Raises ``AyderError``."""
+        plan = await plan_nack(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)
+        plan.notes = tuple(await self._failure_notes(queue, topic, plan.redeliver, reason))
+        return plan
+
+    async def note_failures(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> None:
+        """Propose the reason for records that the caller nacks next. Any failure is left for that nack to report."""
+        retried = [held for held, is_last in split_by_last_attempt(self._broker, queue, ranges) if not is_last]
+        if notes := await self._failure_notes(queue, topic, retried, reason):
+            with suppress(AyderError):
+                self.settle(queue, topic, notes, IGNORE_OUTCOME)
+
+    async def _failure_notes(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> list[QueueOp]:
+        # A nack must not raise the feature level, or the workers of an existing program would prevent a rollback.
+        if not reason or self._broker.state.level < LEVEL_3:
+            return []
+        return await failure_notes(self._fetcher, queue, topic, ranges, reason)
+
+    async def dead_letter(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> NackResult:
+        """Move leased records to the dead-letter topic without retrying them. Raises ``AyderError``."""
+        return await dead_letter_now(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, reason)
+
+    # -- controlling queues and single records --------------------------------------------------------------------
+    async def set_paused(self, queue: Queue, topic: Topic, *, is_paused: bool) -> None:
+        """Pause or resume the delivery of records. Raises ``AyderError``."""
+        dispatcher = self.dispatcher(queue, topic)
+        dispatcher.pending_pauses += is_paused
+        try:
+            await self._control(dispatcher, [QueueOp(QueueOpKind.PAUSE, 0, 0, 0, 0, int(is_paused))])
+        finally:
+            dispatcher.pending_pauses -= is_paused
+
+    async def change_records(
+        self, queue: Queue, topic: Topic, kind: QueueOpKind, positions: Sequence[Position]
+    ) -> dict[Position, str]:
+        """Apply ``CANCEL`` or ``RUN_NOW`` to records, and return the reason for each refused one. Raises ``AyderError``."""
+        ops = [QueueOp(kind, partition, offset, 1, 0, 0) for partition, offset in sorted(positions)]
+        refusals = {}
+        for op, refused in zip(ops, await self._control(self.dispatcher(queue, topic), ops), strict=True):
+            assert isinstance(refused, tuple), refused
+            refusals.update({Position(op.partition, offset): reason for offset, reason in refused})
+        return refusals
+
+    def require_control(self) -> None:
+        """Raise the feature level for pausing, cancelling and running records now. Raises ``AyderError``."""
+        if raise_level := self._levels.require(LEVEL_3):
+            self._broker.proposals.put_first(raise_level)
+
+    async def _control(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Sequence[Outcome]:
+        self.require_control()
+        try:
+            with trio.CancelScope(shield=True):  # the workers must be woken after the change; the write has a timeout
+                outcomes = await submit_and_wait(dispatcher, ops)
+        finally:
+            dispatcher.wake()
+        return outcomes
+
+    def recent_workers(self, queue: Queue) -> list[WorkerPoll]:
+        """Return the workers that have recently polled this leader, most recent first."""
+        dispatcher = self._dispatchers.get(queue.queue_id)
+        return [] if dispatcher is None else dispatcher.workers.recent(self._broker.driver.clock_ms())

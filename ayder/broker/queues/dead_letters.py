@@ -18,7 +18,7 @@ from ayder.broker.erased_copies import Copy
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page
 from ayder.broker.rocket_topics import ROCKET
-from ayder.broker.state.queues import BY_KEY, Queue
+from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
@@ -26,18 +26,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
 from ayder.model.runs import decode_headers, encode_headers, encode_records
-
-__all__ = [
-    "LeasedRecord",
-    "build_dead_letters",
-    "can_dead_letter",
-    "dead_letter_topic",
-    "is_redrive_queue",
-    "leased_records",
-    "move_to_dead_letter",
-    "move_to_origin",
-    "redrive_group",
-]
 
 logger = logging.getLogger("ayder.queues")
 
@@ -57,7 +45,7 @@ _NOT_COPIED: Final = _DELIVERY | _ORIGIN
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
-_EXPIRED_REASON: Final = "the lease ended without an answer"
+EXPIRED_REASON: Final = "the lease ended without an answer"
 
 
 @attrs.frozen(slots=True)
@@ -108,6 +96,11 @@ def redrive_group(group: str) -> str:
     return group[:_MAX_GROUP_CHARACTERS] + _REDRIVE_SUFFIX
 
 
+def consuming_queues(queues: QueueTable, dead: Topic) -> list[Queue]:
+    """Return the queues that have workers on a dead-letter topic. A dead letter that one of them finishes is deleted."""
+    return [queue for queue in queues.of_topic.get(dead.topic_id, ()) if not is_redrive_queue(queue)]
+
+
 def can_dead_letter(broker: Broker, queue: Queue) -> bool:
     """Return whether the queue limits attempts, and its dead-letter topic is durable or can be created again."""
     if not queue.settings.max_attempts:
@@ -149,7 +142,7 @@ async def build_dead_letters(
     for letter, attempts in held:
         origin_headers = {
             TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
-            REASON: reason or _EXPIRED_REASON,
+            REASON: reason or EXPIRED_REASON,
         }  # fmt: skip
         if target.created_index < origin.created_index:
             origin_headers[TOPIC_CREATED] = origin.created_index
@@ -164,10 +157,13 @@ async def build_dead_letters(
     return records
 
 
-async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
+async def move_to_origin(
+    broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str, source: Queue | None = None
+) -> int:
     """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many were moved.
 
-    ``queue`` is the queue on the dead-letter topic that holds their leases.
+    ``queue`` is the queue on the dead-letter topic that holds their leases. If ``source`` is another queue on that topic, the
+    same log entry cancels them there, which needs feature level 3.
     """
     records, time_slice = [], TimeSlice()
     receiver = broker.state.queues.by_name.get((target.topic_id, group))
@@ -184,7 +180,7 @@ async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRe
         records.append((number, record))
         if time_slice.is_over:
             await time_slice.next()
-    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)
+    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records, source)
 
 
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
@@ -211,13 +207,14 @@ async def _move(
     kind: QueueOpKind,
     target: Topic,
     records: Sequence[tuple[int, Record]],
+    source: Queue | None = None,
 ) -> int:
     """Move records in order, in as many log entries as they need, and return how many were moved.
 
     It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
     """
     try:
-        return len(held) if await _move_atomically(broker, queue, held, kind, target, records) else 0
+        return len(held) if await _move_atomically(broker, queue, held, kind, target, records, source) else 0
     except EntryTooLarge as error:
         if len(held) == 1:
             logger.warning(
@@ -226,8 +223,10 @@ async def _move(
             )
             return 0
     half = len(held) // 2
-    moved = await _move(broker, queue, held[:half], kind, target, records[:half])
-    return moved if moved < half else moved + await _move(broker, queue, held[half:], kind, target, records[half:])
+    moved = await _move(broker, queue, held[:half], kind, target, records[:half], source)
+    if moved < half:
+        return moved
+    return moved + await _move(broker, queue, held[half:], kind, target, records[half:], source)
 
 
 async def _move_atomically(
@@ -237,6 +236,7 @@ async def _move_atomically(
     kind: QueueOpKind,
     target: Topic,
     records: Sequence[tuple[int, Record]],
+    source: Queue | None,
 ) -> bool:
     """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
     ranges = tuple(_ranges(held))
@@ -253,8 +253,11 @@ async def _move_atomically(
         *(EndsAt(target.partitions[number].uid) for number in by_partition),
     )
     body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
-    guard, commands = Guard(conditions, 1 + len(runs)), [(QUEUE_OPS, body), *runs]
-    verdict = await broker.execute_guarded(guard, commands, copies=dict(enumerate(copies.values(), 1)))
+    commands = [(QUEUE_OPS, body), *runs]
+    if source is not None:
+        cancels = [QueueOp(QueueOpKind.CANCEL, partition, first, count, 0, 0) for partition, first, count, _ in ranges]
+        commands.append((QUEUE_OPS, QUEUE_HEAD.pack(source.queue_id) + b"".join(map(encode_op, cancels))))
+    verdict = await broker.execute_guarded(Guard(conditions, len(commands)), commands, copies=dict(enumerate(copies.values(), 1)))
     if verdict.failed:
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
     return verdict.failed is None

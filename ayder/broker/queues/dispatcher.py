@@ -1,9 +1,31 @@
 """Select the records that a queue's workers receive next.
 
-The dispatcher rotates through the partitions, and bounds the number of records scanned per call. A call that may have missed
-a due record says so in ``LeasedBatch.incomplete``. Selected records count as leased immediately, before the lease is applied. If
-the state machine then rejects a lease, for example because the group was reset, the dispatch state is rebuilt once no other lease
-is pending.
+The replicated state (``broker/state/in_flight.py``) says where each record is. The dispatcher exists only on the leader, and
+proposes the operations that move a record on:
+
+* *Unread*: at or after the partition's frontier. ``acquire`` reads it, and proposes a ``LEASE`` if it is due, a ``PARK`` if
+  it must wait for a delay or for an earlier record with its key, or a ``SKIP`` if it is erased, cancelled or for another group.
+* *Waiting*: parked, nacked or released. Once it is due, ``acquire`` leases it, ahead of unread records.
+* *Leased*: a worker has it. An acknowledgement finishes it. After a nack or a release it is waiting again, and after its
+  lease has expired it is treated as waiting.
+* *Exhausted*: due, but erased or without attempts left. ``acquire`` lists it in ``exhausted``, and the coordinator
+  acknowledges or dead-letters it before the next selection.
+
+The dispatcher itself is in one of four states:
+
+* *Current*: its view equals the replicated state plus the operations that it has proposed. It selects records.
+* *Stale*: an operation failed or was rejected, for example because the group was reset or the record was cancelled first. It
+  selects nothing until its other proposals are resolved. It then rebuilds its view and is current again.
+* *Paused*: the queue is paused, or a pause has been proposed. It selects nothing, but its view follows the replicated state,
+  so it continues at once when the queue is resumed.
+* *Closed*: leadership has changed. This is final; the coordinator creates a new dispatcher.
+
+Invariants:
+
+* A selected record counts as leased before its lease is applied, so concurrent workers get different records.
+* No lease for a worker follows a pause in the log, unless proposing the pause timed out.
+* One call examines a bounded number of records. If it may have missed a due one, ``LeasedBatch.incomplete`` says why.
+* A wrong view cannot deliver a record to two workers, because the state machine checks every lease.
 """
 
 from __future__ import annotations
@@ -26,7 +48,7 @@ from ayder.broker.queues.leased_batch import (
     Settlement,
     deliveries,
     erased_prefix,
-    has_headers,
+    has_constraints,
     page_bytes,
     slice_page,
     uniform_prefix,
@@ -36,6 +58,7 @@ from ayder.broker.queues.op_batcher import OpBatcher, SingleRecordWaiter
 from ayder.broker.queues.ownership import Ownership
 from ayder.broker.queues.page_source import CacheMiss, PageSource
 from ayder.broker.queues.prefetcher import Prefetcher
+from ayder.broker.queues.recent_workers import RecentWorkers
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.run_cache import CachedRun
@@ -47,8 +70,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS
-
-__all__ = ["CacheMiss", "Dispatcher"]
 
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
@@ -75,6 +96,9 @@ class Dispatcher:
         """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
         self.exhausted: list[tuple[int, int, int, bool]] = []
         """Records that are erased or have no attempts left, as (partition, first offset, count, whether they are erased)."""
+        self.workers = RecentWorkers()
+        self.pending_pauses = 0
+        """Number of pauses that have been proposed but not applied."""
         self._broker = broker
         self._shared: dict[int, SharedPartition] = {}
         self._exclusive: dict[int, ExclusivePartition] = {}
@@ -97,6 +121,11 @@ class Dispatcher:
         return self.cache_miss is not None and not self.read_lock.locked()
 
     @property
+    def is_paused(self) -> bool:
+        """Whether the queue is paused or about to be."""
+        return self.queue.is_paused or self.pending_pauses > 0
+
+    @property
     def ownership(self) -> Ownership:
         """The assignment of partitions to workers. Use it only if the queue is ordered by partition."""
         if self._ownership is None:
@@ -106,11 +135,12 @@ class Dispatcher:
     async def sleep_until(self, deadline: float) -> None:
         """Wait until a record may have become available, or until Trio's clock reaches ``deadline``."""
         now_ms = self._broker.driver.clock_ms()
-        times = [one.due_ms() for one in self._shared.values()] + [one.due_ms(now_ms) for one in self._exclusive.values()]
+        times = [shared.due_ms() for shared in self._shared.values()]
+        times += [exclusive.due_ms(now_ms) for exclusive in self._exclusive.values()]
         if self._ownership is not None:
             times.append(self._ownership.next_change_ms())
         due_ms = min((at for at in times if at is not None), default=None)
-        if due_ms is not None:
+        if due_ms is not None and not self.is_paused:
             deadline = min(deadline, trio.current_time() + max(due_ms - now_ms, 1) / 1000)
         with trio.move_on_at(deadline) as scope:
             self._sleepers.add(scope)
@@ -218,6 +248,8 @@ class Dispatcher:
         if self._broker.state.queues.by_id.get(self.queue.queue_id) is not self.queue:
             # A deleted queue no longer follows the topic's log start and partition count.
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted", topic=self.topic.name)
+        if self.queue.is_paused or self.pending_pauses:
+            return False
         in_order = self.queue.settings.order == BY_PARTITION
         if not in_order:
             self._ownership = None
@@ -242,6 +274,9 @@ class Dispatcher:
         partition, records, offset = self.topic.partitions[number], shared.records, shared.next_unread
         if (
             self.queue.in_flight[partition.uid] is not records
+            or self.queue.is_paused
+            or self.pending_pauses
+            or offset in records.cancelled
             or records.keyed
             or not shared.is_complete
             or shared.may_have_available(now_ms)
@@ -336,7 +371,7 @@ class Dispatcher:
         if not can_dead_letter(self._broker, self.queue):
             return count, False
         attempts = self.queue.in_flight[self.topic.partitions[number].uid].attempts_of(first, count)
-        return uniform_prefix([one >= settings.max_attempts for one in attempts])
+        return uniform_prefix([used >= settings.max_attempts for used in attempts])
 
     def _remove(self, records: InFlightRecords, exhausted: tuple[int, int, int, bool]) -> int:
         _, first, count, _ = exhausted
@@ -390,7 +425,7 @@ class Dispatcher:
             )
             self.pages.prefetch_after(page.slices[-1].cached, shared, partition)
             before = batch.count
-            if shared.records.keyed or has_headers(page):
+            if shared.records.keyed or has_constraints(page, shared.records):
                 bytes_left -= self._offer(batch, shared, page, limit, options.lease_ms, now_ms)
             else:
                 page = slice_page(page, page.start_offset, min(limit, page.count))
@@ -409,8 +444,8 @@ class Dispatcher:
         """Lease, park (hold back) or skip unread records until ``limit`` are leased, and return the total bytes of those."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
-        found = list(deliveries(page, self._broker.state.timestamps.correction_ms))
-        for op in shared.offer(keys, found, now_ms, lease_ms, self.queue.group, limit):
+        constraints = list(deliveries(page, self._broker.state.timestamps.correction_ms, shared.records))
+        for op in shared.offer(keys, constraints, now_ms, lease_ms, self.queue.group, limit):
             if op.kind == QueueOpKind.LEASE:
                 part = slice_page(page, op.first, op.count)
                 batch.add(op, part)
@@ -459,10 +494,11 @@ class Dispatcher:
     ) -> Page:
         """Return up to ``limit`` records of ``page`` that can be delivered now, stopping at one that is delayed or ineligible.
 
-        Ineligible records (erased, or meant for another group) at the start of the page are skipped.
+        Ineligible records (erased, cancelled, or meant for another group) at the start of the page are skipped.
         """
         begin = offset = page.start_offset
-        for until_ms, only_for in deliveries(page, self._broker.state.timestamps.correction_ms) if has_headers(page) else ():
+        records, correction_ms = exclusive.records, self._broker.state.timestamps.correction_ms
+        for until_ms, only_for in deliveries(page, correction_ms, records) if has_constraints(page, records) else ():
             if only_for and only_for != self.queue.group:
                 if offset > begin:
                     break

@@ -65,7 +65,9 @@ class ExclusivePartition:
         unleased = self._first_unleased(now_ms)
         if unleased is not None:
             return unleased[1]
-        return self.delayed[1] if self.delayed[0] == self.records.frontier else 0
+        offset, due_ms = self.delayed
+        is_marked = offset in self.records.cancelled or offset in self.records.expedited
+        return due_ms if offset == self.records.frontier and not is_marked else 0
 
     def is_busy(self, now_ms: int) -> bool:
         """Return whether the owner holds, or is about to get, an unexpired lease on the first unfinished record."""

@@ -1,6 +1,6 @@
 """Find and dead-letter records whose last attempt ended with a nack or an expired lease.
 
-The reason that a worker gives in its nack is copied into the dead letter.
+A worker can also have a record dead-lettered at once, after a permanent failure. Its reason is copied into the dead letter.
 """
 
 from __future__ import annotations
@@ -24,25 +24,16 @@ from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.leased_batch import erased_flags, erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
-from ayder.broker.state.in_flight import Refused
+from ayder.broker.state.in_flight import TOO_EARLY, Refused
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 from ayder.model.records import Record, partition_uid
 
-__all__ = [
-    "NackPlan",
-    "NackResult",
-    "Range",
-    "dead_letter_exhausted",
-    "nack",
-    "plan_nack",
-    "split_by_last_attempt",
-    "submit_and_wait",
-]
-
 _NO_REASON: Final = "the worker gave no reason"
+NOT_MOVED: Final = "not_moved"
+"""The refusal for a record that is still leased, because its dead letter or an earlier one of the request was too large."""
 
 Range = tuple[int, int, int, int]
 """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -142,6 +133,32 @@ async def nack(
     return found
 
 
+async def dead_letter_now(
+    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, ranges: Sequence[Range], reason: str
+) -> NackResult:
+    """Dead-letter leased records, whatever attempts they have left. A record that is refused keeps its lease."""
+    queue, result, moved = dispatcher.queue, NackResult(), list[Range]()
+
+    def refusals(held: Range) -> dict[int, str]:
+        return dict(reversed(broker.state.queues.refusals(queue.queue_id, (held,))))
+
+    for partition, first, count, lease in coalesced(ranges):
+        stale = {offset for offset, why in refusals((partition, first, count, lease)).items() if why != TOO_EARLY}
+        remaining = dict.fromkeys(range(first, first + count))
+        for held in coalesced([(partition, offset, 1, lease) for offset in remaining if offset not in stale]):
+            for done in await _dead_letter_range(broker, fetcher, dispatcher, held, reason or _NO_REASON):
+                moved.append((partition, done.start, len(done), lease))
+                result.dead += len(done)
+                for offset in done:
+                    del remaining[offset]
+        for offset in remaining:
+            why = refusals((partition, offset, 1, lease)).get(offset, NOT_MOVED)
+            result.refused.append((partition, lease, (offset, why)))
+    if ending := _ending_later_leases(queue, moved):
+        await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.NACK, *empty, 0) for empty in ending])
+    return result
+
+
 def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
     """Return empty ranges to nack, so that with partition ordering a dead letter ends later leases as any other nack does."""
     if queue.settings.order != BY_PARTITION:
@@ -196,6 +213,8 @@ class NackPlan:
     """The dead letter for each record in ``exhausted``, with the uid of its target partition."""
     originals: list[tuple[int, int]] = attrs.field(factory=list)
     """The partition uid and offset from which each of ``records`` was copied."""
+    notes: tuple[QueueOp, ...] = ()
+    """The operations that keep the reason for the records in ``redeliver``."""
 
 
 async def plan_nack(

@@ -11,34 +11,16 @@ import attrs
 from ayder.broker.queues.delays import Delivery, delivery_of
 from ayder.broker.queues.op_batcher import OpWaiter, Outcome
 from ayder.broker.record_reader import Page, Slice
+from ayder.broker.state.in_flight import InFlightRecords
 from ayder.model.erasure import ERASED_HEADERS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import QueueOp
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS
 
-__all__ = [
-    "AckAndReceiveWaiter",
-    "Incomplete",
-    "LeasedBatch",
-    "LeasedRange",
-    "ReceiveOptions",
-    "Settlement",
-    "deliveries",
-    "empty_batch",
-    "erased_flags",
-    "erased_offsets",
-    "erased_prefix",
-    "has_headers",
-    "page_bytes",
-    "slice_page",
-    "uniform_prefix",
-]
-
-
 _NOT_DELAYED: Final[Delivery] = (0, "")
 _FOR_NO_GROUP: Final[Delivery] = (0, "/")
-"""The delivery constraint of an erased record. No group can have this name, so every queue skips the record."""
+"""The delivery constraint of an erased or cancelled record. No group can have this name, so the queue skips the record."""
 
 
 class Incomplete(enum.IntEnum):
@@ -96,7 +78,7 @@ class LeasedBatch:
         self.limit = limit
         """The maximum number of records."""
         self.incomplete = Incomplete.NO
-        """True if the batch is empty although records may be due, so that the worker should ask again."""
+        """Why due records may have been missed. If the batch is empty and this is not ``NO``, the worker should ask again."""
         self.may_redeliver = False
         """Whether any of the records was read earlier, and so may be a redelivery."""
         self.leased: list[LeasedRange] = []
@@ -214,8 +196,32 @@ def page_bytes(page: Page) -> int:
     return sum(piece.cached.run.weight_until(piece.last) - piece.cached.run.weight_until(piece.first) for piece in page.slices)
 
 
-def deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
-    """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction."""
+def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:
+    """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction.
+
+    Pass a queue's ``records`` to take account of the unread records that it has cancelled or told to run now.
+    """
+    stored = _stored_deliveries(page, correction_ms)
+    if records is None or not (records.cancelled or records.expedited):
+        return stored
+    return (_marked(delivery, offset, records) for offset, delivery in enumerate(stored, page.start_offset))
+
+
+def _marked(delivery: Delivery, offset: int, records: InFlightRecords) -> Delivery:
+    if offset in records.cancelled:
+        return _FOR_NO_GROUP
+    _, only_for = delivery
+    return (0, only_for) if offset in records.expedited else delivery
+
+
+def has_constraints(page: Page, records: InFlightRecords) -> bool:
+    """Return whether any of the unread records in ``page`` may have to be delayed or skipped."""
+    if records.cancelled and not records.cancelled.isdisjoint(range(page.start_offset, page.next_offset)):
+        return True
+    return has_headers(page)
+
+
+def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
     for piece in page.slices:
         cached = piece.cached
         log_time_ms = cached.timestamp_ms - cached.correction_ms

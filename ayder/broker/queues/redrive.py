@@ -1,8 +1,11 @@
-"""Redrive: move a queue's dead letters back to their original topic.
+"""Redrive a queue's dead letters to their original topic, or discard them.
 
-A queue on the dead-letter topic, in the group ``<group>.redrive``, records which dead letters have been moved. A redrive reads
-the topic itself instead of receiving from that queue, because it must stop at the offsets where the topic ended when it began,
-continue where its previous request stopped, and merge the partitions in the order in which the dead letters were written.
+A queue on the dead-letter topic, in the group ``<group>.redrive``, records which dead letters have been moved or discarded. A
+redrive reads the topic itself instead of receiving from that queue, because it must stop at the offsets where the topic ended
+when it began, continue where its previous request stopped, and merge the partitions in the order in which the dead letters were
+written.
+
+A dead letter that another queue on the dead-letter topic has finished, such as one that an SQS client deleted, is left out.
 """
 
 from __future__ import annotations
@@ -18,7 +21,16 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues.coordinator import QueueCoordinator
-from ayder.broker.queues.dead_letters import GROUP, OFFSET, TOPIC, LeasedRecord, leased_records, move_to_origin, redrive_group
+from ayder.broker.queues.dead_letters import (
+    GROUP,
+    OFFSET,
+    TOPIC,
+    LeasedRecord,
+    consuming_queues,
+    leased_records,
+    move_to_origin,
+    redrive_group,
+)
 from ayder.broker.queues.last_attempts import submit_and_wait
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import FINISHED
@@ -27,8 +39,6 @@ from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
-
-__all__ = ["RedriveCursor", "RedriveResult", "redrive"]
 
 _MAX_SKIPPED: Final = 100_000
 """Number of records that one request reads without selecting any, before it returns a cursor."""
@@ -48,11 +58,30 @@ class RedriveCursor(NamedTuple):
     """The next offset and the end offset of each partition."""
 
 
+@attrs.frozen(slots=True)
+class RedriveOptions:
+    """What a redrive does with the dead letters that it selects."""
+
+    discard: bool = False
+    """Mark them as handled without copying them."""
+    include_acknowledged: bool = False
+    """Also select those that a queue on the dead-letter topic has finished."""
+    source: Queue | None = None
+    """A queue on the dead-letter topic from which they are moved, as in an SQS message move task.
+
+    Only those that it has neither finished nor leased are selected, and the log entry that copies them removes them from it.
+    """
+
+
+_PLAIN: Final = RedriveOptions()
+
+
 @attrs.define(slots=True)
 class RedriveResult:
     """The result of one redrive request."""
 
     redriven: int = 0
+    """Number of dead letters that were moved or discarded."""
     looked_at: int = 0
     failed: int = 0
     """Number of selected dead letters that could not be moved. They stay available to a later redrive."""
@@ -79,6 +108,7 @@ async def redrive(
     chosen: Callable[[LeasedRecord], bool],
     limit: int,
     cursor: RedriveCursor | None = None,
+    options: RedriveOptions = _PLAIN,
 ) -> RedriveResult:
     """Move up to ``limit`` of the queue's dead letters for which ``chosen`` returns true back to ``topic``, oldest first.
 
@@ -100,9 +130,11 @@ async def redrive(
             "cursor: does not belong to the queue's current dead-letter topic; start again without it",
             parameter="cursor",
         )
+    if options.source is not None:
+        coordinator.require_control()
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
-    request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor)
+    request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor, options)
     async with coordinator.dispatcher(progress, dead).select_lock:  # concurrent redrives would take each other's leases
         return await request.run(limit)
 
@@ -121,6 +153,7 @@ class _Redrive:
         dead: Topic,
         chosen: Callable[[LeasedRecord], bool],
         cursor: RedriveCursor,
+        options: RedriveOptions,
     ) -> None:
         self._broker = broker
         self._fetcher = fetcher
@@ -130,6 +163,7 @@ class _Redrive:
         self._progress = progress
         self._dead = dead
         self._chosen = chosen
+        self._options = options
         self._read_to = [start for start, _ in cursor.ranges]
         self._ends = [end for _, end in cursor.ranges]
         self._selected = [deque[_Selected]() for _ in cursor.ranges]
@@ -177,12 +211,27 @@ class _Redrive:
             if letter.offset >= records.frontier:
                 # Queues with the same group name on different topics share the progress queue.
                 unread.append((letter.offset, GROUP in origin and redrive_group(origin[GROUP]) == self._progress.group))
-            if (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group) and self._chosen(letter):
+            is_own = (origin.get(TOPIC), origin.get(GROUP)) == (self._topic.name, self._group)
+            if is_own and self._is_available(number, letter.offset) and self._chosen(letter):
                 size = len(letter.value) + len(letter.key) + sum(len(value) for _, value in letter.headers)
                 self._selected[number].append(_Selected(log_time_ms, letter.number(OFFSET), number, letter.offset, size))
         if not self._selected[number]:
             self._skipped += page.count
         await self._track(number, unread)
+
+    def _is_available(self, number: int, offset: int) -> bool:
+        """Return whether the consumers of the dead-letter topic have left this dead letter to be redriven."""
+        uid, source = self._dead.partitions[number].uid, self._options.source
+        if source is not None:
+            state = source.in_flight[uid].state_of(offset)
+            if state is not None and state.lease and state.until_ms > self._broker.now_ms():
+                return False
+            consumers = [source]
+        elif self._options.include_acknowledged:
+            return True
+        else:
+            consumers = consuming_queues(self._broker.state.queues, self._dead)
+        return all(uid not in queue.in_flight or queue.in_flight[uid].unfinished_among([offset]) for queue in consumers)
 
     async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
         """Enter new records in the progress queue, given as (offset, whether any redrive of this group could select it)."""
@@ -220,13 +269,27 @@ class _Redrive:
     async def _move(self, batch: Sequence[_Selected]) -> None:
         """Move a batch up to the first dead letter that cannot be moved, and remove those handled from the selection."""
         letters = await self._lease(batch)
-        held = [letters.get((one.partition, one.offset)) for one in batch]
-        leading = [letter for letter in held[: held.index(None) if None in held else None] if letter is not None]
-        moved = await move_to_origin(self._broker, self._progress, leading, self._topic, self._group) if leading else 0
+        leading, is_deleted = list[LeasedRecord](), False
+        for selected in batch:
+            letter = letters.get((selected.partition, selected.offset))
+            is_deleted = not self._is_available(selected.partition, selected.offset)  # since it was selected
+            if letter is None or is_deleted:
+                break
+            leading.append(letter)
+        moved = await self._finish(leading) if leading else 0
         self._result.redriven += moved
-        self._result.failed += moved < len(batch)
-        for one in batch[: moved + 1]:
-            self._selected[one.partition].popleft()
+        if moved < len(leading) or (moved < len(batch) and not is_deleted):
+            self._result.failed += 1
+        for selected in batch[: moved + 1]:
+            self._selected[selected.partition].popleft()
+
+    async def _finish(self, letters: Sequence[LeasedRecord]) -> int:
+        """Move or discard leased dead letters, and return how many of the leading ones are done."""
+        if not self._options.discard:
+            return await move_to_origin(self._broker, self._progress, letters, self._topic, self._group, self._options.source)
+        # A refusal means that retention or a purge has finished the dead letter already.
+        await self._submit([QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters])
+        return len(letters)
 
     async def _lease(self, batch: Sequence[_Selected]) -> dict[tuple[int, int], LeasedRecord]:
         """Lease and read dead letters, and return those that still exist by (partition, offset).

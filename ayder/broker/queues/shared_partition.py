@@ -142,12 +142,15 @@ class SharedPartition:
     def _dequeue(self, key: int, offset: int) -> None:
         """Remove the first record of a key, which may make the key's next record available."""
         if self._heads.get(key) != offset:
-            return  # the initial scan has not reached this record yet
+            return  # the initial scan has not reached this record yet, or it was cancelled and is passed over below
         if self._others is not None:
             self._others.advanced(self._partition, key)
         following = self._following.pop(offset, None)
+        while following is not None and following < self.records.frontier and self.records.state_of(following) is None:
+            following = self._following.pop(following, None)
         if following is None:
             del self._heads[key]
+            self._tails.pop(key, None)
             return
         self._heads[key] = following
         if self._tails[key] == following:

@@ -33,6 +33,7 @@ class QueueStats:
     removed: int
     oldest_ms: int | None
     """Age of the oldest unacknowledged record in milliseconds, or ``None`` if there is none."""
+    paused: bool = False
 
 
 @attrs.frozen(slots=True)
@@ -53,14 +54,14 @@ async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
     for uid, records in queue.in_flight.items():
         partition = state.catalogue.partition(uid)
         if partition is not None:
-            ready += max(0, partition.next_offset - records.frontier)
+            ready += records.unread(partition.next_offset)
             if records.floor < partition.next_offset:
                 floors.append((uid, records.floor))
     leased = sum(records.leased for records in queue.in_flight.values())
     waiting = sum(records.size for records in queue.in_flight.values()) - leased
     oldest = await trio.to_thread.run_sync(partial(_first_time, broker.store.find_run, floors)) if floors else None
     age_ms = None if oldest is None else max(0, broker.driver.clock_ms() - oldest)
-    return QueueStats(ready, leased, waiting, queue.dead, queue.removed, age_ms)
+    return QueueStats(ready, leased, waiting, queue.dead, queue.removed, age_ms, queue.is_paused)
 
 
 def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
@@ -71,7 +72,7 @@ def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tu
 async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[tuple[int, int]]]:
     """Count the ``delayed`` records that only wait for a worker, and return the first ``limit`` as (partition, offset).
 
-    This visits every unfinished record, so metrics and lists omit it. Other tasks run meanwhile, so it is approximate.
+    This may visit every unfinished record, so metrics and lists omit it. Other tasks run meanwhile, so it is approximate.
     """
     count, first, time_slice = 0, set[tuple[int, int]](), TimeSlice()
     for uid, records in list(queue.in_flight.items()):
@@ -85,8 +86,15 @@ async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[t
 
 def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Iterator[list[int]]:
     """Yield, for each chunk, the records that have no lease, no running delay and no earlier record that blocks them."""
-    keys = set[int]()
+    keys, passed_over = set[int](), list[Chunk]()
     for chunk in chunks:
+        if not in_order and not chunk.has_expired(now_ms):
+            passed_over.append(chunk)  # its keys matter only if a later chunk has due records
+            continue
+        while passed_over:
+            keys.update(passed_over.pop().keys or ())
+            keys.discard(0)
+            yield []
         due = list[int]()
         for offset, until_ms, lease, key in zip(chunk.offsets, chunk.until, chunk.leases, chunk.keys or repeat(0), strict=False):
             if not lease and until_ms <= now_ms and key not in keys:

@@ -44,7 +44,7 @@ async def visibility_counts(broker: Broker, fetcher: Fetcher, queue: Queue) -> V
         if partition is None:
             continue
         unread = range(records.frontier, partition.next_offset)
-        counts.visible += len(unread)
+        counts.visible += records.unread(partition.next_offset)
         for chunk in list(records.chunks):
             hidden = [lease for lease, until_ms in zip(chunk.leases, chunk.until, strict=True) if until_ms > now_ms]
             counts.visible += len(chunk.leases) - len(hidden)
@@ -53,18 +53,19 @@ async def visibility_counts(broker: Broker, fetcher: Fetcher, queue: Queue) -> V
             if time_slice.is_over:
                 await time_slice.next()
         newest = unread[-(_SCAN_RECORDS // shares) :]
-        delayed, skipped = await _scan(broker, fetcher, partition, newest, queue.group, _SCAN_BYTES // shares)
+        delayed, skipped = await _scan(broker, fetcher, partition, newest, queue, _SCAN_BYTES // shares)
         counts.visible -= delayed + skipped
         counts.delayed += delayed
     return counts
 
 
 async def _scan(
-    broker: Broker, fetcher: Fetcher, partition: Partition, offsets: range, group: str, budget: int
+    broker: Broker, fetcher: Fetcher, partition: Partition, offsets: range, queue: Queue, budget: int
 ) -> tuple[int, int]:
     """Return how many of these unread records are delayed, and how many the queue will skip. Read about ``budget`` bytes."""
     delayed = skipped = 0
     time_slice, now_ms = TimeSlice(), broker.now_ms()
+    records = queue.in_flight[partition.uid]
     for end in range(offsets.stop, offsets.start, -_PAGE_RECORDS):
         offset = max(end - _PAGE_RECORDS, offsets.start)
         while budget > 0 and partition.log_start_offset <= offset < end:
@@ -72,9 +73,10 @@ async def _scan(
             if page.start_offset > offset:
                 break  # retention has overtaken the scan, and the page may overlap the previous one
             if has_headers(page):
-                for until_ms, only_for in deliveries(page, broker.state.timestamps.correction_ms):
-                    if only_for not in ("", group):
-                        skipped += 1
+                constraints = deliveries(page, broker.state.timestamps.correction_ms, records)
+                for at, (until_ms, only_for) in enumerate(constraints, page.start_offset):
+                    if only_for not in ("", queue.group):
+                        skipped += at not in records.cancelled  # the caller has not counted cancelled records
                     elif until_ms > now_ms:
                         delayed += 1
             offset, budget = page.next_offset if page.count else end, budget - page_bytes(page)

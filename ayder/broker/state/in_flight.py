@@ -4,34 +4,57 @@ Every record before ``frontier`` has been read once. Those not yet acknowledged 
 record, or 34 in a queue ordered by key. The columns are split into chunks of a few thousand records, so that a change moves
 little memory and checkpoints can share chunks copy-on-write. ``broker/queues/`` decides which record to deliver next.
 
-Invariants: offsets increase within and across chunks, and all are below ``frontier``. A record with a lease number belongs to
-a worker until the lease expires and another lease replaces it. A record without one is either delayed or available.
+An unread record that was cancelled or told to run now is only marked, because reading up to it would cost as much as the
+backlog before it. The mark takes effect when the frontier reaches the record.
+
+Invariants: every mark is at or after ``frontier``. Offsets increase within and across chunks, and all are below
+``frontier``. A record with a lease number belongs to a worker until the lease expires and another lease replaces it. A record
+without one is either delayed or available.
 """
 
 from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Iterator
-from typing import Final, Protocol
+from collections.abc import Iterator, Sequence
+from typing import Final, NamedTuple, Protocol
 
 import msgspec
-
-__all__ = ["Chunk", "InFlightImage", "InFlightRecords", "Refused", "Watcher"]
 
 CHUNK_RECORDS: Final = 2048
 _SPARSE_RECORDS: Final = CHUNK_RECORDS // 8
 """A chunk with fewer records than this is merged with a neighbour, if both are small."""
 _MAX_ATTEMPTS: Final = (1 << 16) - 1
+MAX_MARKS: Final = 100_000
+"""Maximum number of marked unread records in a partition. Changing it would change the meaning of existing logs."""
 
 Refused = tuple[int, str]
-"""An offset and the reason why its receipt was rejected."""
+"""An offset and the reason why its receipt, or an operation on it, was rejected."""
 
 FINISHED: Final = "finished"
 TAKEN_OVER: Final = "taken_over"
 GIVEN_BACK: Final = "given_back"
 ENDED: Final = "ended"
 TOO_EARLY: Final = "too_early"
+LEASED: Final = "leased"
+NOT_FOUND: Final = "not_found"
+TOO_MANY: Final = "too_many"
+
+
+class Failure(NamedTuple):
+    """The reason that a worker gave for a failed attempt. ``broker/queues/failure_reasons.py`` encrypts and decrypts it."""
+
+    attempt: int
+    lease: int
+    encrypted: bytes
+
+
+class RecordState(NamedTuple):
+    """One row of a ``Chunk``."""
+
+    until_ms: int
+    lease: int
+    attempts: int
 
 
 class Watcher(Protocol):
@@ -39,17 +62,15 @@ class Watcher(Protocol):
 
     def waits(self, first: int, count: int, until_ms: int) -> None:
         """Report that these records become available at log time ``until_ms``, unless they change before then."""
-        ...
 
     def finished(self, offsets: array[int], keys: array[int] | None) -> None:
         """Report that these records, given in offset order, are finished (acknowledged, dead-lettered or trimmed)."""
-        ...
 
 
 class Chunk:
     """Columns for consecutive unfinished records. If ``shared`` is set, a checkpoint refers to them and they must not change."""
 
-    __slots__ = ("attempts", "keys", "leases", "offsets", "shared", "until")
+    __slots__ = ("attempts", "earliest_ms", "keys", "leases", "offsets", "shared", "until")
 
     def __init__(
         self, offsets: array[int], until: array[int], leases: array[int], attempts: array[int], keys: array[int] | None
@@ -61,6 +82,14 @@ class Chunk:
         self.attempts = attempts
         self.keys = keys
         self.shared = False
+        self.earliest_ms: int | None = None
+        """A cached lower bound of ``until``, or ``None`` if it must be computed again."""
+
+    def has_expired(self, now_ms: int) -> bool:
+        """Return whether the lease or delay of any record may have expired. Repeated calls do not visit the records."""
+        if self.earliest_ms is None:
+            self.earliest_ms = min(self.until, default=now_ms)
+        return self.earliest_ms <= now_ms
 
     def columns(self) -> list[array[int]]:
         """Return the columns, which all have the same length."""
@@ -81,6 +110,10 @@ class InFlightImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     leased: int
     owner: str
     chunks: list[list[bytes]]
+    cancelled: list[int] = []
+    expedited: list[int] = []
+    failures: dict[int, Failure] = {}
+    """The last three fields need feature level 3, and are written only if one of them is not empty."""
 
 
 class InFlightRecords:
@@ -89,7 +122,19 @@ class InFlightRecords:
     With ``keyed``, key hashes are stored too, so that records with the same key can be delivered in order.
     """
 
-    __slots__ = ("_lasts", "chunks", "frontier", "keyed", "leased", "owner", "size", "watcher")
+    __slots__ = (
+        "_lasts",
+        "cancelled",
+        "chunks",
+        "expedited",
+        "failures",
+        "frontier",
+        "keyed",
+        "leased",
+        "owner",
+        "size",
+        "watcher",
+    )
 
     def __init__(self, frontier: int, *, keyed: bool = False) -> None:
         self.frontier = frontier
@@ -104,6 +149,12 @@ class InFlightRecords:
         """Number of unfinished records that are leased to a worker."""
         self.owner = ""
         """The worker to which the whole partition is assigned, in a queue ordered by partition."""
+        self.cancelled: set[int] = set()
+        """Unread records that count as finished, and that the queue must skip."""
+        self.expedited: set[int] = set()
+        """Unread records whose delay the queue must ignore."""
+        self.failures: dict[int, Failure] = {}
+        """The last reported failure of unfinished records, by offset, oldest report first."""
         self.watcher: Watcher | None = None
 
     @property
@@ -150,6 +201,28 @@ class InFlightRecords:
         """Return the lease that holds a record, even if it has expired, or 0 if there is none."""
         return next((self.chunks[number].leases[at] for number, at, _ in self.pieces(offset, 1)), 0)
 
+    def state_of(self, offset: int) -> RecordState | None:
+        """Return the state of a record, or ``None`` if it is unread or finished."""
+        for number, at, _ in self.pieces(offset, 1):
+            chunk = self.chunks[number]
+            return RecordState(chunk.until[at], chunk.leases[at], chunk.attempts[at])
+        return None
+
+    def unread(self, next_offset: int) -> int:
+        """Return the number of unread records that are not cancelled, in a partition that ends at ``next_offset``."""
+        return max(0, next_offset - self.frontier - len(self.cancelled))
+
+    def unfinished_among(self, offsets: Sequence[int]) -> Sequence[int]:
+        """Return those of the ascending ``offsets`` that are unread or in flight."""
+        read = bisect_left(offsets, self.frontier)
+        if not read and not self.cancelled:
+            return offsets
+        in_flight = set[int]()
+        for number, begin, end in self.pieces(offsets[0], offsets[read - 1] - offsets[0] + 1) if read else ():
+            in_flight.update(self.chunks[number].offsets[begin:end])
+        unread = [offset for offset in offsets[read:] if offset not in self.cancelled]
+        return sorted(in_flight.intersection(offsets[:read])) + unread
+
     def is_free(self, offset: int, now_ms: int) -> bool:
         """Return whether a record is unfinished and available, with no unexpired lease or delay."""
         return any(self.chunks[number].until[at] <= now_ms for number, at, _ in self.pieces(offset, 1))
@@ -177,6 +250,7 @@ class InFlightRecords:
         chunk = self.chunks[number]
         if chunk.shared:
             chunk = self.chunks[number] = chunk.copy()
+        chunk.earliest_ms = None
         return chunk
 
     def add(self, count: int, until_ms: int, lease: int, keys: array[int] | None, *, is_each: bool = False) -> None:
@@ -212,10 +286,65 @@ class InFlightRecords:
         self._lasts[-1] = first + count - 1
         if self.watcher is not None:
             self.watcher.waits(first, count, until_ms)
+        if self.expedited:
+            for offset in _take_range(self.expedited, first, self.frontier):
+                if not lease and until_ms:  # the leader chose this delay before the mark was applied
+                    self.release(offset, 0)
 
     def skip(self, offset: int) -> None:
         """Advance the frontier past any unread records before ``offset``."""
-        self.frontier = max(self.frontier, offset)
+        if offset > self.frontier:
+            _take_range(self.cancelled, self.frontier, offset)
+            _take_range(self.expedited, self.frontier, offset)
+            self.frontier = offset
+
+    def cancel(self, offset: int, now_ms: int) -> str:
+        """Finish an existing record that no worker is processing. Return the reason if that is refused, else ""."""
+        if refusal := self._control_refusal(offset, now_ms):
+            return refusal
+        if offset < self.frontier:
+            self.finish(offset, 1)
+            return ""
+        self.expedited.discard(offset)
+        self.cancelled.add(offset)
+        while self.frontier in self.cancelled:  # so that the committed offset advances even if no worker polls
+            self.skip(self.frontier + 1)
+        return ""
+
+    def run_now(self, offset: int, now_ms: int) -> str:
+        """End the delay of an existing record that no worker is processing. Return the reason if that is refused, else ""."""
+        if refusal := self._control_refusal(offset, now_ms):
+            return refusal
+        if offset >= self.frontier:
+            self.expedited.add(offset)
+        elif not self.is_free(offset, now_ms):
+            self.release(offset, 0)
+        return ""
+
+    def _control_refusal(self, offset: int, now_ms: int) -> str:
+        if offset in self.cancelled:
+            return FINISHED
+        if offset >= self.frontier:
+            needs_mark = offset > self.frontier and offset not in self.expedited
+            return TOO_MANY if needs_mark and len(self.cancelled) + len(self.expedited) >= MAX_MARKS else ""
+        state = self.state_of(offset)
+        if state is None:
+            return FINISHED
+        return LEASED if state.lease and state.until_ms > now_ms else ""
+
+    def note_failure(self, offset: int, lease: int, encrypted: bytes, limit: int) -> None:
+        """Keep the reason for a record's current attempt if ``lease`` holds it, and forget all but the newest ``limit``."""
+        state = self.state_of(offset)
+        if state is None or not lease or state.lease != lease:
+            return
+        self.failures.pop(offset, None)
+        self.failures[offset] = Failure(state.attempts, lease, encrypted)
+        while len(self.failures) > limit:
+            del self.failures[next(iter(self.failures))]
+
+    def _forget_failures(self, offsets: Sequence[int]) -> None:
+        for offset in offsets:
+            self.failures.pop(offset, None)
 
     def lease_again(self, first: int, count: int, now_ms: int, until_ms: int, lease: int) -> bool:
         """Lease previously read records. Return False, changing nothing, unless all are unfinished and available."""
@@ -241,6 +370,8 @@ class InFlightRecords:
             chunk = self._own(number)
             self.size -= end - begin
             self.leased -= end - begin - chunk.leases[begin:end].count(0)
+            if self.failures:
+                self._forget_failures(chunk.offsets[begin:end])
             if self.watcher is not None:
                 gone.append((chunk.offsets[begin:end], None if chunk.keys is None else chunk.keys[begin:end]))
             for column in chunk.columns():
@@ -269,6 +400,8 @@ class InFlightRecords:
         del chunk.offsets[at], chunk.until[at], chunk.leases[at], chunk.attempts[at]
         self.size -= 1
         self.leased -= 1
+        if self.failures:
+            self.failures.pop(offset, None)
         if len(chunk.offsets) < _SPARSE_RECORDS or at == len(chunk.offsets):
             self._tidy(number)
         if self.watcher is not None:
@@ -296,6 +429,8 @@ class InFlightRecords:
             del column[at:end]
         self.size -= count
         self.leased -= count
+        if self.failures:
+            self._forget_failures(offsets)
         self._tidy(number)
         if self.watcher is not None:
             self.watcher.finished(offsets, keys)
@@ -370,12 +505,12 @@ class InFlightRecords:
 
     def trim(self, log_start: int) -> int:
         """Drop the records before ``log_start``, which retention has removed, and return how many were unfinished or unread."""
-        before = self.size
+        before = self.size - len(self.cancelled)
         never_read = max(0, log_start - self.frontier)
         if self.chunks and self.chunks[0].offsets[0] < log_start:
             self.finish(self.chunks[0].offsets[0], log_start - self.chunks[0].offsets[0])
         self.skip(log_start)
-        return before - self.size + never_read
+        return before - (self.size - len(self.cancelled)) + never_read
 
     def busy(self, now_ms: int) -> bool:
         """Return whether any record has an unexpired lease."""
@@ -397,6 +532,8 @@ class InFlightRecords:
         """Rebuild the records from a checkpoint image."""
         records = cls(image.frontier, keyed=keyed)
         records.leased, records.owner = image.leased, image.owner
+        records.cancelled, records.expedited = set(image.cancelled), set(image.expedited)
+        records.failures = dict(image.failures)
         for columns in image.chunks:
             filled = [array(code) for code in ("Q", "q", "Q", "H", "Q")[: len(columns)]]
             for column, data in zip(filled, columns, strict=True):
@@ -406,3 +543,11 @@ class InFlightRecords:
             records._lasts.append(offsets[-1])
             records.size += len(offsets)
         return records
+
+
+def _take_range(marks: set[int], start: int, stop: int) -> list[int]:
+    """Remove the marks from ``start`` up to ``stop`` and return them in order, visiting the smaller of the two collections."""
+    offsets = range(start, stop)
+    taken = sorted(marks.intersection(offsets) if len(offsets) < len(marks) else filter(offsets.__contains__, marks))
+    marks.difference_update(taken)
+    return taken

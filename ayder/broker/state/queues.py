@@ -10,6 +10,7 @@ Invariants:
 * The group's committed offset is the highest offset up to which every record is finished, so an ordinary consumer can
   continue from there.
 * In a queue ordered by partition, no record is leased while an earlier record of that partition is waiting.
+* A cancelled record is never leased. Of a cancellation and a lease, the one that comes first in the log wins.
 """
 
 from __future__ import annotations
@@ -23,15 +24,13 @@ import msgspec
 
 from ayder.broker.state.containers import ARRAY, MAP
 from ayder.broker.state.groups import AT_START, ConsumerGroups
-from ayder.broker.state.in_flight import ENDED, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
+from ayder.broker.state.in_flight import ENDED, NOT_FOUND, TOO_EARLY, Chunk, InFlightImage, InFlightRecords, Refused
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
 from ayder.model.records import partition_uid, topic_of
-
-__all__ = ["BY_KEY", "BY_PARTITION", "OpsApplied", "Queue", "QueueChanged", "QueueImage", "QueueTable", "QueuesImage"]
 
 _encode = msgspec.msgpack.Encoder().encode
 BY_KEY = "key"
@@ -40,6 +39,10 @@ _LEASE: Final = int(QueueOpKind.LEASE)
 _ACK: Final = int(QueueOpKind.ACK)
 _READS: Final = (int(QueueOpKind.PARK), int(QueueOpKind.SKIP))
 """Operations that read records without leasing them."""
+_FIRST_CONTROL: Final = int(QueueOpKind.PAUSE)
+"""This kind and all later ones are applied by ``_control``."""
+MAX_FAILURES: Final = 20_000
+"""Number of failure reasons that a queue keeps, divided equally among its partitions."""
 
 
 class QueueChanged(NamedTuple):
@@ -70,6 +73,8 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     in_flight: dict[int, InFlightImage]
     growths: list[list[int]] = []
     """Written only if not empty. Release 0.2.0 ignores it, which is safe because it affects only the leader's choices."""
+    is_paused: bool = False
+    """Written only if true, which needs feature level 3."""
 
 
 class QueuesImage(msgspec.Struct, array_like=True, frozen=True):
@@ -96,6 +101,8 @@ class Queue:
     """The in-flight records of every partition, keyed by partition uid."""
     growths: list[list[int]] = attrs.field(factory=list)
     """Where the partitions ended each time that more were added. An entry is kept while an earlier record is unfinished."""
+    is_paused: bool = False
+    """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
 
 
 @attrs.define(slots=True, eq=False)
@@ -133,10 +140,7 @@ class QueueTable:
                         "acknowledge or purge them first",
                         order=queue.settings.order,
                     )
-                keyed = settings.order == BY_KEY
-                queue.in_flight = {
-                    uid: InFlightRecords(records.frontier, keyed=keyed) for uid, records in queue.in_flight.items()
-                }
+                queue.in_flight = {uid: _reordered(records, settings.order) for uid, records in queue.in_flight.items()}
             queue.settings = settings
         return QueueChanged(queue.queue_id)
 
@@ -183,7 +187,7 @@ class QueueTable:
         moved: set[int] = set()
         in_order, in_flight, topic_at = queue.settings.order == BY_PARTITION, queue.in_flight, queue.topic_id << 16
         for op in decode_ops(*body):
-            kind, partition, first, count, lease, _, _, is_each = op
+            kind, partition, first, count, lease, _, _, is_each, _ = op
             records = in_flight.get(topic_at | partition)
             if kind == _LEASE:
                 outcomes.append(0 if records is None else self._lease(queue, records, op, now_ms, catalogue))
@@ -193,6 +197,8 @@ class QueueTable:
                 outcomes.append(0 if records is None else _park_or_skip(queue, records, op, catalogue))
             elif is_each:
                 outcomes.append(_settle_each(queue, records, op, now_ms))
+            elif kind >= _FIRST_CONTROL:
+                outcomes.append(_control(queue, records, op, now_ms, catalogue))
             elif records is None:
                 outcomes.append(tuple(_refusals(None, first, count, lease)))
             elif kind == _ACK and count == 1 and not in_order and records.finish_one(first, lease):
@@ -209,7 +215,7 @@ class QueueTable:
     def _lease(self, queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
         lease = self.last_lease + 1
         if op.first == records.frontier:
-            if not _records_exist(queue, op, catalogue):
+            if not _records_exist(queue, op, catalogue) or (records.cancelled and _covers_cancelled(records, op)):
                 return 0
             records.add(op.count, now_ms + op.ms, lease, op.keys, is_each=op.is_each)
         elif op.is_each:
@@ -299,11 +305,12 @@ class QueueTable:
     def from_image(cls, image: QueuesImage) -> QueueTable:
         """Restore the queues from a checkpoint image."""
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
-        for one in image.queues:
-            keyed = one.settings.order == BY_KEY
-            in_flight = {uid: InFlightRecords.of(records, keyed=keyed) for uid, records in one.in_flight.items()}
-            growths = list(one.growths)
-            table._add(Queue(one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed, in_flight, growths))
+        for saved in image.queues:
+            queue = Queue(saved.queue_id, saved.topic_id, saved.group, saved.settings, saved.dead, saved.removed)
+            keyed = saved.settings.order == BY_KEY
+            queue.in_flight = {uid: InFlightRecords.of(records, keyed=keyed) for uid, records in saved.in_flight.items()}
+            queue.growths, queue.is_paused = list(saved.growths), saved.is_paused
+            table._add(queue)
         return table
 
 
@@ -316,11 +323,14 @@ class QueuesSnapshot:
         self._counters = (table.next_id, table.last_lease)
         self._queues = [
             (
-                (one.queue_id, one.topic_id, one.group, one.settings, one.dead, one.removed),
-                [(uid, (each.frontier, each.leased, each.owner), each.share()) for uid, each in one.in_flight.items()],
-                one.growths[:],
+                (queue.queue_id, queue.topic_id, queue.group, queue.settings, queue.dead, queue.removed),
+                [
+                    (uid, (records.frontier, records.leased, records.owner), records.share(), _copy_of_controls(records))
+                    for uid, records in queue.in_flight.items()
+                ],
+                _trailing_fields(queue),
             )
-            for one in table.by_id.values()
+            for queue in table.by_id.values()
         ]
 
     def __bool__(self) -> bool:
@@ -329,13 +339,30 @@ class QueuesSnapshot:
     def pieces(self) -> Iterator[bytes]:
         """Yield the encoded ``QueuesImage`` in pieces of at most one chunk each."""
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
-        for fields, in_flight, growths in self._queues:
-            yield ARRAY.head(8 if growths else 7) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
-            for uid, counters, chunks in in_flight:
-                yield _encode(uid) + ARRAY.head(4) + b"".join(map(_encode, counters)) + ARRAY.head(len(chunks))
+        for fields, in_flight, trailing in self._queues:
+            yield ARRAY.head(7 + len(trailing)) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
+            for uid, counters, chunks, controls in in_flight:
+                head = ARRAY.head(4 if controls is None else 7)
+                yield _encode(uid) + head + b"".join(map(_encode, counters)) + ARRAY.head(len(chunks))
                 yield from map(_encode_chunk, chunks)
-            if growths:
-                yield _encode(growths)
+                if controls is not None:
+                    cancelled, expedited, failures = controls
+                    yield from map(_encode, (sorted(cancelled), sorted(expedited), failures))
+            yield from map(_encode, trailing)
+
+
+def _trailing_fields(queue: Queue) -> tuple[object, ...]:
+    """Return the ``QueueImage`` fields after ``in_flight``, omitting trailing defaults."""
+    if queue.is_paused:
+        return queue.growths[:], True
+    return (queue.growths[:],) if queue.growths else ()
+
+
+def _copy_of_controls(records: InFlightRecords) -> tuple[list[int], list[int], object] | None:
+    """Return the last three ``InFlightImage`` fields, or ``None`` if they are empty."""
+    if records.cancelled or records.expedited or records.failures:
+        return list(records.cancelled), list(records.expedited), records.failures.copy()
+    return None
 
 
 def _encode_chunk(chunk: Chunk) -> bytes:
@@ -351,6 +378,34 @@ def _start_partition(queue: Queue, partition: Partition, groups: ConsumerGroups)
     committed = groups.get(queue.group, partition.uid)
     first = max(partition.log_start_offset, (AT_START if committed is None else committed) + 1)
     queue.in_flight[partition.uid] = InFlightRecords(first, keyed=queue.settings.order == BY_KEY)
+
+
+def _reordered(records: InFlightRecords, order: str) -> InFlightRecords:
+    """Return the replacement for a partition without in-flight records, after its queue's order has changed."""
+    replacement = InFlightRecords(records.frontier, keyed=order == BY_KEY)
+    replacement.cancelled, replacement.expedited = records.cancelled, records.expedited
+    return replacement
+
+
+def _covers_cancelled(records: InFlightRecords, op: QueueOp) -> bool:
+    return not records.cancelled.isdisjoint(range(op.first, op.first + op.count))
+
+
+def _control(
+    queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int, catalogue: TopicCatalogue
+) -> tuple[Refused, ...]:
+    """Apply a pause, a cancellation, a run-now or a failure note, and return the records that were refused."""
+    if op.kind == QueueOpKind.PAUSE:
+        queue.is_paused = bool(op.ms)
+        return ()
+    offsets = range(op.first, op.first + op.count)
+    if records is None or not _records_exist(queue, op, catalogue):
+        return tuple([(offset, NOT_FOUND) for offset in offsets])
+    if op.kind == QueueOpKind.NOTE_FAILURE:
+        records.note_failure(op.first, op.lease, op.data, max(1, MAX_FAILURES // len(queue.in_flight)))
+        return ()
+    change = records.cancel if op.kind == QueueOpKind.CANCEL else records.run_now
+    return tuple([(offset, refusal) for offset in offsets if (refusal := change(offset, now_ms))])
 
 
 def _is_finished_before(queue: Queue, ends: Sequence[int]) -> bool:
@@ -370,6 +425,8 @@ def _park_or_skip(queue: Queue, records: InFlightRecords, op: QueueOp, catalogue
     if op.first != records.frontier or not _records_exist(queue, op, catalogue):
         return 0
     if op.kind == QueueOpKind.PARK:
+        if records.cancelled and _covers_cancelled(records, op):
+            return 0
         records.add(op.count, op.ms, 0, op.keys)
     else:
         records.skip(op.first + op.count)

@@ -145,7 +145,7 @@ class Plan:
     scope: str = ""
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
-    """The reason given by each nack that includes a record on its last attempt, by operation index."""
+    """The reason given by each nack that has one or includes a record on its last attempt, by operation index."""
     warning: str = ""
     """Text for the response's ``warning`` field."""
     key_bytes: int = 0
@@ -332,7 +332,7 @@ class Plan:
         self._receipts += len(body.receipts)
         ranges = ranges_of(list(dict.fromkeys(body.receipts)), queue)
         self._receipt_ranges += len(ranges)
-        if kind is QueueOpKind.NACK and self.context.queues.has_last_attempt(queue, ranges):
+        if kind is QueueOpKind.NACK and (reason or self.context.queues.has_last_attempt(queue, ranges)):
             self.reasons[len(self.operations)] = reason
         self.operations.append(Settle(queue, kind, tuple(ranges), delay_ms))
 
@@ -366,7 +366,7 @@ class Plan:
 
     @property
     def has_last_attempt(self) -> bool:
-        """Whether a nacked record is on its last attempt. If so, call ``write_dead_letters`` before submitting."""
+        """Whether a nack has a reason or a record on its last attempt. If so, call ``write_dead_letters`` before submitting."""
         return bool(self.reasons)
 
     async def write_dead_letters(self) -> None:
@@ -381,7 +381,7 @@ class Plan:
             found = await context.queues.plan_nack(nack.queue, topic, nack.ranges, reason, remaining_bytes)
             into = tuple({uid: None for uid, _ in found.records})
             self.operations[number] = attrs.evolve(
-                nack, ranges=found.redeliver, buried=found.exhausted, into=into, erased=found.erased
+                nack, ranges=found.redeliver, buried=found.exhausted, into=into, erased=found.erased, notes=found.notes
             )
             for (uid, record), original in zip(found.records, found.originals, strict=True):
                 self.copies.setdefault(uid, []).append(Copy(len(self.records.get(uid, ())), *original))

@@ -6,13 +6,14 @@ from typing import Final
 
 import attrs
 
+from ayder.broker.queues.job_list import STATES as JOB_STATES
 from ayder.formats.csv_numbers import DECIMALS
 from ayder.http.handlers import erase, tickets, topics, transactions
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
+from ayder.http.handlers.queues import jobs, settings
 from ayder.http.handlers.queues import routes as queues
-from ayder.http.handlers.queues import settings
 from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
 from ayder.http.openapi.json_schema import Schema, header, integer, query, text
 from ayder.model.errors import ErrorCode
@@ -61,6 +62,7 @@ _TRACE: Final = (
 )
 _QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
 _RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
+_JOB_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.WRONG_JOB_STATE)
 _PRODUCE_ERRORS: Final = (
     *_WRITE_ERRORS,
     _E.TOPIC_NOT_FOUND,
@@ -292,7 +294,25 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
         reply="Redriven", body=settings.RedriveBody, body_required=False,
-        errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
+        errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/discard"): OperationSpec(
+        reply="Discarded", body=settings.DiscardBody, errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED)
+    ),
+    ("POST", "/broker/queue/{topic}/{group}/pause"): OperationSpec(reply="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS)),
+    ("POST", "/broker/queue/{topic}/{group}/resume"): OperationSpec(reply="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS)),
+    ("POST", "/broker/queue/{topic}/{group}/cancel"): OperationSpec(reply="Cancelled", body=jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/run-now"): OperationSpec(reply="MadeDue", body=jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/dead-letter"): OperationSpec(
+        reply="DeadLettered", body=jobs.DeadLetterBody, errors=(*_JOB_ERRORS, _E.LEASE_LOST, _E.STORAGE_DAMAGED)
+    ),
+    ("GET", "/broker/queue/{topic}/{group}/jobs"): OperationSpec(
+        reply="JobList", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.STORAGE_DAMAGED),
+        parameters=(
+            query("state", text("List only jobs in this state; by default, all but dead ones", choices=JOB_STATES)),
+            query("limit", integer("Maximum number of jobs", minimum=1, maximum=jobs.MAX_JOBS)),
+            query("cursor", text("The `next_cursor` of the previous page")),
+        ),
     ),
     ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(

@@ -98,6 +98,18 @@ _RECORDS_LEFT: Final = {
     "dead": integer("Total number of records dead-lettered", minimum=0),
     "removed": integer("Total number of unacknowledged records that retention removed", minimum=0),
     "oldest_ms": nullable(integer("Age of the oldest unacknowledged record; null if there is none", minimum=0)),
+    "paused": boolean("Whether delivery is paused"),
+    "dead_letters": nullable(integer("Dead letters that can still be redriven; null while they are being counted", minimum=0)),
+}  # fmt: skip
+_JOB: Final = {"partition": integer(minimum=0), "offset": _OFFSET}
+_REFUSED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
+_DEAD_LETTER_SCAN: Final = {
+    "looked_at": integer("Number of dead letters examined", minimum=0),
+    "more": boolean("Whether there may be more dead letters that this request did not examine"),
+}
+_DEAD_LETTER_REST: Final = {
+    "next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not handled"),
+    **_REFUSED_JOBS,
 }  # fmt: skip
 _ISSUES: Final = {"problems": array(fields({"kind": text(choices=("full", "stuck", "misconfigured")), "message": text()}))}
 _QUEUE_SETTINGS: Final = {
@@ -277,6 +289,7 @@ RESPONSES: Final[dict[str, Schema]] = {
         )),
         "count": integer(minimum=0),
     }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED,
+        "paused": boolean("Present if the response is empty and the queue is paused"),
         "order": text("Present if the worker owns partitions, which it should release when it exits", choices=("partition",)),
         "incomplete": boolean("True if the response is empty although records may be due; send the request again")}),
     "RecordsReleased": fields({**OK, "released": integer(minimum=0), **_REFUSED}),
@@ -292,15 +305,27 @@ RESPONSES: Final[dict[str, Schema]] = {
         {**OK, **_QUEUE_SETTINGS, **_RECORDS_LEFT, "records": array(fields({
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
-        }, {"due": boolean("Present if a delayed record can be delivered now")})),
+        }, {"due": boolean("Present if a delayed record can be delivered now"),
+            "reason": text("Why the last attempt failed, if the record awaits a retry")})),
+         "recent_workers": array(fields({"worker": nullable(text()), "polled_ms_ago": integer(minimum=0)})),
          "due": integer("Delayed records that can be delivered now, such as released ones", minimum=0)},
         {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_ISSUES,
          "webhook": reference("WebhookDelivery")},
     ),
-    "Redriven": fields({
-        **OK, "redriven": integer(minimum=0), "looked_at": integer("Number of dead letters examined", minimum=0),
-        "more": boolean("Whether there may be more dead letters that this request did not examine"),
-    }, {"next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not moved")}),
+    "Redriven": fields({**OK, "redriven": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
+    "Discarded": fields({**OK, "discarded": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
+    "QueuePaused": fields({**OK, "paused": boolean(), "in_flight": integer("Records that are still leased", minimum=0)}),
+    "Cancelled": fields({**OK, "cancelled": integer(minimum=1), **_REFUSED_JOBS}),
+    "MadeDue": fields({**OK, "due": integer(minimum=1), **_REFUSED_JOBS}),
+    "DeadLettered": fields({
+        **OK, "dead": integer(minimum=1), "refused": array(fields({"reason": text()}, {"receipt": text(), **_JOB})),
+    }),
+    "JobList": fields({**OK, "next_cursor": nullable(text("Null on the last page")), "jobs": array(fields({
+        **_JOB, "state": text(choices=("waiting", "delayed", "leased", "retrying", "dead")),
+        "attempt": integer("Deliveries so far", minimum=0), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
+        "reason": nullable(text("Why the last attempt failed")), "timestamp_ms": integer(), "key": text(),
+        "preview": text("The first 256 bytes of the value, as text"), "value_bytes": integer(minimum=0),
+    }, {"dead_letter": described("The position of a dead job in the dead-letter topic", fields(_JOB))}))}),
     "Purged": fields({**OK, "purged": integer("Records", minimum=0)}),
     "QueryResponse": {"anyOf": [reference(name) for name in ("QueryResult", "JoinResult", "TranslatedQuery")]},
     "TranslatedQuery": fields({**OK, "request": {"type": "object"}, "limit": nullable(integer()), "warnings": array(text())}),

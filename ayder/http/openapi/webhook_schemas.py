@@ -12,7 +12,7 @@ __all__ = ["WEBHOOK_RESPONSES"]
 _DELIVERY: Final = {
     "state": text(
         "State of the delivery. `standby` means that this node is not the leader",
-        choices=("active", "retrying", "down", "gone", "error", "no_topic", "standby"),
+        choices=("active", "retrying", "down", "gone", "error", "no_topic", "paused", "standby"),
     ),
     "delivered": integer("Requests that got a 2xx response since this node started", minimum=0),
     "failed": integer("Other requests since this node started", minimum=0),

@@ -151,7 +151,7 @@ class Webhooks:
         if topic is not None and queue is not None:
             for partition in topic.partitions:
                 records = queue.in_flight[partition.uid]
-                pending += max(0, partition.next_offset - records.frontier) + records.size
+                pending += records.unread(partition.next_offset) + records.size
         queued = {"pending": pending, "dead": 0 if queue is None else queue.dead}
         names = {"topic": config.topic, "group": config.group, "receiver": config.origin}
         return {**names, **queued, **self._delivery_status((config.topic, config.group))}
@@ -167,8 +167,10 @@ class Webhooks:
         delivery = self._deliveries.get(key)
         if delivery is None or not self._node.driver.ready:
             return "standby"
-        if key[0] not in self._node.broker.state.catalogue.by_name:
+        if (topic := self._node.broker.state.catalogue.by_name.get(key[0])) is None:
             return "no_topic"
+        if (queue := self._node.queues.find(topic, key[1])) is not None and queue.is_paused:
+            return "paused"
         health = delivery.health
         if delivery.problem or health.is_gone:
             return "gone" if health.is_gone else "error"

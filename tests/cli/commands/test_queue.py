@@ -70,3 +70,23 @@ def test_commands_that_wait_exit_after_their_idle_timeout(cli: Cli) -> None:
     assert cli("tail", "queue-idle", "-n", "1", *idle).lines == ["b"]
     assert len(cli("kv", "watch", "queue-idle", "--since", "0", *idle).lines) == 1
     assert cli("work", "queue-idle", "g", "-c", "2", *idle, "--", "true").err == "ayder: 2 records done, 0 failed\n"
+
+
+def test_a_queue_is_paused_and_single_jobs_are_controlled(cli: Cli) -> None:
+    queue = ("queue10", "g")
+    cli("produce", "queue10", "-p", "0", "a", "b")
+    cli("queue", "set", *queue, "--dead-letter", "queue10.dead")
+    cli("work", *queue, "-n", "1", "--delay", "1h", "--", "false")
+    assert cli("queue", "pause", *queue).err == "ayder: the queue of g is paused\n"
+    assert cli("queue", "ls", "queue10").lines[1].split()[-1] == "paused"
+    assert any("false ended" in line for line in cli("queue", "show", *queue).lines)
+    assert cli("queue", "jobs", *queue, "--state", "retrying").lines[1].split()[:3] == ["0:0", "retrying", "1"]
+    said = cli("queue", "cancel", *queue, "0:1", "0:7")
+    assert said.code == 1 and "1 record cancelled" in said.err and "0:7, because there is no such record" in said.err
+    assert cli("queue", "cancel", *queue, "7").code == cli("queue", "discard", *queue).code == 2
+    assert cli("queue", "run-now", *queue, "0:0").code == cli("queue", "resume", *queue).code == 0
+    cli("api", "POST", "/broker/queue/queue10/g/receive")
+    assert cli("queue", "dead-letter", *queue, "0:0", "--reason", "invalid").err == "ayder: 1 record dead-lettered\n"
+    assert cli("queue", "jobs", *queue, "--state", "dead", "-o", "json").documents[0]["reason"] == "invalid"
+    assert cli("queue", "discard", *queue, "0:0").err == "ayder: 1 record discarded\n"
+    assert cli("queue", "show", *queue).lines[0].endswith("dead-lettered 0")

@@ -41,6 +41,7 @@ BODIES = {
     "POST /broker/transaction": {"operations": [{"put": {"namespace": "n", "key": "k", "value": "v"}}, {"commit": COMMIT}]},
     "POST /broker/groups/{group}/reset": {"topic": "t", "to": "earliest"},
     "PUT /broker/queue/{topic}/{group}": {"dead_letter": "dead"},
+    "POST /broker/queue/{topic}/{group}/discard": {"all": True},
     "POST /broker/query": {"source": {"topic": "t"}},
     "POST /broker/join": {"left": {"topic": "t"}, "right": {"topic": "out"}, "on": JOIN["on"], "window": JOIN["window"]},
     "PUT /streams/{name}": STREAM,

@@ -74,6 +74,7 @@ def queue_calls() -> list[tuple[str, str, str, Any]]:
     """Queue requests with predictable receipts: offsets 1 and 2 of partition 0, under the first and second lease."""
     template, path = "/broker/queue/{topic}/{group}", "/broker/queue/t/q"
     first, second = ({"receipts": [f"{offset:016x}{lease:016x}"]} for offset, lease in ((1, 1), (2, 2)))
+    jobs = {"jobs": [{"partition": 0, "offset": 2}, {"partition": 0, "offset": 99}]}
     return [
         ("PUT", template, path, {"order": "partition", "dead_letter": "t.dead", "backoff_ms": [5]}),
         ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w", b""),
@@ -85,7 +86,17 @@ def queue_calls() -> list[tuple[str, str, str, Any]]:
         ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w&encoding=b64", b""),
         ("POST", f"{template}/nack", f"{path}/nack", second),
         ("POST", f"{template}/release", f"{path}/release", {"worker": "w"}),
-        ("POST", f"{template}/redrive", f"{path}/redrive", b""),
+        ("POST", f"{template}/pause", f"{path}/pause", b""),
+        ("POST", f"{template}/receive", f"{path}/receive?worker=w", b""),
+        ("POST", f"{template}/resume", f"{path}/resume", b""),
+        ("POST", f"{template}/run-now", f"{path}/run-now", jobs),
+        ("GET", f"{template}/jobs", f"{path}/jobs", b""),
+        ("POST", f"{template}/receive", f"{path}/receive?limit=1&worker=w", b""),
+        ("POST", f"{template}/dead-letter", f"{path}/dead-letter", jobs),
+        ("GET", f"{template}/jobs", f"{path}/jobs?state=dead", b""),
+        ("POST", f"{template}/redrive", f"{path}/redrive", jobs),
+        ("POST", f"{template}/discard", f"{path}/discard", {"all": True}),
+        ("POST", f"{template}/cancel", f"{path}/cancel", {"jobs": [{"partition": 0, "offset": n} for n in range(9)]}),
         ("POST", f"{template}/purge", f"{path}/purge", b""),
     ]
 

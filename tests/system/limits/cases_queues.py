@@ -110,6 +110,32 @@ def purge(api, partitions, group):
     return Request(f"{queue}/purge", {})
 
 
+@case(f"POST {QUEUE}/pause", f"POST {QUEUE}/resume", partitions=OneOf(1, 1024))
+def pause_or_resume(api, partitions):
+    queue = new_queue(api, api.shared_topic(partitions, records=1))
+    return Request(f"{queue}/{api.route.rpartition('/')[2]}", {})
+
+
+def first_jobs(count):
+    return {"jobs": [{"partition": 0, "offset": offset} for offset in range(count)]}
+
+
+@case(f"POST {QUEUE}/cancel", f"POST {QUEUE}/run-now", jobs=Range(1000, minimum=1))
+def cancel_or_run_now(api, jobs):
+    queue, action = new_queue(api, api.shared_topic(1, records=1 + RECEIPTS)), api.route.rpartition("/")[2]
+    return Request(f"{queue}/{action}", first_jobs(jobs), verify=settles("cancelled" if action == "cancel" else "due", jobs))
+
+
+@case(f"POST {QUEUE}/dead-letter", f"POST {QUEUE}/discard", jobs=Range(1000, minimum=1))
+def dead_letter_or_discard(api, jobs):
+    queue = new_queue(api, api.shared_topic(1, records=1 + RECEIPTS), max_attempts=1, dead_letter=api.name())
+    held = receive(api, queue, max(1, jobs))
+    if api.route.endswith("/dead-letter"):
+        return Request(f"{queue}/dead-letter", first_jobs(jobs), verify=settles("dead", jobs))
+    api.ok("POST", f"{queue}/nack", {"receipts": held})
+    return Request(f"{queue}/discard", first_jobs(jobs), verify=settles("discarded", jobs))
+
+
 # -- dead letters ---------------------------------------------------------------------------------------------------
 SHAPES = {
     "small": (2, 1, 1, 0),

@@ -17,10 +17,11 @@ from typing import TYPE_CHECKING, Any
 import attrs
 
 from ayder.broker import record_reader
-from ayder.model.commands import CommitOffset, CommitOffsets, CreateTopic, Retention
+from ayder.model.commands import LEVEL_3, QUEUE_OPS, CommitOffset, CommitOffsets, CreateTopic, PutQueue, QueueSettings, Retention
 from ayder.model.entries import LogIndex, NodeId
 from ayder.model.erasure import Erasure, digest_of
 from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records
 from tests.system.sim.aof_disk import AofDisk
@@ -77,6 +78,7 @@ class ErasingClients:
         """All committed records, by partition uid and offset."""
         self._confirmed: LogIndex = 0
         """Index of the latest erasure that a leader has reported as complete on all members."""
+        self.queue_commands = 0
         self.erasures = self.cleaned = 0
         """Number of acknowledged erasures, and number of times a node finished rewriting its files."""
 
@@ -104,6 +106,8 @@ class ErasingClients:
                 broker.proposals.admit(600).add_command(CreateTopic(TOPIC, 2, "sealed", retention, None, 10, 10**9), _Waiter())
             elif rng.random() < 0.12 and node.house is not None and node.driver_ready:
                 node.house.start(self._erase(node, rng.choice(PEOPLE), topic.topic_id), "erase")
+            elif knobs.queue_ops and broker.state.level >= LEVEL_3 and rng.random() < 0.5:
+                self._use_queue(node, topic.topic_id)
             elif knobs.group_idle_ms and rng.random() < 0.1:
                 group = self._world.retention.abandoned_group()
                 broker.propose(CommitOffsets((CommitOffset(topic.topic_id, 0, group, 0),)))
@@ -115,6 +119,21 @@ class ErasingClients:
                 broker.produce_run(uid, encode_records(topic.topic_id, uid & 0xFFFF, records), _Waiter())
         except AyderError:
             pass  # the request was rejected before it was proposed
+
+    def _use_queue(self, node: SimNode, topic_id: int) -> None:
+        """Submit operations of any kind near a queue's frontier. Their outcomes enter the state hash, which nodes must share."""
+        rng, queues = self._rng, node.broker.state.queues
+        if (queue := queues.by_name.get((topic_id, "workers"))) is None:
+            node.broker.propose(PutQueue(topic_id, "workers", QueueSettings()))
+            return
+        frontier = queue.in_flight[topic_id << 16].frontier
+        ops = [QueueOp(QueueOpKind.LEASE, 0, frontier, 1, 0, rng.choice((1, 200)))]
+        for kind in rng.sample(list(QueueOpKind), 4):
+            reason = b"reason" if kind is QueueOpKind.NOTE_FAILURE else b""
+            offset = max(0, frontier + rng.choice((-1, 0, 0, 2)))
+            ops.append(QueueOp(kind, 0, offset, 1, queues.last_lease + 1, rng.choice((0, 1)), data=reason))
+        node.broker.submit(QUEUE_OPS, QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops)), None)
+        self.queue_commands += 1
 
     async def _erase(self, node: SimNode, key: bytes, topic_id: int) -> None:
         assert node.house is not None

@@ -86,6 +86,8 @@ class Knobs:
     retention_ms: int = 0
     """Age limit of the records of that topic."""
     group_idle_ms: int = 0
+    queue_ops: bool = False
+    """Whether the erasure clients also submit random queue operations, once the feature level is 3."""
     scrub_ms: int = 0
     """Interval between passes of the scrubber."""
 

@@ -40,6 +40,19 @@ def test_erased_records_are_gone_and_other_records_are_intact(seeds: tuple[int, 
     assert answered > 10 * len(seeds) and done > 10 * len(seeds)
 
 
+@short_and_long("seeds", SEEDS[:1], SEEDS)
+def test_nodes_agree_on_queue_operations_across_crashes_and_snapshots(seeds: Iterable[int]) -> None:
+    commands = 0
+    for seed in seeds:
+        drawn = Knobs.of_seed(seed)
+        wanted = {"collect": True, "segment_bytes": drawn.segment_bytes or 4096, "erasures": 2, "safety_ms": 800}
+        quick = {"batch": 8, "inflight": 4, "lose_keys": 0.0, "spoil_every_ms": 0.0, "group_idle_ms": 0}
+        world = World(seed, attrs.evolve(drawn, **wanted, **quick, queue_ops=True, raise_feature_level="now"))
+        world.run()
+        commands += world.erasing_clients.queue_commands
+    assert commands > 10
+
+
 async def _erases_nothing(self: LogCleaner, mask: Mask, until: int) -> bool:
     del self, mask, until
     return True

@@ -1,9 +1,12 @@
-"""``ayder queue``: list, show, configure and purge work queues, and redrive dead letters. See also ``ayder work``."""
+"""``ayder queue``: inspect, configure, pause and purge work queues, and control single jobs. See also ``ayder work``."""
 
 from __future__ import annotations
 
 import argparse
 import math
+import re
+from collections.abc import Iterator
+from itertools import islice
 from typing import Any, Final
 
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
@@ -17,28 +20,49 @@ from ayder.cli.runner import Action, Options, value_of
 __all__ = ["ACTIONS"]
 
 _MAX_REDRIVE_LIMIT: Final = 10_000
+_MAX_JOBS: Final = 1000
+_SHOWN_WORKERS: Final = 10
+_SHOWN_CHARACTERS: Final = 60
+_REFUSALS: Final = {
+    "leased": "a worker is processing it",
+    "finished": "it is already finished",
+    "not_found": "there is no such record",
+    "not_leased": "no worker holds it",
+    "not_dead": "it is not among the dead letters",
+}
 
 
 def _list(options: Options) -> int:
-    found = list(
+    queues = list(
         paginate(Node(options), "/broker/queues", "queues", topic=options.topic, problems=1 if options.problems else None)
     )
     if options.output == "json":
-        print_json(found)
+        print_json(queues)
         return DONE
     rows = [
         (
-            one["topic"], one["group"], *[amount(one[name]) for name in ("ready", "in_flight", "delayed", "dead")],
-            None if one["oldest_ms"] is None else _age(one["oldest_ms"]),
-            ", ".join(dict.fromkeys(problem["kind"] for problem in one.get("problems", ()))) or "ok",
+            queue["topic"], queue["group"], *[amount(queue[name]) for name in ("ready", "in_flight", "delayed")],
+            _dead_letters(queue), None if queue["oldest_ms"] is None else _age(queue["oldest_ms"]), _state(queue),
         )
-        for one in found
+        for queue in queues
     ]  # fmt: skip
     print_table(("TOPIC", "GROUP", "READY", "IN FLIGHT", "DELAYED", "DEAD", "OLDEST", "STATE"), rows)
-    for one in found if options.problems else ():
-        for problem in one.get("problems", ()):
-            print(f"{one['topic']}, {one['group']}: {problem['message']}")
+    for queue in queues if options.problems else ():
+        for problem in queue.get("problems", ()):
+            print(f"{queue['topic']}, {queue['group']}: {problem['message']}")
     return DONE
+
+
+def _dead_letters(queue: dict[str, Any]) -> str:
+    """Return the number of dead letters that need attention. Nodes before release 0.4.0 report only the total."""
+    count = queue.get("dead_letters", queue["dead"])
+    return "?" if count is None else amount(count)
+
+
+def _state(queue: dict[str, Any]) -> str:
+    states = ["paused"] if queue.get("paused") else []
+    states += dict.fromkeys(problem["kind"] for problem in queue.get("problems", ()))
+    return ", ".join(states) or "ok"
 
 
 def _age(ms: int) -> str:
@@ -55,9 +79,11 @@ def _show(options: Options) -> int:
     due = f" ({amount(response['due'])} now due)" if response.get("due") else ""
     print(
         f"{options.topic}, {options.group}: ready {amount(response['ready'])}, in flight {amount(response['in_flight'])},"
-        f" delayed {amount(response['delayed'])}{due}, dead-lettered {amount(response['dead'])}"
+        f" delayed {amount(response['delayed'])}{due}, dead-lettered {_dead_letters(response)}"
     )
     print(_settings(response))
+    if response.get("paused"):
+        print(f"paused: no records are delivered until `ayder queue resume {options.topic} {options.group}`")
     if hook := response.get("webhook"):
         print(f"webhook: {hook['state']}" + (f"; {hook['last_error']}" if hook["last_error"] else ""))
     for problem in response.get("problems", ()):
@@ -65,13 +91,107 @@ def _show(options: Options) -> int:
     if response["records"]:
         rows = [
             (
-                one["partition"], one["offset"], one["attempt"], "due" if one.get("due") else one["state"],
-                f"{math.ceil(one['ends_in_ms'] / 1000)}s",
+                record["partition"], record["offset"], record["attempt"], "due" if record.get("due") else record["state"],
+                _remaining(record), _shortened(record.get("reason")),
             )
-            for one in response["records"]
+            for record in response["records"]
         ]  # fmt: skip
-        print_table(("PARTITION", "OFFSET", "ATTEMPT", "STATE", "FOR"), rows)
+        heads = ("PARTITION", "OFFSET", "ATTEMPT", "STATE", "FOR", "REASON")
+        if not any("reason" in record for record in response["records"]):
+            print_table(heads[:-1], [row[:-1] for row in rows])
+        else:
+            print_table(heads, rows)
+    if "recent_workers" in response:
+        print(_workers(response["recent_workers"]))
     return DONE
+
+
+def _remaining(job: dict[str, Any]) -> str:
+    return f"{math.ceil(job['ends_in_ms'] / 1000)}s"
+
+
+def _shortened(text: str | None) -> str | None:
+    if text is not None and len(text) > _SHOWN_CHARACTERS:
+        return text[: _SHOWN_CHARACTERS - 3] + "..."
+    return text
+
+
+def _workers(polls: list[dict[str, Any]]) -> str:
+    names = [f"{poll['worker'] or 'unnamed'} ({_age(poll['polled_ms_ago'])} ago)" for poll in polls[:_SHOWN_WORKERS]]
+    if len(polls) > _SHOWN_WORKERS:
+        names.append(f"and {len(polls) - _SHOWN_WORKERS} more")
+    return f"workers that polled in the last 5 minutes: {', '.join(names) or 'none'}"
+
+
+def _jobs(options: Options) -> int:
+    if options.count < 1:
+        raise UsageError("--count must be at least 1")
+    jobs = list(islice(_listed_jobs(options), options.count + 1))
+    if options.output == "json":
+        print_json(jobs[: options.count])
+    else:
+        rows = [
+            (
+                f"{job['partition']}:{job['offset']}", job["state"], job["attempt"],
+                _remaining(job) if job["ends_in_ms"] else None, _shortened(job["key"] or None), _shortened(job["preview"]),
+                _shortened(job["reason"]),
+            )
+            for job in jobs[: options.count]
+        ]  # fmt: skip
+        print_table(("JOB", "STATE", "ATTEMPT", "FOR", "KEY", "VALUE", "REASON"), rows)
+    if len(jobs) > options.count and not options.quiet:
+        say("there are more jobs; raise --count to see them")
+    return DONE
+
+
+def _listed_jobs(options: Options) -> Iterator[dict[str, Any]]:
+    node, query = Node(options), {"state": options.state, "limit": min(options.count + 1, _MAX_JOBS)}
+    while True:
+        page = node.json(Call("GET", f"{_path(options)}/jobs", query))
+        yield from page["jobs"]
+        if page["next_cursor"] is None:
+            return
+        query = {**query, "cursor": page["next_cursor"]}
+
+
+def _pause(options: Options) -> int:
+    response = Node(options).json(json_call("POST", f"{_path(options)}/pause", {}))
+    leased = f", with {records_text(response['in_flight'])} still in flight" if response["in_flight"] else ""
+    report_result(options, response, f"the queue of {options.group} is paused{leased}")
+    return DONE
+
+
+def _resume(options: Options) -> int:
+    response = Node(options).json(json_call("POST", f"{_path(options)}/resume", {}))
+    report_result(options, response, f"the queue of {options.group} is running")
+    return DONE
+
+
+def _cancel(options: Options) -> int:
+    return _change_jobs(options, "cancel", "cancelled", "cancelled")
+
+
+def _run_now(options: Options) -> int:
+    return _change_jobs(options, "run-now", "due", "due now")
+
+
+def _dead_letter(options: Options) -> int:
+    return _change_jobs(options, "dead-letter", "dead", "dead-lettered", reason=options.reason)
+
+
+def _change_jobs(options: Options, action: str, count_field: str, outcome: str, **fields: str) -> int:
+    response = Node(options).json(json_call("POST", f"{_path(options)}/{action}", {"jobs": options.jobs, **fields}))
+    report_result(options, response, f"{records_text(response[count_field])} {outcome}")
+    _exit_if_refused(response["refused"])
+    return DONE
+
+
+def _exit_if_refused(refused: list[dict[str, Any]]) -> None:
+    if refused:
+        reasons = [
+            f"{job['partition']}:{job['offset']}, because {_REFUSALS.get(job['reason'], job['reason'])}" for job in refused
+        ]
+        raise CommandExit(REFUSED, f"not changed: {'; '.join(reasons)}")
 
 
 def _settings(response: dict[str, Any]) -> str:
@@ -125,21 +245,37 @@ def _configure(options: Options, method: str, settings: dict[str, Any]) -> int:
 
 
 def _redrive(options: Options) -> int:
+    flags = {"include_acknowledged": True} if options.include_acknowledged else {}
+    return _handle_dead_letters(options, "redrive", "redriven", "returned to the queue", flags)
+
+
+def _discard(options: Options) -> int:
+    if options.all == bool(options.jobs or options.reason):
+        raise UsageError("choose the dead letters by JOB or with --reason, or discard all of them with only --all")
+    return _handle_dead_letters(options, "discard", "discarded", "discarded", {"all": options.all})
+
+
+def _handle_dead_letters(options: Options, action: str, count_field: str, outcome: str, flags: dict[str, bool]) -> int:
     body: dict[str, Any] = {"filter": {"field": "reason", "op": "contains", "value": options.reason}} if options.reason else {}
-    node, redriven, failed = Node(options), 0, 0
-    while options.count is None or redriven < options.count:
+    body |= flags
+    if options.jobs:
+        body["jobs"] = options.jobs
+    node, handled, failed, refused = Node(options), 0, 0, []
+    while options.count is None or handled < options.count:
         if options.count is not None:
-            body["limit"] = min(options.count - redriven, _MAX_REDRIVE_LIMIT)
-        response = node.json(json_call("POST", f"{_path(options)}/redrive", body))
-        redriven += response["redriven"]
+            body["limit"] = min(options.count - handled, _MAX_REDRIVE_LIMIT)
+        response = node.json(json_call("POST", f"{_path(options)}/{action}", body))
+        handled += response[count_field]
+        refused += response.get("refused", [])
         failed += response.get("failed", 0)
         if "next_cursor" in response:
             body["cursor"] = response["next_cursor"]
-        elif not response["more"] or not response["redriven"]:  # release 0.2.0 has no cursor and would scan the same records
+        elif not response["more"] or not response[count_field]:  # release 0.2.0 has no cursor and would scan the same records
             break
-    report_result(options, {"redriven": redriven}, f"{records_text(redriven)} returned to the queue")
+    report_result(options, {count_field: handled}, f"{records_text(handled)} {outcome}")
     if failed:
-        raise CommandExit(REFUSED, f"{records_text(failed)} could not be moved; redrive again, and check the node's log")
+        raise CommandExit(REFUSED, f"{records_text(failed)} could not be moved; {action} again, and check the node's log")
+    _exit_if_refused(refused)
     return DONE
 
 
@@ -182,7 +318,7 @@ def _set_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--backoff",
         metavar="TIME[,TIME]",
-        type=value_of(lambda text: [duration_ms(one) for one in text.split(",")]),
+        type=value_of(lambda text: [duration_ms(delay) for delay in text.split(",")]),
         help="retry delays after the first, second and later attempts (default: 1s,10s,1m)",
     )
 
@@ -192,10 +328,47 @@ def _update_flags(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--no-dead-letter", action="store_true", help="stop dead-lettering, and retry without a limit")
 
 
-def _redrive_flags(parser: argparse.ArgumentParser) -> None:
+def _job_id(text: str) -> dict[str, int]:
+    match = re.fullmatch(r"([0-9]+):([0-9]+)", text)
+    if match is None:
+        raise ValueError(f"{text!r} is not PARTITION:OFFSET, such as 0:17; `ayder queue jobs` lists the jobs")
+    return {"partition": int(match[1]), "offset": int(match[2])}
+
+
+def _job_arguments(parser: argparse.ArgumentParser, nargs: str = "+") -> None:
     _queue(parser)
-    parser.add_argument("--reason", metavar="TEXT", help="redrive only dead letters whose reason contains this text")
-    parser.add_argument("-n", "--count", metavar="N", type=int, help="redrive at most N records")
+    parser.add_argument("jobs", metavar="JOB", nargs=nargs, type=value_of(_job_id), help="a job, as PARTITION:OFFSET")
+
+
+def _jobs_flags(parser: argparse.ArgumentParser) -> None:
+    _queue(parser)
+    parser.add_argument(
+        "--state", choices=("waiting", "delayed", "leased", "retrying", "dead"), help="list only these (default: all but dead)"
+    )
+    parser.add_argument("-n", "--count", metavar="N", type=int, default=100, help="maximum jobs to list (default: %(default)s)")
+
+
+def _dead_letter_flags(parser: argparse.ArgumentParser) -> None:
+    _job_arguments(parser)
+    parser.add_argument("--reason", metavar="TEXT", default="", help="reason to store with the dead letters")
+
+
+def _selection_flags(parser: argparse.ArgumentParser) -> None:
+    _job_arguments(parser, "*")
+    parser.add_argument("--reason", metavar="TEXT", help="only dead letters whose reason contains this text")
+    parser.add_argument("-n", "--count", metavar="N", type=int, help="at most N dead letters in total")
+
+
+def _redrive_flags(parser: argparse.ArgumentParser) -> None:
+    _selection_flags(parser)
+    parser.add_argument(
+        "--include-acknowledged", action="store_true", help="also those that a queue on the dead-letter topic has acknowledged"
+    )
+
+
+def _discard_flags(parser: argparse.ArgumentParser) -> None:
+    _selection_flags(parser)
+    parser.add_argument("--all", action="store_true", help="discard every dead letter of the queue")
 
 
 ACTIONS = {
@@ -203,6 +376,13 @@ ACTIONS = {
     "show": Action("show a queue's settings and its in-flight and delayed records", _show, _show_flags),
     "set": Action("configure ordering, retries and dead letters; omitted options are reset to their defaults", _set, _set_flags),
     "update": Action("change the given settings and keep the others", _update, _update_flags),
+    "pause": Action("stop delivering records to workers, SQS clients and webhooks", _pause, _queue),
+    "resume": Action("deliver records again after a pause", _resume, _queue),
+    "jobs": Action("list waiting, delayed, leased, retrying or dead jobs", _jobs, _jobs_flags),
+    "cancel": Action("cancel jobs that no worker is processing", _cancel, _job_arguments),
+    "run-now": Action("end the delay or backoff of jobs", _run_now, _job_arguments),
+    "dead-letter": Action("move leased jobs to the dead-letter topic without retrying them", _dead_letter, _dead_letter_flags),
     "redrive": Action("return dead letters to the queue", _redrive, _redrive_flags),
+    "discard": Action("give up dead letters, so that no redrive returns them", _discard, _discard_flags),
     "purge": Action("mark every record now in the topic as processed by this group", _purge, _queue),
 }

@@ -246,7 +246,9 @@ async def _sample(context: Context) -> Sample:
     await _add_lag(context, sample)
     for names, status in (await sample_queues(context.broker, MAX_LABELS)).items():
         oldest_s = (status.oldest_ms or 0) / 1000
-        sample.queues[names] = QueueSample(status.ready, status.in_flight, status.delayed, status.dead, status.removed, oldest_s)
+        sample.queues[names] = QueueSample(
+            status.ready, status.in_flight, status.delayed, status.dead, status.removed, oldest_s, status.paused
+        )
     return context.metrics.sample(sample)
 
 

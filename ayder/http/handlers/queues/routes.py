@@ -18,6 +18,7 @@ from ayder.broker.queues.leased_batch import Incomplete, ReceiveOptions, empty_b
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
+from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.action_bodies import with_large_bodies
@@ -178,7 +179,7 @@ def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Opti
     """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible."""
     if options.wanted.limit != 1 or queue.settings.order == BY_PARTITION:
         return None
-    return receive_one(context, queue, topic, acked, options.wanted.lease_ms, b64=options.b64)
+    return receive_one(context, queue, topic, acked, options.wanted, b64=options.b64)
 
 
 def _require_worker(queue: Queue, options: _Options) -> None:
@@ -233,6 +234,8 @@ async def _wait(
     extra = b"" if acked is None else acked.extra
     if queue.settings.order == BY_PARTITION:
         extra += b',"order":"partition"'
+    if queue.is_paused and not batch.leased:
+        extra += b',"paused":true'
     return await encoded_page(context, queue, topic, batch, extra, b64=options.b64)
 
 
@@ -283,7 +286,16 @@ def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> A
         ranges = ranges_of(body.receipts, queue)
         if context.queues.has_last_attempt(queue, ranges):
             return Work(partial(_nack_last, context, topic, queue, ranges, delay_ms, body.reason))
-    return _settle(context, parameters, QueueOpKind.NACK, b"nacked", body.receipts, delay_ms)
+    settle = partial(_settle, context, parameters, QueueOpKind.NACK, b"nacked", body.receipts, delay_ms)
+    if queue is None or not body.reason:
+        return settle()
+    ranges = ranges_of(body.receipts, queue)
+
+    async def settle_with_reason() -> Response:
+        await context.queues.note_failures(queue, topic, ranges, body.reason)
+        return await response_of(settle())
+
+    return Work(settle_with_reason)
 
 
 async def _nack_last(

@@ -1,9 +1,13 @@
-"""Handlers that configure, list, describe, redrive and purge a queue. The endpoints for workers are in ``routes.py``."""
+"""Handlers that configure, list, describe and purge a queue, and redrive or discard its dead letters.
+
+The endpoints for workers are in ``routes.py``, and those for single jobs in ``jobs.py``.
+"""
 
 from __future__ import annotations
 
 import base64
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Annotated, Any, Final, Literal
 
 import attrs
@@ -12,9 +16,11 @@ from msgspec import UNSET, UnsetType
 
 from ayder.broker.queues import dead_letters
 from ayder.broker.queues.coordinator import DEFAULT_QUEUE_SETTINGS
+from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic, is_redrive_queue
 from ayder.broker.queues.health import problems_of
-from ayder.broker.queues.redrive import RedriveCursor
+from ayder.broker.queues.job_list import failure_reasons
+from ayder.broker.queues.redrive import RedriveCursor, RedriveOptions
 from ayder.broker.queues.redrive import redrive as redrive_letters
 from ayder.broker.queues.stats import due_records, queue_stats, records_in_flight
 from ayder.broker.rocket_topics import ROCKET
@@ -25,18 +31,18 @@ from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
+from ayder.http.handlers.queues.jobs import JobIds, positions_of, refused_jobs
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, existing, target
 from ayder.http.handlers.streams.spec_body import spec_errors
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets, QueueSettings
+from ayder.model.errors import AyderError
 from ayder.model.records import check_name
 from ayder.schemas.errors import Undecodable, check_json_complexity
 from ayder.streams.expressions import predicate
 from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_mistakes, refuse
-
-__all__ = ["ROUTES", "QueueBody", "QueueChanges", "RedriveBody"]
 
 _DEFAULT_ATTEMPTS: Final = 5
 _MAX_ATTEMPTS: Final = 10_000
@@ -69,18 +75,27 @@ class QueueChanges(msgspec.Struct, forbid_unknown_fields=True):
 class RedriveBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST …/redrive``, which redrives up to ``limit`` dead letters that match every condition in ``filter``.
 
-    ``cursor`` is the ``next_cursor`` of the previous response.
+    ``jobs`` restricts it to the dead letters of those records. ``cursor`` is the ``next_cursor`` of the previous response.
     """
 
     filter: Condition | Annotated[list[Condition], msgspec.Meta(max_length=MAX_CONDITIONS)] = []
     limit: Annotated[int, msgspec.Meta(ge=1, le=_MAX_RECORDS)] = 1000
     cursor: str | None = None
+    jobs: JobIds | None = None
+    include_acknowledged: bool = False
+
+
+class DiscardBody(RedriveBody, forbid_unknown_fields=True):
+    """Body of ``POST …/discard``, which selects dead letters as a redrive does. It needs ``jobs``, ``filter`` or ``all``."""
+
+    all: bool = False
 
 
 _decode_queue = msgspec.json.Decoder(QueueBody).decode
 _decode_changes = msgspec.json.Decoder(QueueChanges).decode
 _decode_cursor = msgspec.msgpack.Decoder(RedriveCursor).decode
 _decode_redrive = msgspec.json.Decoder(RedriveBody).decode
+_decode_discard = msgspec.json.Decoder(DiscardBody).decode
 
 
 # -- settings -----------------------------------------------------------------------------------------------------
@@ -211,6 +226,7 @@ async def _summary(context: Context, topic: Topic, queue: Queue) -> dict[str, ob
     """Return a queue's name, settings and counts, and its problems if it has any."""
     stats = await queue_stats(context.broker, queue)
     summary = {"topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats)}
+    summary["dead_letters"] = await context.queues.dead_letters.count(queue, topic)
     problems = [problem._asdict() for problem in problems_of(context.broker, queue)]
     return {**summary, "problems": problems} if problems else summary
 
@@ -221,26 +237,30 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
     def read() -> Work:
         topic, group = target(context, parameters)
-        return Work(lambda: _describe(context, topic, existing(context, topic, group), limit))
+        return Work(lambda: _describe(context, request.principal, topic, existing(context, topic, group), limit))
 
     return linearizable(context, read)
 
 
-async def _describe(context: Context, topic: Topic, queue: Queue, limit: int) -> Response:
+async def _describe(context: Context, principal: Principal, topic: Topic, queue: Queue, limit: int) -> Response:
     summary = await _summary(context, topic, queue)
     now_ms = context.broker.driver.clock_ms()
     summary["due"], due = await due_records(queue, now_ms, limit)
-    records = [
-        {
-            "partition": one.partition,
-            "offset": one.offset,
-            "attempt": one.attempt,
-            "state": "in_flight" if one.leased else "delayed",
-            "ends_in_ms": max(0, one.until_ms - now_ms),
-            **({"due": True} if not one.leased and (one.partition, one.offset) in due else {}),
-        }
-        for one in records_in_flight(queue, limit)
-    ]
+    listed = {Position(record.partition, record.offset): record for record in records_in_flight(queue, limit)}
+    reasons = dict[Position, str]()
+    if principal.allows("consume", topic.name):  # a reason may quote the record
+        with suppress(AyderError):  # the counts are needed most when records cannot be read
+            reasons = await failure_reasons(context.fetcher, queue, topic, list(listed), now_ms)
+    records = []
+    for position, record in listed.items():
+        fields = {**position._asdict(), "attempt": record.attempt, "state": "in_flight" if record.leased else "delayed"}
+        fields["ends_in_ms"] = max(0, record.until_ms - now_ms)
+        if not record.leased and position in due:
+            fields["due"] = True
+        if position in reasons:
+            fields["reason"] = reasons[position]
+        records.append(fields)
+    summary["recent_workers"] = [poll._asdict() for poll in context.queues.recent_workers(queue)]
     owners = {}
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [records.owner or None for _, records in sorted(queue.in_flight.items())]}
@@ -255,30 +275,65 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     topic, group = target(context, parameters)
     queue = existing(context, topic, group)
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
+    return _handle_dead_letters(context, request, topic, queue, body)
+
+
+def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/discard``: give up dead letters, so that no redrive returns them."""
+    require_ready(context)
+    topic, group = target(context, parameters)
+    queue = existing(context, topic, group)
+    body: DiscardBody = decode_json(_decode_discard, request.body or b"{}")
+    if body.all == bool(body.jobs or body.filter):
+        raise invalid("jobs", 'choose the dead letters with jobs or filter, or discard all of them with only "all":true')
+    return _handle_dead_letters(context, request, topic, queue, body)
+
+
+def _handle_dead_letters(context: Context, request: Request, topic: Topic, queue: Queue, body: RedriveBody) -> Work:
+    options = RedriveOptions(discard=isinstance(body, DiscardBody), include_acknowledged=body.include_acknowledged)
     dead = queue.settings.dead_letter
     if not dead:
-        raise invalid(
-            "dead_letter", "this queue has no dead-letter topic to redrive from; set dead_letter in the queue's settings"
-        )
+        raise invalid("dead_letter", "this queue has no dead-letter topic; set dead_letter in the queue's settings")
     request.principal.require("consume", dead)
-    request.principal.require("produce", topic.name)
+    if not options.discard:
+        request.principal.require("produce", topic.name)
     with spec_errors():
         query = QueryRequest(Source(dead, partition=0), filter=body.filter)
         refuse(query_mistakes(query))
-    chosen = _letter_filter(query.conditions)
-
+    chosen = _letter_filter(query.conditions, body.jobs)
     cursor = None if body.cursor is None else _parse_cursor(body.cursor)
 
     async def run() -> Response:
-        found = await redrive_letters(context.broker, context.fetcher, context.queues, queue, topic, chosen, body.limit, cursor)
-        fields: dict[str, object] = {"redriven": found.redriven, "looked_at": found.looked_at, "more": found.cursor is not None}
-        if found.cursor is not None:
-            fields["next_cursor"] = base64.urlsafe_b64encode(msgspec.msgpack.encode(found.cursor)).decode()
-        if found.failed:
-            fields["failed"] = found.failed
-        return json_response({"ok": True, **fields})
+        start, fields = cursor, dict[str, object]()
+        if body.jobs is not None and cursor is None:
+            start, fields["refused"] = await _locate(context, topic, queue, body.jobs, options)
+        result = await redrive_letters(
+            context.broker, context.fetcher, context.queues, queue, topic, chosen, body.limit, start, options
+        )
+        if result.cursor is not None:
+            fields["next_cursor"] = base64.urlsafe_b64encode(msgspec.msgpack.encode(result.cursor)).decode()
+        if result.failed:
+            fields["failed"] = result.failed
+        counts = {"discarded" if options.discard else "redriven": result.redriven, "looked_at": result.looked_at}
+        return json_response({"ok": True, **counts, "more": result.cursor is not None, **fields})
 
     return Work(run)
+
+
+async def _locate(
+    context: Context, topic: Topic, queue: Queue, jobs: JobIds, options: RedriveOptions
+) -> tuple[RedriveCursor, list[dict[str, object]]]:
+    """Return the part of the dead-letter topic that holds these jobs, and the ``refused`` field for those that are not dead."""
+    index, wanted, located = context.queues.dead_letters, set(positions_of(jobs)), dict[Position, Position]()
+    if (dead := index.topic_of(queue)) is not None:
+        located = await index.locate(queue, topic, dead, wanted, include_acknowledged=options.include_acknowledged)
+    refused = refused_jobs(dict.fromkeys(wanted - set(located.values()), "not_dead"), len(wanted))
+    assert dead is not None, "without a dead-letter topic, every job is refused"
+    ranges = [(0, 0)] * len(dead.partitions)
+    for partition, offset in sorted(located):
+        start, end = ranges[partition]
+        ranges[partition] = (start if end else offset, offset + 1)
+    return RedriveCursor(dead.topic_id, ranges), refused
 
 
 def _parse_cursor(text: str) -> RedriveCursor:
@@ -288,9 +343,16 @@ def _parse_cursor(text: str) -> RedriveCursor:
         raise invalid("cursor", "must be the next_cursor of a redrive response") from None
 
 
-def _letter_filter(conditions: list[Condition]) -> Callable[[LeasedRecord], bool]:
+def _letter_filter(conditions: list[Condition], jobs: JobIds | None) -> Callable[[LeasedRecord], bool]:
     passes = predicate(conditions) if conditions else None
-    return (lambda _letter: True) if passes is None else (lambda letter: passes(_as_object(letter)))
+    wanted = set(positions_of(jobs or ()))
+
+    def is_chosen(letter: LeasedRecord) -> bool:
+        if wanted and (letter.number(dead_letters.PARTITION), letter.number(dead_letters.OFFSET)) not in wanted:
+            return False
+        return passes is None or passes(_as_object(letter))
+
+    return is_chosen
 
 
 def _as_object(letter: LeasedRecord) -> dict[str, Any]:
@@ -320,7 +382,7 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
         purged, commits = 0, []
         for number, partition in enumerate(topic.partitions):
             in_flight = queue.in_flight[partition.uid]
-            purged += partition.next_offset - in_flight.frontier + in_flight.size
+            purged += in_flight.unread(partition.next_offset) + in_flight.size
             if partition.next_offset > 0:
                 commits.append(CommitOffset(topic.topic_id, number, group, partition.next_offset - 1, True))
         if commits:
@@ -338,5 +400,6 @@ ROUTES = (
     Route("GET", "/broker/queues", list_queues, Scope("describe"), summary="List queues"),
     Route("GET", _QUEUE, describe_queue, Scope("describe", 0), summary="Describe a queue and its in-flight records"),
     Route("POST", f"{_QUEUE}/redrive", redrive, _CONSUME, summary="Return dead letters to the queue"),
+    Route("POST", f"{_QUEUE}/discard", discard, _CONSUME, summary="Give up dead letters"),
     Route("POST", f"{_QUEUE}/purge", purge, _CONSUME, summary="Acknowledge all records in a queue"),
 )

@@ -1,7 +1,22 @@
 """Responses to workers that receive or acknowledge one record, whose log operations are merged with those of other workers.
 
-With 64 such workers, this saves roughly a third of the node's CPU time per record. It handles only unread
-records without headers or ordering; everything else goes through ``Dispatcher.acquire``.
+With 64 such workers, this saves roughly a third of the node's CPU time per record. It handles only unread records without
+headers or ordering; everything else goes through ``Dispatcher.acquire``.
+
+A receive request proposes up to two operations: the acknowledgement of the worker's previous record, and the lease of its next
+one. ``OpBatcher`` reports their outcomes in that order, which takes ``_SingleReceive`` through these states:
+
+* *Awaiting the acknowledgement* (``is_acknowledged`` is false). A request without one skips this state. ``acknowledged`` or
+  ``failed`` leads to the next state, or straight to the response if the lease could not even be proposed (``is_ack_only``).
+* *Awaiting the lease*. ``leased`` or ``failed`` tells the dispatcher the outcome (``is_lease_resolved``) and responds.
+* *Responded*. If responding raises, ``failed`` is called once more and responds with that error.
+
+Invariants:
+
+* The dispatcher learns the outcome of a proposed lease exactly once. Until then, it cannot rebuild a stale view.
+* If the acknowledgement was applied and the lease was not, the response is an empty, incomplete page and not an error, because
+  an error would say that nothing happened.
+* A record that is leased for a client that has disconnected is released, and so loses no attempt.
 """
 
 from __future__ import annotations
@@ -9,6 +24,7 @@ from __future__ import annotations
 import msgspec
 
 from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.queues.leased_batch import ReceiveOptions
 from ayder.broker.record_reader import Slice
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
@@ -21,8 +37,6 @@ from ayder.http.messages import Deferred
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import LEASE_BITS
 
-__all__ = ["SingleAck", "receive_one"]
-
 
 class SingleAck(SettleResponse):
     """Waits for the acknowledgement of one record."""
@@ -34,7 +48,9 @@ class SingleAck(SettleResponse):
         """Never called, because no lease was requested."""
 
 
-def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, lease_ms: int, *, b64: bool) -> Deferred | None:
+def receive_one(
+    context: Context, queue: Queue, topic: Topic, ranges: Ranges, options: ReceiveOptions, *, b64: bool
+) -> Deferred | None:
     """Acknowledge at most one record (``ranges``), lease the next one, and return the pending response.
 
     Return ``None`` unless the next record is small, cached and on its first delivery. In that case, and if ``AyderError`` is
@@ -42,11 +58,12 @@ def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, le
     """
     if ranges and (len(ranges) > 1 or ranges[0][2] > 1):
         return None
-    dispatcher = context.queues.dispatcher(queue, topic)
-    found = dispatcher.next_unread(context.broker.driver.clock_ms())
-    if found is None:
+    dispatcher, now_ms = context.queues.dispatcher(queue, topic), context.broker.driver.clock_ms()
+    unread = dispatcher.next_unread(now_ms)
+    if unread is None:
         return None
-    number, offset, cached = found
+    dispatcher.workers.polled(options.worker, now_ms)
+    number, offset, cached = unread
     at = offset - cached.base_offset
     if is_slow([Slice(cached, at, at + 1)], b64=b64):
         return None
@@ -57,7 +74,7 @@ def receive_one(context: Context, queue: Queue, topic: Topic, ranges: Ranges, le
         partition, first, _, lease = receipt
         dispatcher.batcher.acknowledge_one(partition, first, lease, pending)
     try:
-        dispatcher.lease_unread(lease_ms, pending)
+        dispatcher.lease_unread(options.lease_ms, pending)
     except AyderError:
         if receipt is None:
             raise
@@ -102,7 +119,9 @@ class _SingleReceive(Deferred):
 
     def failed(self, error: AyderError) -> None:
         """Handle a failed operation. A successful acknowledgement is reported even if the lease fails."""
-        if not self.is_acknowledged or self.receipt is None or self.is_lease_resolved:  # the last: responding raised
+        has_ack_to_report = self.is_acknowledged and self.receipt is not None
+        responding_raised = self.is_lease_resolved
+        if responding_raised or not has_ack_to_report:
             self.error = error
         if self.is_acknowledged and not self.is_lease_resolved:
             self.dispatcher.lease_resolved(granted=False)

@@ -288,12 +288,27 @@ class Jobs(Feature):
         receipts = [one["receipt"] for one in (await self.api("POST", f"{path}/receive", limit=1))["messages"]]
         assert not (await self.api("POST", f"{path}/extend", {"receipts": receipts, "lease_ms": HOUR_MS}))["refused"]
         assert (await self.api("POST", f"{path}/nack", {"receipts": receipts, "delay_ms": HOUR_MS}))["nacked"] == 1
+        await self.control_jobs(self.client.queue(TOPIC, "temporary"))
         async with self.client.transaction() as changes:
             changes.send("results", "purging")
         self.results.append("purging")
         await self.api("POST", f"{path}/purge")
         assert not (await self.api("POST", f"{path}/receive"))["messages"]
         assert (await self.api("DELETE", "/broker/groups/temporary"))["queues"] == 1
+
+    async def control_jobs(self, queue):
+        """Pause a queue that has one job awaiting a retry, run that job now, dead-letter and discard it, and cancel another."""
+        (job,) = [job async for job in queue.list_jobs("retrying")]
+        await queue.update(dead_letter="temporary.dead")
+        await queue.pause()
+        await queue.run_now(job)
+        assert (await self.api("POST", f"{queue.path}/receive"))["paused"]
+        await queue.resume()
+        (message,) = (await self.api("POST", f"{queue.path}/receive", limit=1))["messages"]
+        await queue.dead_letter((message["partition"], message["offset"]))
+        assert await queue.discard(all=True) == 1
+        await self.expect_sent(entry := Entry(next(self.numbers), ""))
+        await queue.cancel((entry.partition, entry.offset))
 
     async def expect_sent(self, entry):
         await self.client.topic(TOPIC).send_batch([Message(entry.value, partition=0, timestamp_ms=entry.timestamp_ms)])

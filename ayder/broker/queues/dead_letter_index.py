@@ -1,0 +1,203 @@
+"""Find and count the dead letters of a queue that still need attention.
+
+A dead letter is *pending* until it is redriven, discarded, finished by a queue on the dead-letter topic, erased, or deleted by
+retention. Several queues may share a dead-letter topic, and only a dead letter's headers say whose it is. The leader therefore
+reads each dead letter once, when first asked, and remembers its position (20 bytes). Whether it is pending is looked up in the
+replicated state on every call, so the index needs no updates when that changes.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Collection, Iterator, Sequence
+from typing import Final, NamedTuple
+
+from ayder.broker.queues.dead_letters import GROUP, OFFSET, PARTITION, TOPIC, consuming_queues, leased_records, redrive_group
+from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.state.machine import StateMachine
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+from ayder.model.errors import AyderError
+
+_PAGE_RECORDS: Final = 250
+_PAGE_BYTES: Final = 1 << 20
+_MAX_READ_FOR_COUNT: Final = 50_000
+"""Number of dead letters that one count reads. The next count continues from there."""
+_STEP: Final = 2048
+"""Number of dead letters whose state is looked up without yielding to the event loop."""
+
+
+class Position(NamedTuple):
+    """The place of a record in its topic."""
+
+    partition: int
+    offset: int
+
+
+class _Letters:
+    """One queue's dead letters in one partition of the dead-letter topic, in columns."""
+
+    __slots__ = ("offsets", "original_offsets", "original_partitions")
+
+    def __init__(self) -> None:
+        self.offsets = array("Q")
+        self.original_partitions = array("I")
+        self.original_offsets = array("Q")
+
+    def copies_of(self, originals: Collection[Position]) -> Iterator[tuple[int, Position]]:
+        """Yield the offset of each dead letter of one of these records, with the record's position."""
+        for original_offset in {original.offset for original in originals}.intersection(self.original_offsets):
+            at = -1
+            for _ in range(self.original_offsets.count(original_offset)):
+                at = self.original_offsets.index(original_offset, at + 1)
+                if (original := Position(self.original_partitions[at], original_offset)) in originals:
+                    yield self.offsets[at], original
+
+
+class _PartitionIndex:
+    """The dead letters of one partition before the offset ``read_to``, by original topic and group."""
+
+    __slots__ = ("by_queue", "log_start", "read_to")
+
+    def __init__(self) -> None:
+        self.by_queue: dict[tuple[str, str], _Letters] = {}
+        self.log_start = self.read_to = 0
+
+    def add(self, page: Page) -> None:
+        for letter in leased_records(page, 0):
+            origin = letter.origin
+            if letter.offset >= self.read_to and TOPIC in origin and GROUP in origin:  # two requests may read the same page
+                letters = self.by_queue.get((origin[TOPIC], origin[GROUP]))
+                if letters is None:
+                    letters = self.by_queue[origin[TOPIC], origin[GROUP]] = _Letters()
+                letters.offsets.append(letter.offset)
+                letters.original_partitions.append(letter.number(PARTITION) & 0xFFFFFFFF)
+                letters.original_offsets.append(letter.number(OFFSET))
+        self.read_to = max(self.read_to, page.next_offset)
+
+    def trim(self, log_start: int) -> None:
+        if log_start <= self.log_start:
+            return
+        self.log_start, self.read_to = log_start, max(self.read_to, log_start)
+        for name, letters in list(self.by_queue.items()):
+            deleted = bisect_left(letters.offsets, log_start)
+            del letters.offsets[:deleted], letters.original_partitions[:deleted], letters.original_offsets[:deleted]
+            if not letters.offsets:
+                del self.by_queue[name]
+
+
+class DeadLetterIndex:
+    """Answers questions about the pending dead letters of any queue."""
+
+    def __init__(self, state: StateMachine, fetcher: Fetcher) -> None:
+        self._state = state
+        self._fetcher = fetcher
+        self._partitions: dict[int, _PartitionIndex] = {}
+        """By partition uid."""
+
+    def forget(self, uids: Collection[int]) -> None:
+        """Read these partitions again when they are next needed, because records in them have been erased."""
+        for uid in uids:
+            self._partitions.pop(uid, None)
+
+    def clear(self) -> None:
+        """Free the whole index."""
+        self._partitions.clear()
+
+    def topic_of(self, queue: Queue) -> Topic | None:
+        """Return the queue's dead-letter topic, or ``None`` if it has none or the topic does not exist."""
+        return self._state.catalogue.by_name.get(queue.settings.dead_letter)
+
+    async def count(self, queue: Queue, topic: Topic) -> int | None:
+        """Return the number of pending dead letters, or ``None`` if they could not all be read yet."""
+        dead = self.topic_of(queue)
+        if dead is None:
+            return 0
+        try:
+            indexes = await self._read(dead, _MAX_READ_FOR_COUNT)
+        except AyderError:
+            return None
+        if indexes is None:
+            return None
+        total, time_slice = 0, TimeSlice()
+        for partition, index in zip(dead.partitions, indexes, strict=False):
+            for offsets in self._pending(queue, dead, partition, index.by_queue.get((topic.name, queue.group)), 0):
+                total += len(offsets)
+                if time_slice.is_over:
+                    await time_slice.next()
+        return total
+
+    async def page(self, queue: Queue, topic: Topic, dead: Topic, start: Position, limit: int) -> list[Position]:
+        """Return the positions in ``dead`` of up to ``limit`` pending dead letters, from ``start`` on. Raises ``AyderError``."""
+        positions, time_slice = list[Position](), TimeSlice()
+        for number, index in list(enumerate(await self._read(dead) or ()))[start.partition :]:
+            letters = index.by_queue.get((topic.name, queue.group))
+            first = start.offset if number == start.partition else 0
+            for offsets in self._pending(queue, dead, dead.partitions[number], letters, first):
+                positions += [Position(number, offset) for offset in offsets[: limit - len(positions)]]
+                if len(positions) == limit:
+                    return positions
+                if time_slice.is_over:
+                    await time_slice.next()
+        return positions
+
+    async def locate(
+        self, queue: Queue, topic: Topic, dead: Topic, originals: Collection[Position], *, include_acknowledged: bool
+    ) -> dict[Position, Position]:
+        """Find the pending dead letters of these records, and map their positions in ``dead`` to those of the records.
+
+        Raises ``AyderError``.
+        """
+        located, time_slice = {}, TimeSlice()
+        for number, index in enumerate(await self._read(dead) or ()):
+            letters, uid = index.by_queue.get((topic.name, queue.group)), dead.partitions[number].uid
+            readers = self._readers(queue, dead, include_acknowledged=include_acknowledged)
+            for offset, original in list(letters.copies_of(originals)) if letters else ():
+                if all(reader.in_flight[uid].unfinished_among([offset]) for reader in readers):
+                    located[Position(number, offset)] = original
+            if time_slice.is_over:
+                await time_slice.next()
+        return located
+
+    def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
+        """Return the queues on the dead-letter topic of which none has finished a pending dead letter."""
+        readers = [] if include_acknowledged else consuming_queues(self._state.queues, dead)
+        progress = self._state.queues.by_name.get((dead.topic_id, redrive_group(queue.group)))
+        return readers if progress is None else [progress, *readers]
+
+    def _pending(
+        self, queue: Queue, dead: Topic, partition: Partition, letters: _Letters | None, start: int
+    ) -> Iterator[Sequence[int]]:
+        """Yield the offsets of the pending dead letters from ``start`` on, a few at a time. The caller may yield in between."""
+        while letters is not None:
+            readers = [reader.in_flight[partition.uid] for reader in self._readers(queue, dead)]
+            at = bisect_left(letters.offsets, max([start, partition.log_start_offset, *(records.floor for records in readers)]))
+            offsets: Sequence[int] = letters.offsets[at : at + _STEP]
+            if not offsets:
+                return
+            start = offsets[-1] + 1
+            for records in readers:
+                offsets = records.unfinished_among(offsets)
+            yield offsets
+
+    async def _read(self, dead: Topic, budget: float = float("inf")) -> list[_PartitionIndex] | None:
+        """Index the topic's new records, and return the index of each partition, or ``None`` after ``budget`` records."""
+        indexes, time_slice = [], TimeSlice()
+        if dead.partitions[0].uid not in self._partitions:  # a new topic is the occasion to free the deleted ones
+            self.forget([uid for uid in self._partitions if self._state.catalogue.partition(uid) is None])
+        for partition in list(dead.partitions):
+            index, end = self._partitions.setdefault(partition.uid, _PartitionIndex()), partition.next_offset
+            index.trim(partition.log_start_offset)
+            while index.read_to < end:
+                if budget <= 0:
+                    return None
+                page = await self._fetcher.fetch(partition, index.read_to, _PAGE_RECORDS, _PAGE_BYTES)
+                index.add(page)
+                budget -= page.count
+                if time_slice.is_over:
+                    await time_slice.next()
+            indexes.append(index)
+        return indexes

@@ -1,0 +1,231 @@
+"""List a queue's jobs by state, one page at a time, in the order of partition and offset.
+
+* ``waiting``: never attempted, and not delayed. It may still have to wait for an earlier record of its key or partition.
+* ``delayed``: never attempted, and its delivery time has not come.
+* ``leased``: a worker holds an unexpired lease on it.
+* ``retrying``: its last attempt failed or its lease expired, whether or not its backoff is over.
+* ``dead``: a pending dead letter (``dead_letter_index.py``).
+
+A request examines a bounded number of records, so a page may be short or empty although the list continues. Chunks of in-flight
+records that cannot hold a match are passed over at almost no cost.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Sequence
+from functools import partial
+from itertools import groupby
+from typing import Final
+
+import attrs
+
+from ayder.broker.queues import dead_letters
+from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position
+from ayder.broker.queues.dead_letters import LeasedRecord
+from ayder.broker.queues.failure_reasons import last_reason
+from ayder.broker.queues.leased_batch import deliveries, page_bytes
+from ayder.broker.queues.record_lookup import look_up
+from ayder.broker.record_reader import Fetcher
+from ayder.broker.state.in_flight import Chunk, InFlightRecords, RecordState
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.broker.time_slices import TimeSlice
+
+WAITING: Final = "waiting"
+DELAYED: Final = "delayed"
+LEASED: Final = "leased"
+RETRYING: Final = "retrying"
+DEAD: Final = "dead"
+STATES: Final = (WAITING, DELAYED, LEASED, RETRYING, DEAD)
+PREVIEW_BYTES: Final = 256
+
+_MAX_EXAMINED: Final = 20_000
+_UNREAD_COST: Final = 10
+"""An unread record counts as this many in-flight ones, because its headers must be read."""
+_PAGE_RECORDS: Final = 250
+_PAGE_BYTES: Final = 1 << 20
+_BYTES_PER_UNIT: Final = 1024
+"""Reading this many bytes counts as examining one more record."""
+
+
+@attrs.frozen(slots=True)
+class ListedJob:
+    """A job, identified by its position in the queue's topic. ``value`` holds only the first ``PREVIEW_BYTES``."""
+
+    position: Position
+    state: str
+    attempt: int
+    key: bytes
+    value: bytes
+    value_bytes: int
+    timestamp_ms: int
+    ends_in_ms: int = 0
+    """Time until the lease, delay or backoff expires."""
+    reason: str | None = None
+    dead_letter: Position | None = None
+    """The position of a dead job's copy in the dead-letter topic."""
+
+
+JobPage = tuple[list[ListedJob], Position | None]
+"""Jobs, and the position at which the list continues, if it may."""
+
+
+def state_name(state: RecordState, now_ms: int) -> str:
+    """Return the state under which an unfinished record is listed."""
+    if state.lease and state.until_ms > now_ms:
+        return LEASED
+    if state.attempts:
+        return RETRYING
+    return DELAYED if state.until_ms > now_ms else WAITING
+
+
+class UnfinishedJobs:
+    """One request for the jobs in the state ``wanted``, or for all unfinished jobs if that is empty."""
+
+    def __init__(self, fetcher: Fetcher, queue: Queue, topic: Topic, wanted: str, now_ms: int, correction_ms: int) -> None:
+        self._fetcher = fetcher
+        self._queue = queue
+        self._topic = topic
+        self._wanted = wanted
+        self._now_ms = now_ms
+        self._correction_ms = correction_ms
+        self._budget = _MAX_EXAMINED
+        self._time_slice = TimeSlice()
+
+    async def page(self, start: Position, limit: int) -> JobPage:
+        """Return up to ``limit`` jobs from ``start`` on. Raises ``AyderError``."""
+        jobs = list[ListedJob]()
+        for number, partition in list(enumerate(self._topic.partitions))[start.partition :]:
+            if partition.uid not in self._queue.in_flight:  # the queue was deleted before this partition was added
+                break
+            matches = dict[int, RecordState]()
+            stopped_at = await self._search(
+                partition, start.offset if number == start.partition else 0, limit - len(jobs), matches
+            )
+            jobs += (await look_up(self._fetcher, partition, list(matches), partial(self._job, partition, matches))).values()
+            if stopped_at is not None:
+                return jobs, Position(number, stopped_at)
+        return jobs, None
+
+    async def _search(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int | None:
+        """Add up to ``limit`` records to ``matches``. Return the offset to continue at, or ``None`` at the partition's end."""
+        while True:
+            records = self._queue.in_flight[partition.uid]
+            chunk = records.chunk_from(offset)
+            if chunk is None:
+                offset = max(offset, records.frontier)
+                if offset >= partition.next_offset or self._wanted in (LEASED, RETRYING):
+                    return None
+            elif not self._may_match(chunk):
+                offset = chunk.offsets[-1] + 1
+                continue
+            if len(matches) >= limit or self._budget <= 0:
+                return offset
+            if chunk is None:
+                offset = await self._search_unread(partition, offset, limit, matches)
+            else:
+                offset = self._search_chunk(chunk, offset, limit, matches)
+            if self._time_slice.is_over:
+                await self._time_slice.next()
+
+    def _may_match(self, chunk: Chunk) -> bool:
+        if self._wanted == WAITING:
+            return chunk.has_expired(self._now_ms)
+        if self._wanted == LEASED:
+            return _has_nonzero(chunk.attempts) and _has_nonzero(chunk.leases)
+        return self._wanted != RETRYING or _has_nonzero(chunk.attempts)
+
+    def _is_wanted(self, state: RecordState) -> bool:
+        return not self._wanted or state_name(state, self._now_ms) == self._wanted
+
+    def _search_chunk(self, chunk: Chunk, offset: int, limit: int, matches: dict[int, RecordState]) -> int:
+        for at in range(bisect_left(chunk.offsets, offset), len(chunk.offsets)):
+            self._budget -= 1
+            if self._wanted in (LEASED, RETRYING) and not chunk.attempts[at]:
+                continue
+            state = RecordState(chunk.until[at], chunk.leases[at], chunk.attempts[at])
+            if self._is_wanted(state):
+                if len(matches) >= limit:
+                    return chunk.offsets[at]
+                matches[chunk.offsets[at]] = state
+        return chunk.offsets[-1] + 1
+
+    async def _search_unread(self, partition: Partition, offset: int, limit: int, matches: dict[int, RecordState]) -> int:
+        page = await self._fetcher.fetch(partition, offset, _PAGE_RECORDS, _PAGE_BYTES)
+        self._budget -= _UNREAD_COST * page.count + page_bytes(page) // _BYTES_PER_UNIT
+        records = self._queue.in_flight[partition.uid]
+        if records.frontier > offset:
+            return offset  # a worker has read these records meanwhile
+        for at, (until_ms, only_for) in enumerate(deliveries(page, self._correction_ms, records), page.start_offset):
+            state = RecordState(until_ms, 0, 0)
+            if only_for in ("", self._queue.group) and self._is_wanted(state):
+                if len(matches) >= limit:
+                    return at
+                matches[at] = state
+        return page.next_offset
+
+    def _job(self, partition: Partition, states: dict[int, RecordState], record: LeasedRecord, timestamp_ms: int) -> ListedJob:
+        state = states[record.offset]
+        return ListedJob(
+            Position(record.partition, record.offset),
+            state_name(state, self._now_ms),
+            state.attempts,
+            record.key,
+            record.value[:PREVIEW_BYTES],
+            len(record.value),
+            timestamp_ms,
+            ends_in_ms=max(0, state.until_ms - self._now_ms),
+            reason=last_reason(self._queue.in_flight[partition.uid], record, self._now_ms),
+        )
+
+
+def _has_nonzero(column: array[int]) -> bool:
+    data = column.tobytes()  # comparing bytes is much faster than ``any``
+    return data != bytes(len(data))
+
+
+async def dead_jobs(fetcher: Fetcher, index: DeadLetterIndex, queue: Queue, topic: Topic, start: Position, limit: int) -> JobPage:
+    """Return up to ``limit`` pending dead letters, from ``start`` in the dead-letter topic on. Raises ``AyderError``."""
+    dead = index.topic_of(queue)
+    if dead is None:
+        return [], None
+    positions = await index.page(queue, topic, dead, start, limit + 1)
+    jobs = list[ListedJob]()
+    for number, same in groupby(positions[:limit], key=lambda position: position.partition):
+        jobs += (await look_up(fetcher, dead.partitions[number], [position.offset for position in same], _dead_job)).values()
+    return jobs, positions[limit] if len(positions) > limit else None
+
+
+def _dead_job(letter: LeasedRecord, timestamp_ms: int) -> ListedJob:
+    return ListedJob(
+        Position(letter.number(dead_letters.PARTITION), letter.number(dead_letters.OFFSET)),
+        DEAD,
+        letter.number(dead_letters.ATTEMPTS),
+        letter.key,
+        letter.value[:PREVIEW_BYTES],
+        len(letter.value),
+        timestamp_ms,
+        reason=letter.origin.get(dead_letters.REASON),
+        dead_letter=Position(letter.partition, letter.offset),
+    )
+
+
+async def failure_reasons(
+    fetcher: Fetcher, queue: Queue, topic: Topic, positions: Sequence[Position], now_ms: int
+) -> dict[Position, str]:
+    """Return the known reasons of those of the sorted ``positions`` that await a retry. Raises ``AyderError``."""
+    reasons = {}
+    for number, same in groupby(positions, key=lambda position: position.partition):
+        partition = topic.partitions[number]
+        records = queue.in_flight[partition.uid]
+        offsets = [position.offset for position in same if position.offset in records.failures]
+        read = await look_up(fetcher, partition, offsets, partial(_reason, records, now_ms))
+        reasons.update({Position(number, offset): reason for offset, reason in read.items() if reason})
+    return reasons
+
+
+def _reason(records: InFlightRecords, now_ms: int, record: LeasedRecord, _timestamp_ms: int) -> str | None:
+    return last_reason(records, record, now_ms)

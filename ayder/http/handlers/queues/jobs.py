@@ -1,0 +1,240 @@
+"""Endpoints that pause a queue, list its jobs, and cancel, run or dead-letter single jobs.
+
+A job is a record as one queue sees it, and is identified by the record's partition and offset. A request for several jobs takes
+effect for those that are in the right state and lists the others in ``refused``. If there are none of the former, it fails.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Mapping, Sequence
+from functools import partial
+from typing import Annotated, Final
+
+import msgspec
+
+from ayder.broker.queues.dead_letter_index import Position
+from ayder.broker.queues.dead_letters import can_dead_letter
+from ayder.broker.queues.job_list import DEAD, STATES, ListedJob, UnfinishedJobs, dead_jobs
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, refusal
+from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOpKind
+from ayder.model.records import partition_uid
+
+MAX_JOBS: Final = 1000
+_DEFAULT_LIMIT: Final = 100
+_NOT_LEASED: Final = "not_leased"
+
+
+class JobId(msgspec.Struct, forbid_unknown_fields=True):
+    """A job, identified by the position of its record in the queue's topic."""
+
+    partition: Annotated[int, msgspec.Meta(ge=0, le=(1 << 16) - 1)]
+    offset: Annotated[int, msgspec.Meta(ge=0, le=1 << 62)]
+
+
+JobIds = Annotated[list[JobId], msgspec.Meta(min_length=1, max_length=MAX_JOBS)]
+
+
+class JobsBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a cancel or run-now request."""
+
+    jobs: JobIds
+
+
+class DeadLetterBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a dead-letter request. A worker gives `receipts`; an operator, who has none, gives `jobs`."""
+
+    receipts: Annotated[list[str], msgspec.Meta(min_length=1, max_length=MAX_JOBS)] | None = None
+    jobs: JobIds | None = None
+    reason: Annotated[str, msgspec.Meta(max_length=MAX_REASON_LENGTH)] = ""
+
+
+class _NoFields(msgspec.Struct, forbid_unknown_fields=True):
+    pass
+
+
+_decode_jobs = msgspec.json.Decoder(JobsBody).decode
+_decode_dead_letter = msgspec.json.Decoder(DeadLetterBody).decode
+_decode_no_fields = msgspec.json.Decoder(_NoFields).decode
+_decode_cursor = msgspec.msgpack.Decoder(tuple[int, JobId]).decode
+
+
+def positions_of(jobs: Sequence[JobId]) -> list[Position]:
+    """Return the positions of ``jobs`` in order, without duplicates."""
+    return sorted({Position(job.partition, job.offset) for job in jobs})
+
+
+def refused_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[str, object]]:
+    """Return the ``refused`` field. Raises ``AyderError`` (wrong_job_state) if all ``requested`` jobs were refused."""
+    refused: list[dict[str, object]] = [{**position._asdict(), "reason": reasons[position]} for position in sorted(reasons)]
+    if len(refused) == requested:
+        (partition, offset), reason = min(reasons.items())
+        message = f"nothing was changed, because job {partition}:{offset} was refused ({reason})"
+        raise AyderError(ErrorCode.WRONG_JOB_STATE, message + (", as were the others" if requested > 1 else ""), refused=refused)
+    return refused
+
+
+def _queue_of(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, Queue]:
+    topic, group = target(context, parameters)
+    return topic, existing(context, topic, group)
+
+
+# -- pause and resume ---------------------------------------------------------------------------------------------
+def pause(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/pause``."""
+    return _set_paused(context, request, parameters, is_paused=True)
+
+
+def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/resume``."""
+    return _set_paused(context, request, parameters, is_paused=False)
+
+
+def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> Answer:
+    require_ready(context)
+    topic, queue = _queue_of(context, parameters)
+    if request.body:
+        decode_json(_decode_no_fields, request.body)
+
+    async def run() -> Response:
+        await context.queues.set_paused(queue, topic, is_paused=is_paused)
+        in_flight = sum(records.leased for records in queue.in_flight.values())
+        return json_response({"ok": True, "paused": is_paused, "in_flight": in_flight})
+
+    return Work(run)
+
+
+# -- single jobs --------------------------------------------------------------------------------------------------
+def cancel(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/cancel``."""
+    return _change(context, request, parameters, QueueOpKind.CANCEL, "cancelled")
+
+
+def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/run-now``."""
+    return _change(context, request, parameters, QueueOpKind.RUN_NOW, "due")
+
+
+def _change(context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str) -> Answer:
+    require_ready(context)
+    topic, queue = _queue_of(context, parameters)
+    positions = positions_of(decode_json(_decode_jobs, request.body).jobs)
+
+    async def run() -> Response:
+        refused = refused_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
+        return json_response({"ok": True, count_field: len(positions) - len(refused), "refused": refused})
+
+    return Work(run)
+
+
+def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/queue/{topic}/{group}/dead-letter``."""
+    require_ready(context)
+    topic, queue = _queue_of(context, parameters)
+    body: DeadLetterBody = decode_json(_decode_dead_letter, request.body)
+    if (body.receipts is None) == (body.jobs is None):
+        raise invalid("receipts", "give either receipts or jobs")
+    if not can_dead_letter(context.broker, queue):
+        raise invalid("dead_letter", "this queue has no usable dead-letter topic; set dead_letter in the queue's settings")
+    if body.jobs is not None:
+        return Work(partial(_dead_letter_jobs, context, topic, queue, positions_of(body.jobs), body.reason))
+    ranges = ranges_of(list(dict.fromkeys(body.receipts or ())), queue)
+
+    async def run() -> Response:
+        result = await context.queues.dead_letter(queue, topic, ranges, body.reason)
+        refused = [refusal(partition, lease, offset, why) for partition, lease, (offset, why) in result.refused]
+        if not result.dead:
+            raise lease_lost_error(refused)
+        return json_response({"ok": True, "dead": result.dead, "refused": refused})
+
+    return Work(run)
+
+
+async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positions: Sequence[Position], reason: str) -> Response:
+    ranges, reasons = [], {}
+    for position in positions:
+        records = queue.in_flight.get(partition_uid(topic.topic_id, position.partition))
+        if records is not None and (lease := records.lease_of(position.offset)):
+            ranges.append((position.partition, position.offset, 1, lease))
+        else:
+            reasons[position] = _NOT_LEASED
+    result = await context.queues.dead_letter(queue, topic, ranges, reason or "dead-lettered by an operator")
+    reasons.update({Position(partition, offset): why for partition, _, (offset, why) in result.refused})
+    return json_response({"ok": True, "dead": result.dead, "refused": refused_jobs(reasons, len(positions))})
+
+
+# -- listing ------------------------------------------------------------------------------------------------------
+def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /broker/queue/{topic}/{group}/jobs``."""
+    query = Query(request.query)
+    state, limit, cursor = query.text("state", choices=STATES), query.limit(_DEFAULT_LIMIT, MAX_JOBS), query.text("cursor")
+
+    async def read() -> Response:
+        topic, queue = _queue_of(context, parameters)
+        if state == DEAD:
+            if queue.settings.dead_letter:
+                request.principal.require("consume", queue.settings.dead_letter)
+            listed = context.queues.dead_letters.topic_of(queue) or topic
+            start = _parse_cursor(cursor, listed)
+            jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
+        else:
+            listed, broker = topic, context.broker
+            unfinished = UnfinishedJobs(
+                context.fetcher, queue, topic, state, broker.driver.clock_ms(), broker.state.timestamps.correction_ms
+            )
+            jobs, following = await unfinished.page(_parse_cursor(cursor, listed), limit)
+        next_cursor = None if following is None else _cursor(listed, following)
+        return json_response({"ok": True, "jobs": list(map(_job_fields, jobs)), "next_cursor": next_cursor})
+
+    return linearizable(context, lambda: Work(read))
+
+
+def _cursor(listed: Topic, position: Position) -> str:
+    return base64.urlsafe_b64encode(msgspec.msgpack.encode((listed.topic_id, JobId(*position)))).decode().rstrip("=")
+
+
+def _parse_cursor(text: str, listed: Topic) -> Position:
+    if not text:
+        return Position(0, 0)
+    try:
+        topic_id, job = _decode_cursor(base64.urlsafe_b64decode(text + "=="))
+    except (ValueError, msgspec.MsgspecError, RecursionError):
+        raise invalid("cursor", "must be the next_cursor of a list of jobs") from None
+    if topic_id != listed.topic_id:
+        raise invalid("cursor", "belongs to another list, or to a topic that was deleted; start again without it")
+    return Position(job.partition, job.offset)
+
+
+def _job_fields(job: ListedJob) -> dict[str, object]:
+    fields = {
+        **job.position._asdict(),
+        "state": job.state,
+        "attempt": job.attempt,
+        "ends_in_ms": job.ends_in_ms,
+        "reason": job.reason,
+        "timestamp_ms": job.timestamp_ms,
+        "key": job.key.decode("utf-8", "replace"),
+        "preview": job.value.decode("utf-8", "replace"),
+        "value_bytes": job.value_bytes,
+    }
+    return fields if job.dead_letter is None else {**fields, "dead_letter": job.dead_letter._asdict()}
+
+
+_CONSUME: Final = Scope("consume", 0)
+_QUEUE: Final = "/broker/queue/{topic}/{group}"
+ROUTES = (
+    Route("POST", f"{_QUEUE}/pause", pause, _CONSUME, summary="Stop delivering a queue's records"),
+    Route("POST", f"{_QUEUE}/resume", resume, _CONSUME, summary="Deliver a paused queue's records again"),
+    Route("GET", f"{_QUEUE}/jobs", list_jobs, _CONSUME, summary="List a queue's jobs by state"),
+    Route("POST", f"{_QUEUE}/cancel", cancel, _CONSUME, summary="Cancel jobs that no worker is processing"),
+    Route("POST", f"{_QUEUE}/run-now", run_now, _CONSUME, summary="End the delay or backoff of jobs"),
+    Route("POST", f"{_QUEUE}/dead-letter", dead_letter, _CONSUME, summary="Dead-letter leased jobs without retrying them"),
+)

@@ -1,0 +1,18 @@
+"""An outbound webhook follows its queue's pause."""
+
+from tests.http.webhooks.hooks import SECRET, configured, entry, receiving, secret_file
+from tests.support.three_nodes import until
+
+
+async def test_a_paused_hook_sends_nothing_until_it_is_resumed(tmp_path):
+    files = [secret_file(tmp_path, "secret", SECRET)]
+    async with receiving() as receiver, configured(tmp_path, "") as node:
+        await node.client.produce("t", b"a")
+        await node.client.call("PUT", "/broker/queue/t/g", {}, ok=200)
+        await node.client.post("/broker/queue/t/g/pause")
+        await node.reconfigure(entry("out", topic="t", group="g", url=receiver.url, secret_files=files))
+        while not (described := await node.client.get("/broker/queue/t/g"))["recent_workers"]:
+            pass
+        assert (described["webhook"]["state"], described["ready"], receiver.bodies) == ("paused", 1, [])
+        await node.client.post("/broker/queue/t/g/resume")
+        await until(lambda: receiver.bodies == [b"a"])
