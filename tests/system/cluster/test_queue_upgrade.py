@@ -8,6 +8,7 @@ from functools import partial
 import pytest
 import trio
 
+from tests.support.in_process import BELOW_LEVEL_3
 from tests.support.lives import living
 from tests.support.releases import old_code, released_source
 from tests.support.soak import in_soak
@@ -67,7 +68,7 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
 
 
 async def write_a_release(data, *, has_checkpoint):
-    async with living(data) as client:
+    async with living(data, **BELOW_LEVEL_3) as client:
         await client.produce("jobs", b"job")
         (message,) = (await client.post(f"{QUEUE}/receive"))["messages"]
         await client.post(f"{QUEUE}/release", {"receipts": [message["receipt"]]})

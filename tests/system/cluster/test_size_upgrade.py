@@ -10,7 +10,7 @@ import trio
 from ayder.broker import erasure
 from tests.broker.test_erasure import erased
 from tests.broker.test_retention_sizes import TYPED, lines
-from tests.support.in_process import running
+from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
 from tests.support.three_nodes import until
@@ -27,7 +27,7 @@ def old(tmp_path_factory):
 
 
 def upgraded(server):
-    return running(storage__log="aof", storage__data_dir=str(server.data), raft__node_id=server.node_id)
+    return running(storage__log="aof", storage__data_dir=str(server.data), raft__node_id=server.node_id, **BELOW_LEVEL_3)
 
 
 def write(client, topic, *batch):
