@@ -8,9 +8,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Final, Literal, get_args
-
-__all__ = ["DECIMALS", "Decimals", "number_reader"]
 
 Decimals = Literal["point", "comma", "json"]
 """The number format: ``1,250.50``, ``1.250,50``, or strict JSON numbers with everything else treated as text."""
@@ -21,7 +20,7 @@ _JSON: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][+-][0-9]{1,3
 """A JSON number. The exponent must have a sign, as programs write it, because ``7e10`` may be an identifier."""
 _GROUPED: Final = "-?[1-9][0-9]{{0,2}}(?:(?:{0}[0-9]{{3}}){{1,2}}|(?:{0}[0-9]{{3}})+{1}[0-9]+)"
 """A number with thousands separators. More than two separators require a fraction, so 192.168.100.200 is not a number."""
-_PLAIN: Final = "-?(?:0|[1-9][0-9]*){1}[0-9]+(?:[eE][+-][0-9]{{1,3}})?"
+_PLAIN: Final = "-?(?:0|[1-9][0-9]*){1}[0-9]+(?:[eE][+-]?[0-9]{{1,3}})?"
 _SEPARATORS: Final[dict[str, tuple[str, str]]] = {"point": (",", r"\."), "comma": (r"\.", ",")}
 """Patterns for the thousands separator and the decimal separator of each format."""
 _FORMATS: Final = {
@@ -32,6 +31,10 @@ _THOUSANDS: Final = {"point": ",", "comma": "."}
 _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?![0-9]))")
 """Thousands separators in French and Swiss files. An ordinary space is excluded because it may be part of a string."""
 _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u2019][0-9]{3})+(?:[.,][0-9]+)?", re.ASCII)
+_STARTS: Final = "-0123456789.,+\u2212"
+_BARE_FRACTION: Final = re.compile("^(-?)(?=[.,][0-9])")
+_SIGNED_FRACTION: Final = re.compile(r"\+[0-9]{0,3}[.,][0-9]{1,6}|\+[0-9]+[.,][0-9]{1,2}")
+"""A number with a plus sign. Integers are excluded, and so is ``+1.2025550100``, because they may be phone numbers."""
 
 
 def number_reader(
@@ -42,27 +45,34 @@ def number_reader(
     Raises ``ValueError`` if neither ``decimals`` nor the rows determine the decimal separator.
     """
     number_format = decimals or _detect_format(rows, names, delimiter)
-    if number_format == "json":
-        return _json_number
+    return _json_number if number_format == "json" else partial(_read, number_format)
 
-    def read(cell: str) -> str | None:
-        if cell[0] not in "-0123456789" or len(cell) > _MAX_NUMBER_CHARACTERS:
-            return None
-        if cell.isdecimal():
-            return _json_number(cell)
-        cell = _without_spaces(cell)
-        if _FORMATS[number_format].fullmatch(cell):
-            return cell.replace(_THOUSANDS[number_format], "").replace(",", ".")
-        return None if "." in cell else _json_number(cell)
 
-    return read
+def _read(number_format: str, cell: str) -> str | None:
+    if cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
+        return None
+    if cell.isdecimal():
+        return _json_number(cell)
+    cell = _regular(cell)
+    if _FORMATS[number_format].fullmatch(cell):
+        return cell.replace(_THOUSANDS[number_format], "").replace(",", ".")
+    return None if "." in cell else _json_number(cell)
 
 
 def _json_number(cell: str) -> str | None:
     return cell if len(cell) <= _MAX_NUMBER_CHARACTERS and _JSON.fullmatch(cell) else None
 
 
-def _without_spaces(cell: str) -> str:
+def number_formats(cell: str) -> tuple[bool, bool]:
+    """Return whether a cell that is not empty is a number with a decimal point, and whether it is one with a decimal comma."""
+    return _read("point", cell) is not None, _read("comma", cell) is not None
+
+
+def _regular(cell: str) -> str:
+    """Return a number with an ASCII minus, without a plus or spaces, and with a digit before its fraction."""
+    if not cell[0].isdigit():
+        cell = cell[1:] if _SIGNED_FRACTION.fullmatch(cell) else cell.replace("\u2212", "-")
+        cell = _BARE_FRACTION.sub(r"\g<1>0", cell)
     return _SPACED.sub("", cell) if _SPACED_NUMBER.fullmatch(cell) else cell
 
 
@@ -71,9 +81,9 @@ def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[st
     first: dict[str, str] = {}
     for line, row in rows:
         for name, cell in zip(names, row, strict=False):
-            if ("," not in cell and "." not in cell) or cell[0] not in "-0123456789" or len(cell) > _MAX_NUMBER_CHARACTERS:
+            if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
                 continue
-            number = _without_spaces(cell)
+            number = _regular(cell)
             is_point, is_comma = (bool(_FORMATS[one].fullmatch(number)) for one in ("point", "comma"))
             if is_point and is_comma and delimiter == "," and "." in number:
                 is_comma = False  # Spreadsheets that use a decimal comma choose another delimiter.

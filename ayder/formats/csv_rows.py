@@ -1,9 +1,6 @@
 """Detect CSV files as spreadsheets export them, and convert each row to a JSON object.
 
-The first row names the fields, and a row that does not match it is rejected. A numeric cell becomes a number, an empty cell
-``null``, and any other cell a string. In a column that contains codes such as ``007`` or ``A12``, integers also remain
-strings; otherwise only some of the codes would equal those from a JSON source. A column that contains only true and false
-becomes boolean.
+The first row names the fields, and a row that does not match it is rejected. ``csv_columns`` decides what the cells become.
 
 The file is read twice, first to validate it and infer the column types, so only a few rows are in memory at a time. The
 format is RFC 4180, plus the semicolons, tabs and ``sep=;`` line that Excel writes in locales with a decimal comma.
@@ -18,15 +15,14 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, Final
+from typing import Final
 
 import msgspec
 
+from ayder.formats.csv_columns import Column
 from ayder.formats.csv_numbers import Decimals, number_reader
 from ayder.formats.text_encoding import decode_text
 from ayder.model.work_meter import UNMETERED, WorkMeter
-
-__all__ = ["csv_objects", "delimiter_of"]
 
 _DELIMITERS: Final = "\t|;,"
 """Candidate delimiters in order of preference. Those that are rarer in ordinary text come first."""
@@ -44,9 +40,7 @@ _BLOCK_CHARACTERS: Final = 16 << 10
 _MAX_CELL_CHARACTERS: Final = 1 << 20
 """Maximum cell length, including quotes and leading spaces. The ``csv`` module has a lower limit for a cell's content."""
 _CELLS_AT_ONCE: Final = 1024
-_CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
-_BOOLEANS: Final = {"true": True, "false": False, "": None}
-"""Boolean cells in lower case. Excel writes TRUE and Python writes True."""
+_MAX_WARNINGS: Final = 5
 _encode: Final = msgspec.json.Encoder().encode
 
 
@@ -60,10 +54,17 @@ def delimiter_of(lines: Sequence[bytes]) -> str | None:
     return next((one for one in _DELIMITERS if texts[0].count(one) and len({text.count(one) for text in texts}) == 1), None)
 
 
-def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED) -> Iterator[bytes]:
+def csv_objects(
+    data: bytes,
+    max_rows: int,
+    decimals: Decimals | None = None,
+    meter: WorkMeter = UNMETERED,
+    warn: Callable[[str], object] = lambda _text: None,
+) -> Iterator[bytes]:
     """Return up to ``max_rows`` data rows as JSON objects. ``decimals`` selects the number format.
 
-    Raises ``ValueError``, which describes the problem and its line, before returning the iterator.
+    Before returning the iterator, this calls ``warn`` for columns that may not mean what they seem to, or raises ``ValueError``,
+    which describes the problem and its line.
     """
     text = decode_text(data)
     meter.allocate(sys.getsizeof(text))
@@ -73,12 +74,17 @@ def csv_objects(data: bytes, max_rows: int, decimals: Decimals | None = None, me
     delimiter = given[1] if given is not None else _delimiter(text)
     lines_before = 0 if given is None else 1
     names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
-    columns = _ColumnTypes(len(names))
-    observed = columns.observe(rows)
+    columns = [Column(name, is_strict=decimals == "json") for name in names]
+    observed = _observed(rows, columns)
     number = number_reader(observed, names, delimiter, decimals)
     for _ in observed:  # ``number_reader`` reads no rows when ``decimals`` is given
         pass
-    readers = list(zip(names, columns.readers(number), strict=True))
+    readers = [(column.name, column.reader(number)) for column in columns]
+    warnings = [warning for column in columns for warning in column.warnings(number)]
+    for warning in warnings[:_MAX_WARNINGS]:
+        warn(warning)
+    if len(warnings) > _MAX_WARNINGS:
+        warn(f"there are {len(warnings) - _MAX_WARNINGS} more warnings like these")
     _, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
     return (_encode({name: read(cell) for (name, read), cell in zip(readers, row, strict=False)}) for _, row in rows)
 
@@ -197,38 +203,9 @@ def _require_matching_row(names: list[str], row: list[str]) -> None:
     raise ValueError(f"the row has {len(row)} values, but the first line names {len(names)} columns")
 
 
-class _ColumnTypes:
-    """Finds the columns that hold only booleans, and those that hold codes."""
-
-    def __init__(self, count: int) -> None:
-        self._is_boolean = [True] * count
-        """Whether each column holds only booleans so far. An empty column counts, since its cells are ``null`` either way."""
-        self._has_codes = [False] * count
-
-    def observe(self, rows: Iterator[tuple[int, list[str]]]) -> Iterator[tuple[int, list[str]]]:
-        """Yield the rows unchanged while recording the types of their cells."""
-        count = len(self._has_codes)
-        while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(count, 1))):
-            for at, column in zip(range(count), zip(*(row for _, row in block), strict=False), strict=False):
-                cells = set(column)
-                self._is_boolean[at] = self._is_boolean[at] and all(cell.lower() in _BOOLEANS for cell in cells)
-                self._has_codes[at] = self._has_codes[at] or any(_CODE.fullmatch(cell) for cell in cells)
-            yield from block
-
-    def readers(self, number: Callable[[str], str | None]) -> list[Callable[[str], Any]]:
-        """Return one function per column that converts a cell to its value."""
-
-        def boolean(cell: str) -> Any:
-            return _BOOLEANS[cell.lower()]
-
-        def plain(cell: str) -> Any:
-            if not cell:
-                return None
-            found = number(cell)
-            return cell if found is None else msgspec.Raw(found.encode())
-
-        def code(cell: str) -> Any:
-            return cell if cell.isdecimal() else plain(cell)
-
-        kinds = zip(self._is_boolean, self._has_codes, strict=True)
-        return [boolean if is_boolean else code if has_codes else plain for is_boolean, has_codes in kinds]
+def _observed(rows: Iterator[tuple[int, list[str]]], columns: list[Column]) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows unchanged while showing their cells to the columns."""
+    while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(len(columns), 1))):
+        for column, cells in zip(columns, zip(*(row for _, row in block), strict=False), strict=False):
+            column.observe(cells)
+        yield from block

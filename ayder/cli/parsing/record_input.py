@@ -13,7 +13,7 @@ import sys
 import time
 from base64 import b64encode
 from codecs import BOM_UTF8
-from collections.abc import Generator, Iterable, Iterator, Mapping
+from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ayder.cli.parsing.json_input import begins_document, has_input, read_ahead, read_document, records_of
@@ -184,12 +184,14 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
         yield Batch(waiting, number, is_unterminated)
 
 
-def csv_batches(data: bytes, limit: int, decimals: Decimals | None) -> Iterator[Batch]:
+def csv_batches(
+    data: bytes, limit: int, decimals: Decimals | None, warn: Callable[[str], object] = lambda _text: None
+) -> Iterator[Batch]:
     """Batch the rows of a CSV file as JSON objects. Invalid input raises ``InvalidCsv`` before the first batch."""
     from ayder.formats.csv_rows import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
-        rows = csv_objects(data, sys.maxsize, decimals)
+        rows = csv_objects(data, sys.maxsize, decimals, warn=warn)
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
         raise InvalidCsv(f"cannot read the input as CSV: {said}") from None

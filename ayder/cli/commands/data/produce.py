@@ -385,7 +385,7 @@ def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iter
     if options.csv:
         if options.linger is not None:
             say("--linger is ignored, because --csv reads the whole input to infer the columns' types")
-        return csv_batches(read_bytes("-"), options.batch, options.decimal)
+        return csv_batches(read_bytes("-"), options.batch, options.decimal, lambda text: say(f"warning: {text}"))
     if options.values:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))

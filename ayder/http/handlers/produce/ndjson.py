@@ -13,7 +13,7 @@ import io
 import operator
 from array import array
 from codecs import BOM_UTF8
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate, islice
 from typing import NamedTuple
 
@@ -110,14 +110,19 @@ def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
 
 
 def csv_lines(
-    body: bytes, max_records: int, max_bytes: int, decimals: Decimals | None = None, meter: WorkMeter = UNMETERED
+    body: bytes,
+    max_records: int,
+    max_bytes: int,
+    decimals: Decimals | None = None,
+    meter: WorkMeter = UNMETERED,
+    warn: Callable[[str], object] = lambda _text: None,
 ) -> Lines:
     """Convert the rows of a CSV file to JSON objects.
 
     Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
     try:
-        lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter), max_bytes, meter))
+        lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter, warn), max_bytes, meter))
     except ValueError as error:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
     if not lines.count:

@@ -11,6 +11,7 @@ from functools import partial
 from typing import cast
 
 import trio
+from msgspec.structs import replace
 
 from ayder.broker.pending_block import AppendWaiter
 from ayder.broker.rocket_topics import ROCKET
@@ -177,14 +178,10 @@ async def _produce_large(
 
 
 async def _produce_many_lines(
-    context: Context,
-    request: Request,
-    head: ProduceHead,
-    split: Callable[[WorkMeter], Lines],
-    threads: trio.CapacityLimiter = Threads.PARSING,
+    context: Context, request: Request, head: ProduceHead, split: Callable[[WorkMeter], Lines]
 ) -> Response:
     """Split the body into lines in a worker thread, then produce them."""
-    lines = await parse_in_thread(split, request.reservation, threads)
+    lines = await parse_in_thread(split, request.reservation, Threads.PARSING)
     require_ready(context)
     return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
 
@@ -211,9 +208,13 @@ async def _produce_csv(
     """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
     config = context.config
     convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    warnings: list[str] = []
+    lines = await parse_in_thread(partial(convert, warn=warnings.append), request.reservation, Threads.CSV)
+    head = replace(head, options=replace(head.options, ack=with_warning(head.options.ack, "; ".join(warnings))))
     if key_field:
-        return await _produce_keyed(context, request, head, convert, key_field, Threads.CSV)
-    return await _produce_many_lines(context, request, head, convert, Threads.CSV)
+        return await _produce_keyed(context, request, head, lambda _meter: lines, key_field, Threads.CSV)
+    require_ready(context)
+    return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
 
 
 class _LinesSubmission(Submission):

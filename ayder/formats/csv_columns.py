@@ -1,0 +1,109 @@
+"""Decides what the cells of a CSV column become in JSON, and warns about columns that are easily misread.
+
+A numeric cell becomes a number, an empty cell ``null``, and any other cell a string, with these exceptions:
+
+* In a column that contains codes such as ``007`` or ``A12``, integers remain strings. Otherwise only some of the codes would
+  equal those from a JSON source.
+* A column that contains only true and false becomes boolean.
+* Among numbers or booleans, a marker such as ``NA`` becomes ``null``. Among text it does not, because NA is also Namibia.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Iterator
+from datetime import date, timedelta
+from typing import Any, Final
+
+import msgspec
+
+from ayder.formats.csv_numbers import number_formats
+
+_CODE: Final = re.compile(r"0[0-9]+|[A-Za-z][A-Za-z._/-]*[0-9][A-Za-z0-9._/-]*", re.ASCII)
+_BOOLEANS: Final = {"true": True, "false": False}
+"""Boolean cells in lower case. Excel writes TRUE and Python writes True."""
+_MARKERS: Final = frozenset(
+    ("na", "n/a", "#n/a", "<na>", "nan", "null", "(null)", "none", "\\n", ".", "-", "--", "?", "\u2013", "\u2014")
+)
+"""How R, Excel, pandas, databases, SAS and people write a missing value, in lower case."""
+_DATE_NAME: Final = re.compile(
+    r"date|datum|fecha|birth|timestamp|(?<![a-z])(?:day|time|when|dob|due|created|updated|modified|at|on|ts)(?![a-z])",
+    re.IGNORECASE,
+)
+_WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_SERIAL: Final = re.compile(r"([1-6][0-9]{4})(?:[.,][0-9]+)?")
+"""A spreadsheet's number for a day from 1927 to 2091, with the time of day as a fraction."""
+_SERIAL_ZERO: Final = date(1899, 12, 30)
+_MAX_QUOTED_CHARACTERS: Final = 40
+
+NumberReader = Callable[[str], str | None]
+
+
+class Column:
+    """Collects the kinds of cells in one column."""
+
+    def __init__(self, name: str, *, is_strict: bool) -> None:
+        """``is_strict`` turns off markers and warnings."""
+        self.name = name
+        self._is_strict = is_strict
+        self._examples: dict[tuple[bool, bool], str] = {}
+        """The first cell of each kind, by its ``number_formats``, apart from booleans and markers."""
+        self._boolean = self._marker = self._serial = ""
+        """The first cell of each of these kinds."""
+        self._has_codes = False
+        self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
+
+    def observe(self, cells: Iterable[str]) -> None:
+        """Note the kinds of some cells."""
+        for cell in filter(None, dict.fromkeys(cells)):
+            word = cell.lower()
+            if word in _BOOLEANS:
+                self._boolean = self._boolean or cell
+            elif word in _MARKERS and not self._is_strict:
+                self._marker = self._marker or cell
+            else:
+                formats = number_formats(cell)
+                self._examples.setdefault(formats, cell)
+                if not any(formats):
+                    self._has_codes = self._has_codes or bool(_CODE.fullmatch(cell))
+                elif self._may_be_dates:
+                    self._may_be_dates, self._serial = bool(_SERIAL.fullmatch(cell)), self._serial or cell
+
+    def _text(self, number: NumberReader) -> str:
+        """Return a cell that keeps the column from being all numbers or all booleans, or an empty string."""
+        mixed_boolean = self._boolean if self._examples else ""
+        return next((cell for cell in self._examples.values() if number(cell) is None), mixed_boolean)
+
+    def _markers_are_null(self, number: NumberReader) -> bool:
+        return bool(self._marker and (self._examples or self._boolean) and not self._text(number))
+
+    def reader(self, number: NumberReader) -> Callable[[str], Any]:
+        """Return the function that converts a cell to its value."""
+
+        def plain(cell: str) -> Any:
+            if not cell:
+                return None
+            digits = number(cell)
+            return cell if digits is None else msgspec.Raw(digits.encode())
+
+        if self._boolean and not self._examples:
+            return lambda cell: _BOOLEANS.get(cell.lower())
+        if self._markers_are_null(number):
+            return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
+        if self._has_codes:
+            return lambda cell: cell if cell.isdecimal() else plain(cell)
+        return plain
+
+    def warnings(self, number: NumberReader) -> Iterator[str]:
+        """Yield what a user should know about how the column is stored."""
+        if self._is_strict:
+            return
+        column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
+        has_numbers = any(number(cell) for cell in self._examples.values())
+        if self._markers_are_null(number):
+            yield f"{column}: {self._marker!r} is taken for a missing value and becomes null"
+        elif has_numbers and not self._has_codes and (text := self._text(number)):
+            yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
+        if self._may_be_dates and self._serial:
+            day = _SERIAL_ZERO + timedelta(int(self._serial[:5]))
+            yield f"{column} seems to hold spreadsheet dates ({self._serial} is {day}), which stay numbers; format it as dates"
