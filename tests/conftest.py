@@ -123,6 +123,14 @@ def no_background_log_cleaning(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
+def one_duckdb_thread(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Keep SQL from competing with other tests for all the CPUs."""
+    from ayder.client.sql import database
+
+    monkeypatch.setitem(database._CONFIG, "threads", 1)
+
+
+@pytest.fixture
 def memory_peak() -> MemoryPeak:
     """``with memory_peak(n):`` fails if the block has allocated more than ``n`` bytes at any moment."""
 

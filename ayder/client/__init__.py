@@ -20,6 +20,7 @@ from ayder.client.queries import Incomplete
 from ayder.client.queue_admin import JobInfo
 from ayder.client.queues import Job, Queue, Worker
 from ayder.client.records import Message, Record
+from ayder.client.sql.pipeline_options import PipelineTotals
 from ayder.client.topics import Receipt, Topic
 from ayder.client.transactions import Transaction
 
@@ -46,6 +47,7 @@ __all__ = [
     "Message",
     "NotFound",
     "OutcomeUnknown",
+    "PipelineTotals",
     "Producer",
     "Queue",
     "Receipt",

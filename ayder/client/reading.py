@@ -135,6 +135,11 @@ class Reader(Follower, Generic[R]):
         self._cursor: str | None = None
         """The topic-wide cursor, once all partitions have been read to the end. It is empty if the node does not support one."""
 
+    @property
+    def has_backlog(self) -> bool:
+        """Whether more records are known to exist, so that ``next_page`` will not wait."""
+        return any(partition.waiting or partition.needs_fetch for partition in self._partitions.values())
+
     def next_page(self) -> Plan[Sequence[R] | None]:
         if self._left == 0:
             return None

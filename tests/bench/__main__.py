@@ -24,6 +24,7 @@ PUBLISHED = {
     "fan_out": "fan_out --seconds 5",
     "streams": "streams --rounds 1",
     "sql": "sql",
+    "sql_pipeline": "sql_pipeline",
     "whole_topic": "whole_topic",
     "start_up": "start_up",
 }

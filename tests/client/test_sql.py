@@ -22,6 +22,8 @@ from ayder.client.sql import topic_copy
 from ayder.client.sql.page_columns import PageColumns
 from ayder.client.sql.value_types import TypeInference
 
+pytestmark = pytest.mark.usefixtures("one_duckdb_thread")
+
 
 @pytest.fixture
 def small_pages(monkeypatch):
@@ -214,6 +216,72 @@ def test_the_end_is_fixed_and_lost_records_are_an_error(ayder):
     trim = {"topic": "sql_moving", "partition": 0, "before_offset": 6}
     with pytest.raises(Refused, match="deleted while"):
         ayder.sql("from sql_moving", progress=lambda *_: ayder.api("POST", "/broker/delete-before", trim))
+
+
+def test_the_oldest_records_may_be_deleted_while_they_are_decoded(ayder, monkeypatch):
+    ayder.topic("sql_full").send_batch([b'\xef\xbb\xbf{"n":%d}' % n for n in range(5)], partition=0)
+    export = topic_copy.TopicCopy._export
+
+    def trim_first(copy, page):
+        ayder.api("POST", "/broker/delete-before", {"topic": "sql_full", "partition": 0, "before_offset": 2})
+        return export(copy, page)
+
+    monkeypatch.setattr(topic_copy.TopicCopy, "_export", trim_first)
+    assert rows(ayder, "select n, _offset from sql_full") == [(2, 2), (3, 3), (4, 4)]
+
+
+@pytest.mark.usefixtures("small_pages")
+def test_null_fields_and_empty_topics_fit_any_expression(ayder):
+    ayder.topic("sql_null").send_batch(
+        [{"id": 1}, {"id": 2}, {"id": 3, "coupon": None, "tags": [], "o": {"a": None}}], partition=0
+    )
+    ayder.topic("sql_nothing").create()
+    assert rows(ayder, "select count(coupon = 'TEA'), sum(coupon), max(coalesce(coupon, 'none')) from sql_null") == [
+        (0, None, "none")
+    ]
+    assert rows(ayder, "select list_contains(tags, 'gift'), o.a > 1 from sql_null where id = 3") == [(False, None)]
+    assert rows(ayder, "select sum(amount), count(user.name) from sql_nothing where item like 'x%'") == [(None, 0)]
+    assert rows(ayder, "select count(*), max(e.n) from sql_null left join sql_nothing e using (id)") == [(3, None)]
+    with pytest.raises(Invalid, match="nope"):
+        ayder.sql("select sql_null.nope from sql_null, sql_nothing")
+
+
+def test_a_repeated_field_has_its_last_value(ayder):
+    ayder.topic("sql_twice").send('{"level":"info","o":{"a":"x","a":1.50},"level":"error"}')
+    assert rows(ayder, "from sql_twice") == [("error", {"a": 1.5})]
+    assert rows(ayder, "select level from sql_twice") == [("error",)]
+
+
+def test_only_column_references_add_metadata(ayder):
+    ayder.topic("sql_words").send({"s": "utc_offset", "o": {"_key": 1}})
+    for query in ("from sql_words where s like '%_offset' and o._key = 1 -- _value", "select * exclude (_key) from sql_words"):
+        assert ayder.sql(query).column_names == ["s", "o"]
+        assert ayder.sql(f"describe sql_words; {query}").column_names == ["s", "o"]
+    assert ayder.sql("create table t as from sql_words where s <> '_key' and _offset = 0; from t").num_columns == 3
+
+
+def test_limits_and_time_ranges_skip_records(ayder, monkeypatch):
+    monkeypatch.setitem(topic_copy._PAGE, "limit", 10)
+    monkeypatch.setattr(topic_copy, "_MIN_PAGE_RECORDS", 2)
+    monkeypatch.setattr(topic_copy, "_SEARCH_RECORDS", 70)
+    start = datetime(2026, 1, 1, tzinfo=UTC)
+    seconds = [*range(20), 195, *range(21, 200)]  # one record is out of order
+    messages = [Message({"n": n}, timestamp_ms=int(start.timestamp() + second) * 1000) for n, second in enumerate(seconds)]
+    messages[50] = Message({"n": 50, "rare": 1}, timestamp_ms=messages[50].timestamp_ms)
+    ayder.topic("sql_part").send_batch(messages, partition=0)
+
+    def run(query, *parameters):
+        counts = []
+        return rows(ayder, query, *parameters, progress=lambda count, _: counts.append(count)), sum(counts)
+
+    assert run("select n + 1 from sql_part limit ? offset 1", 2) == ([(2,), (3,)], 3)
+    assert run("select min(n), count(*) from sql_part where _timestamp >= '2026-01-01 00:03:15Z'") == ([(20, 6)], 15)
+    assert run("select count(*) from sql_part p, range(2) where n < 9 and ? >= p._timestamp", start) == ([(2,)], 10)
+    assert run("select sum(n) from sql_part where _timestamp > now() + interval 99 years") == ([(None,)], 0)
+    assert run("select rare from sql_part limit 1")[0] == [(None,)]
+    assert run("select count(*) from sql_part where _timestamp > '2026-01-01 00:03:15Z' or n = 0") == ([(5,)], 200)
+    for query in ("geomean(n + 1) from sql_part", "n from sql_part order by 1", "n from sql_part where n > 198"):
+        assert run(f"select {query} limit 1")[1] == 200
 
 
 def test_arrow_stream(ayder):

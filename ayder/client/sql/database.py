@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import re
 import tempfile
-from collections.abc import Callable, Collection, Iterator
+from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import duckdb
 import pyarrow as pa
@@ -17,13 +17,14 @@ from ayder.client.errors import Forbidden, Invalid, NotFound, Refused
 from ayder.client.plans import Plan
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
+from ayder.client.sql.conversions import FOR_JSON, converted, for_spreadsheets, spreadsheet_header, wide_integers_as, with_columns
 from ayder.client.sql.query_names import field_names, metadata_names, natural_joins
+from ayder.client.sql.selection import EVERYTHING, Selection, selection_of
+from ayder.client.sql.syntax import Node, Parser, words
 from ayder.client.sql.topic_copy import Progress, TopicCopy
-from ayder.client.sql.topic_view import literal, select_from
+from ayder.client.sql.topic_view import literal, view_of
 from ayder.client.sql.value_types import quoted
 from ayder.client.sql.worker import Worker
-
-__all__ = ["Database"]
 
 T = TypeVar("T")
 Relation = duckdb.DuckDBPyRelation
@@ -33,39 +34,53 @@ _MISSING_TABLE: Final = re.compile(
     r'Table with name (\S+) does not exist!|(?:No files found that match the pattern|Circular reference to CTE) "([\w.:-]+)"'
 )
 """DuckDB names the table that it lacks. It takes ``events.json`` for a file, and a name that a CTE shadows for that CTE."""
+_MISSING_COLUMN: Final = re.compile(
+    r'(?:[Cc]olumn|column named|Referenced table) "(.+?)"(?: not found| does not exist| in EX|$)', re.MULTILINE
+)
 _SHOW_TABLES: Final = re.compile(r"\s*show\s+(all\s+)?tables[\s;]*", re.IGNORECASE)
 _CONFIG: Final = {"autoinstall_known_extensions": False, "python_enable_replacements": False}
-_COPY_FORMATS: Final = {"json": "FORMAT json", "csv": "FORMAT csv, HEADER", "parquet": "FORMAT parquet"}
+_COPY_FORMATS: Final = {
+    "json": "FORMAT json",
+    "csv": "FORMAT csv, HEADER",
+    "spreadsheet": "FORMAT csv, HEADER false",
+    "parquet": "FORMAT parquet",
+}
+_TEXT_ROWS: Final = 2048
 
 
 class Database:
     """Runs statements over topics. Its methods are plans, which raise ``Invalid`` (invalid_sql) for DuckDB's errors."""
 
     def __init__(self, policy: RetryPolicy, worker: Worker, progress: Progress | None) -> None:
-        self.omissions: list[Invalid] = []
-        """For each topic that has undecodable records, the error that describes them."""
         self._policy = policy
         self._worker = worker
         self._progress = progress
-        self._topics: dict[str, set[str]] = {}
-        """The metadata columns of each loaded topic, by its name in lower case."""
+        self._topics: dict[str, TopicCopy] = {}
+        """The loaded topics, by their names in lower case."""
         self._is_streaming = False
         self._directory = tempfile.TemporaryDirectory(prefix="ayder-sql-")
-        self._connection = duckdb.connect(config={**_CONFIG, "temp_directory": f"{self._directory.name}/spill"})
-        self._connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+        self.connection = duckdb.connect(config={**_CONFIG, "temp_directory": f"{self._directory.name}/spill"})
+        self.connection.execute("SET TimeZone = 'UTC'; SET enable_progress_bar = false")
+        self.parser = Parser(self.connection)
+
+    @property
+    def omissions(self) -> list[Invalid]:
+        """For each topic that has undecodable records, the error that describes them."""
+        return [copy.omission for copy in self._topics.values() if copy.omission is not None]
 
     def interrupt(self) -> None:
         """Stop the statement that is running, if any. Any thread may call this."""
         self._is_streaming = False
-        self._connection.interrupt()
+        self.connection.interrupt()
 
     def close(self) -> None:
         """Free the copies of the topics, unless a stream is still reading them."""
         if not self._is_streaming:
-            self._connection.close()
+            self.connection.close()
         self._directory.cleanup()
 
-    def _run(self, work: Callable[[], T]) -> Plan[T]:
+    def run(self, work: Callable[[], T]) -> Plan[T]:
+        """Return the result of a function that uses ``connection`` or ``parser``."""
         try:
             return (yield from self._worker.run(work))
         except duckdb.Error as error:
@@ -74,42 +89,94 @@ class Database:
     # -- statements -----------------------------------------------------------------------------------------------
     def execute(self, query: str, parameters: object = None) -> Plan[Relation | None]:
         """Run the statements. Return the last one's rows, which may not have been computed yet, or ``None`` if it has none."""
-        statements = yield from self._run(partial(self._connection.extract_statements, query))
+        last = yield from self.execute_all_but_last(query)
+        if _SHOW_TABLES.fullmatch(last.query):
+            names = yield from self._topic_names()
+            listing = "FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"
+            return (yield from self.run(partial(self.connection.sql, listing, params=[names])))
+        return (yield from self._with_topics(query, partial(self.connection.sql, last, params=parameters), parameters))
+
+    def execute_all_but_last(self, query: str) -> Plan[duckdb.Statement]:
+        """Run the statements that precede the last one, discard their rows, and return the last one."""
+
+        def finish(statement: duckdb.Statement) -> None:
+            if (rows := self.connection.sql(statement)) is not None:
+                for _ in pa.RecordBatchReader.from_stream(rows):
+                    pass
+
+        statements: list[duckdb.Statement] = yield from self.run(partial(self.connection.extract_statements, query))
         if not statements:
             raise Invalid("the query is empty", code="invalid_sql")
         for statement in statements[:-1]:
-            yield from self._with_topics(query, partial(self._connection.execute, statement))
-        if _SHOW_TABLES.fullmatch(statements[-1].query):
-            names = yield from self._topic_names()
-            listing = "FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"
-            return (yield from self._run(partial(self._connection.sql, listing, params=[names])))
-        return (yield from self._with_topics(query, partial(self._connection.sql, statements[-1], params=parameters)))
+            yield from self._with_topics(query, partial(finish, statement))
+        return statements[-1]
 
-    def _with_topics(self, query: str, work: Callable[[], T]) -> Plan[T]:
-        """Run ``work``, loading each missing table and trying again. DuckDB looks up tables before a statement has any effect."""
+    def _with_topics(self, query: str, work: Callable[[], T], parameters: object = None) -> Plan[T]:
+        """Run ``work``, supplying what DuckDB misses and trying again. It looks up names before a statement has any effect."""
         while True:
             try:
-                return (yield from self._run(work))
+                return (yield from self.run(work))
             except Invalid as error:
-                missing = _MISSING_TABLE.search(error.message)
-                name = missing and (missing[1] or missing[2])
-                if not name or name.lower() in self._topics:
-                    raise
                 sql_error = error
-            try:
-                name = yield from self._topic_called(name, query)
-                ((tree,),) = yield from self._run(
-                    lambda: self._connection.execute(f"SELECT json_serialize_sql({literal(query)})").fetchall()
-                )
-                metadata = metadata_names(query, tree, name)
-                _check_natural_joins(tree, self._topics | {name.lower(): metadata})
-                yield from self._load(name, metadata, field_names(tree))
-            except NotFound as error:
-                raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
+            missing = _MISSING_TABLE.search(sql_error.message)
+            name = missing and (missing[1] or missing[2])
+            if name and name.lower() not in self._topics:
+                try:
+                    yield from self._load_for(query, (yield from self._topic_called(name, query)), parameters)
+                except NotFound as error:
+                    raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
+            elif not (isinstance(sql_error.__cause__, duckdb.BinderException) and (yield from self._add_columns(sql_error))):
+                raise sql_error
+
+    def _load_for(self, query: str, name: str, parameters: object) -> Plan[None]:
+        """Load the records and columns of a topic that a query needs."""
+        tree = yield from self.run(partial(self.parser.parse, query))
+        metadata = yield from self.metadata_of(query, name)
+        _check_natural_joins(tree, {table: copy.metadata for table, copy in self._topics.items()} | {name.lower(): metadata})
+        selection = yield from self.run(partial(selection_of, self.parser, tree, name, parameters))
+        yield from self.load(name, metadata, field_names(tree), selection)
+
+    def metadata_of(self, query: str, topic: str) -> Plan[set[str]]:
+        """Return the metadata columns of a topic that any statement of a query refers to."""
+
+        def find() -> set[str]:
+            texts = [statement.query for statement in self.connection.extract_statements(query)]
+            texts = texts if len(texts) > 1 and all(texts) else [query]  # a PIVOT may expand to statements without text
+            return {name for text in texts for name in metadata_names(text, self.parser.parse(text), topic)}
+
+        return self.run(find)
+
+    def _add_columns(self, error: Invalid) -> Plan[bool]:
+        """Respond to an error that may come from records that a copy lacks, and return whether anything has changed.
+
+        A partial copy is completed. An empty topic has no fields, so it gets the missing column, whose values are unknown.
+        """
+        missing = _MISSING_COLUMN.search(error.message)
+        for copy in self._topics.values():
+            if copy.is_partial:
+                yield from self.load(copy.name, copy.metadata, copy.fields)
+                return True
+        for copy in self._topics.values():
+            if missing and copy.add_unknown_field(missing[1]):
+                yield from self._create_view(copy, ["json"])
+                return True
+        return False
+
+    def topic_named(self, table: str, query: str) -> Plan[str | None]:
+        """Return the topic that a table name stands for, whether or not it exists, or ``None`` for a file or a local table."""
+        if table.lower() in self._topics:
+            return self._topics[table.lower()].name
+        try:
+            yield from self.run(partial(self.connection.sql, f"FROM {quoted(table)}"))
+        except Invalid as error:
+            if not _MISSING_TABLE.search(error.message):
+                raise
+            return (yield from self._topic_called(table, query))
+        return None
 
     def _topic_called(self, name: str, query: str) -> Plan[str]:
         """Return the topic that a table name refers to. SQL ignores case but topic names do not, so an exact match wins."""
-        spellings = {name, *re.findall(rf"(?<![\w.:-]){re.escape(name)}(?![\w:-])", query, re.IGNORECASE)}
+        spellings = {name, *(word for word in words(query) if word.lower() == name.lower())}
         found = []
         for spelling in sorted(spellings):
             with suppress(NotFound, Forbidden):
@@ -132,52 +199,75 @@ class Database:
             if (after := page["next_after"]) is None:
                 return found
 
-    def _load(self, name: str, metadata: Collection[str], fields: Collection[str] | None = None) -> Plan[None]:
-        copy = TopicCopy(self._policy, self._worker, name, metadata, fields)
+    def load(
+        self, name: str, metadata: Collection[str], fields: Collection[str] | None = None, selection: Selection = EVERYTHING
+    ) -> Plan[None]:
+        """Copy a topic and create its view. The arguments are those of ``TopicCopy``."""
+        copy = TopicCopy(self._policy, self._worker, name, metadata, fields, selection)
         try:
             tables = yield from copy.download(self._progress)
         except OSError as error:
             raise Refused(f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk") from error
-        selects = []
+        if copy.is_partial and selection.rows is None and copy.has_field("_timestamp"):  # the condition meant that field
+            return (yield from self.load(name, metadata, fields))
         for part, records in tables.items():
-            source = f"{part} of {name}"  # no topic has a space in its name
-            yield from self._run(partial(self._connection.register, source, records))
-            selects.append(select_from(copy, source, is_parsed=part == "parsed"))
-        yield from self._run(partial(self._connection.execute, f"CREATE VIEW {quoted(name)} AS {' UNION ALL '.join(selects)}"))
-        self._topics[name.lower()] = set(metadata)
-        if copy.omission is not None:
-            self.omissions.append(copy.omission)
+            yield from self.run(partial(self.connection.register, f"{part} of {name}", records))  # no topic's name has a space
+        self._topics[name.lower()] = copy
+        return (yield from self._create_view(copy, tables))
+
+    def _create_view(self, copy: TopicCopy, parts: Collection[str]) -> Plan[None]:
+        selects = " UNION ALL ".join(view_of(copy, f"{part} of {copy.name}", is_parsed=part == "parsed") for part in parts)
+        yield from self.run(partial(self.connection.execute, f"CREATE OR REPLACE VIEW {quoted(copy.name)} AS {selects}"))
 
     # -- results --------------------------------------------------------------------------------------------------
     def table(self, relation: Relation | None) -> Plan[pa.Table]:
         """Return the rows as an Arrow table."""
         if relation is None:
             return pa.table({})
-        return (yield from self._run(partial(_with_plain_integers, relation, lambda rows: rows.to_arrow_table())))
+        return (yield from self.run(partial(_with_plain_integers, relation, lambda rows: rows.to_arrow_table())))
 
-    def text_rows(self, relation: Relation) -> Plan[list[tuple[str | None, ...]]]:
-        """Return the rows with every value converted to text."""
-        return self._run(lambda: _converted(relation, lambda column, _: f"{column}::VARCHAR").fetchall())
+    def text_rows(self, relation: Relation, receive: Callable[[list[tuple[Any, ...]]], object]) -> Plan[None]:
+        """Pass the rows, with every value converted to text, to ``receive``, a few thousand at a time."""
+
+        def fetch() -> None:
+            with_columns(relation, lambda column, _: f"{column}::VARCHAR").create_view("query result")
+            texts = self.connection.execute('FROM "query result"')
+            while rows := texts.fetchmany(_TEXT_ROWS):
+                receive(rows)
+
+        return self.run(fetch)
 
     def write(self, relation: Relation, file_format: str) -> Plan[Path]:
-        """Write the rows to a file, which exists until the database is closed. The format is json, csv or parquet."""
+        """Write the rows to a file, which exists until the database is closed.
+
+        The format is json, csv, parquet or spreadsheet, which is CSV without formulas.
+        """
         path = Path(self._directory.name, "result")
 
-        def copy(rows: Relation) -> None:
-            if file_format == "json":  # JSON has no NaN or infinity
-                finite = "CASE WHEN isfinite({0}) THEN {0} END"
-                rows = _converted(rows, lambda column, kind: finite.format(column) if kind in ("DOUBLE", "FLOAT") else column)
+        def copy(rows: Relation, options: str = "") -> None:
             rows.create_view("query result")
-            self._connection.execute(f'COPY "query result" TO {literal(str(path))} ({_COPY_FORMATS[file_format]})')
+            self.connection.execute(f'COPY "query result" TO {literal(str(path))} ({_COPY_FORMATS[file_format]}{options})')
 
-        yield from self._run(partial(_with_plain_integers, relation, copy))
+        def write() -> None:
+            match file_format:
+                case "parquet":
+                    _with_plain_integers(relation, copy)
+                case "json":
+                    copy(with_columns(relation, partial(converted, conversions=FOR_JSON)))
+                case "spreadsheet":
+                    header = literal(spreadsheet_header(relation.columns))
+                    copy(with_columns(relation, for_spreadsheets), f", PREFIX {header}, SUFFIX {literal(chr(10))}")
+                case _:
+                    copy(relation)
+
+        yield from self.run(write)
         return path
 
     def stream(self, topic: str, *, metadata: bool) -> Plan[pa.RecordBatchReader]:
         """Return a topic's rows as a stream, which keeps the database open until it is dropped."""
-        yield from self._load(topic, _METADATA if metadata else ())
-        connection = self._connection
-        reader = yield from self._run(lambda: pa.RecordBatchReader.from_stream(connection.sql(f"FROM {quoted(topic)}")))
+        yield from self.load(topic, _METADATA if metadata else ())
+        connection = self.connection
+        reader = yield from self.run(lambda: pa.RecordBatchReader.from_stream(connection.sql(f"FROM {quoted(topic)}")))
 
         def batches() -> Iterator[pa.RecordBatch]:
             with connection:
@@ -187,9 +277,9 @@ class Database:
         return pa.RecordBatchReader.from_batches(reader.schema, batches())
 
 
-def _check_natural_joins(syntax_tree: str, metadata: dict[str, set[str]]) -> None:
+def _check_natural_joins(tree: Node, metadata: Mapping[str, Collection[str]]) -> None:
     """Raise ``Invalid`` if a natural join would compare metadata columns. DuckDB cannot hide a column from such a join."""
-    for sides in natural_joins(syntax_tree):
+    for sides in natural_joins(tree):
         left, right = ({column for table in side for column in metadata.get(table, ())} for side in sides)
         if shared := ", ".join(sorted(left & right)):
             raise Invalid(f"a natural join would also compare {shared}; use JOIN ... USING (columns)", code="invalid_sql")
@@ -200,15 +290,9 @@ def _with_plain_integers(relation: Relation, use: Callable[[Relation], T]) -> T:
 
     Every sum of integers has that type, which Arrow lacks and which Parquet files would store as a rounded double.
     """
-    if "HUGEINT" not in map(str, relation.types):
-        return use(relation)
     try:
-        return use(_converted(relation, lambda column, kind: f"{column}::BIGINT" if kind == "HUGEINT" else column))
+        return use(with_columns(relation, partial(converted, conversions=wide_integers_as("BIGINT"))))
     except duckdb.ConversionException:
-        return use(_converted(relation, lambda column, kind: f"{column}::DECIMAL(38, 0)" if kind == "HUGEINT" else column))
-
-
-def _converted(relation: Relation, expression: Callable[[str, str], str]) -> Relation:
-    """Replace each column with ``expression(reference, type)``. References are positions, because names may repeat."""
-    columns = enumerate(zip(relation.columns, relation.types, strict=True), 1)
-    return relation.project(", ".join(f"{expression(f'#{at}', str(kind))} AS {quoted(name)}" for at, (name, kind) in columns))
+        if not any("HUGEINT" in str(kind) for kind in relation.types):
+            raise
+    return use(with_columns(relation, partial(converted, conversions=wide_integers_as("DECIMAL(38, 0)"))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import threading
 from collections.abc import Callable, Mapping, Sequence
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -10,14 +11,13 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from ayder.client.errors import Invalid
 from ayder.client.plans import Plan, W, call
 from ayder.client.session import Resource, Session
+from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
 
 if TYPE_CHECKING:
     import pyarrow as pa
 
     from ayder.client.sql.database import Database
     from ayder.client.sql.topic_copy import Progress
-
-__all__ = ["MissingExtra", "SqlMethods", "with_database"]
 
 T = TypeVar("T")
 
@@ -43,7 +43,8 @@ class SqlMethods(Resource[W]):
         """Run a DuckDB query in this process, with topics as tables and the fields of their values as columns.
 
         The columns ``_key``, ``_partition``, ``_offset``, ``_timestamp`` and ``_value`` exist if the query names them. Each
-        topic is first copied to a temporary file, up to its current end.
+        topic is first copied to a temporary file, up to its current end. Less is copied for a plain ``limit`` or a condition on
+        ``_timestamp``.
 
         Args:
             query: The SQL text. If it has several statements, the last one gives the result.
@@ -66,6 +67,61 @@ class SqlMethods(Resource[W]):
             return (yield from database.table(relation))
 
         return with_database(self, run, progress)
+
+    @call
+    def sql_into(
+        self,
+        query: str,
+        parameters: Sequence[object] | Mapping[str, object] | None = None,
+        *,
+        into: str,
+        group: str,
+        source: str | None = None,
+        dead_letter: str | None = None,
+        types: Mapping[str, str] = {},
+        follow: bool = True,
+        stop: threading.Event | None = None,
+        progress: Callable[[PipelineTotals], object] | None = None,
+    ) -> Plan[PipelineTotals]:
+        """Run a pipeline: transform each record of a topic with a query, and write the rows to another topic exactly once.
+
+        It is safe to cancel or kill the pipeline at any time, and to run several copies.
+
+        Args:
+            query: The SQL text. Statements before the last run once, and may create tables and macros.
+            parameters: The values of the last statement's ``?`` or ``$name`` placeholders.
+            into: The output topic, which is created if necessary.
+            group: The consumer group that holds the position in the source.
+            source: The topic to follow. Default: the first in the ``FROM`` clause. Other topics and files are read once.
+            dead_letter: The topic for records that do not fit. By default, such a record stops the pipeline.
+            types: SQL types that replace the inferred types of source fields, as in ``{"price": "DOUBLE"}``.
+            follow: Whether to wait for new records at the end of the source, and to wait out any outage.
+            stop: An event that ends the pipeline after the current batch, or within ten seconds if the source is idle.
+            progress: A function that is called with the totals after each transaction.
+
+        Returns:
+            The numbers of ``records`` read, and of ``rows`` and ``dead_letters`` written.
+
+        Raises:
+            Invalid: The query is wrong or depends on batching (``invalid_sql``), or a record does not fit
+                (``record_does_not_fit``).
+            Refused: Records were deleted before the pipeline read them (``offset_out_of_range``).
+            NotFound: A topic does not exist, or the source was recreated.
+            ValueError: A type is unknown, or ``dead_letter`` is the output topic.
+            ImportError: The ``sql`` extra is not installed.
+        """
+        options = PipelineOptions(into, group, dead_letter, types, follow, stop)
+
+        def run(database: Database) -> Plan[PipelineTotals]:
+            from ayder.client.sql.pipeline import Pipeline  # noqa: PLC0415 - these need the ``sql`` extra
+            from ayder.client.sql.pipeline_statement import prepare  # noqa: PLC0415
+
+            statement = yield from prepare(database, query, source, parameters)
+            for omission in database.omissions:
+                raise Invalid(f"{omission.message}; select _value to read them", code=omission.code, details=omission.details)
+            return (yield from Pipeline(self._session.policy, statement, options, progress).run())
+
+        return with_database(self, run, None)
 
     @call
     def arrow(

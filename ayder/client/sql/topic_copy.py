@@ -3,10 +3,14 @@
 A copy gives every scan of a query the same records, and the column types are known before the query starts. Records arrive as
 binary pages, which cost the node almost nothing. A page that is not plain JSON is fetched again through the export endpoint,
 which decodes it.
+
+A copy with a ``Selection`` skips records that the query cannot use. Its types come from the records that it downloads and the
+newest ones of each partition, which have any fields that were added lately.
 """
 
 from __future__ import annotations
 
+import math
 import mmap
 import tempfile
 from collections import deque
@@ -25,10 +29,9 @@ from ayder.client.plans import Plan, Reply
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
 from ayder.client.sql.page_columns import PageColumns
-from ayder.client.sql.value_types import TypeInference, ValueType
+from ayder.client.sql.selection import EVERYTHING, Selection
+from ayder.client.sql.value_types import LOWER_CASE_TIME, TypeInference, ValueType, without_repeated_fields
 from ayder.client.sql.worker import Worker
-
-__all__ = ["Progress", "TopicCopy"]
 
 Progress = Callable[[int, int], None]
 """Called with the number of records and bytes in each downloaded page."""
@@ -36,9 +39,11 @@ Progress = Callable[[int, int], None]
 _PAGE: Final = {"limit": 10_000, "max_bytes": 4 << 20}
 _BINARY: Final = {"accept": "application/octet-stream"}
 _MAX_EXAMPLES: Final = 3
-_LOWER_CASE_TIME: Final = r'[0-9]t[0-9]{2}:|[0-9]z"'
-"""RFC 3339 and msgspec allow these letters in a timestamp, but DuckDB would read it as NULL."""
-_METADATA: Final = ("_key", "_partition", "_offset", "_timestamp", "_value")
+_MIN_PAGE_RECORDS: Final = 1000
+_NEWEST: Final = {"from": "tail:100", "limit": 100, "max_bytes": 256 << 10}
+_SEARCH_RECORDS: Final = 500_000
+"""The most records that the node searches for a time in one request, which must end well within the read timeout."""
+METADATA: Final = ("_key", "_partition", "_offset", "_timestamp", "_value")
 _SIMPLE_TYPES: Final = {"boolean": pa.bool_(), "int64": pa.int64(), "double": pa.float64(), "string": pa.string()}
 
 
@@ -49,6 +54,8 @@ class _Page(NamedTuple):
     start: int
     records: int
     body: bytes
+    is_first: bool = False
+    """Whether the page is the first of its partition. Retention may delete such records without leaving a gap in the copy."""
 
 
 class _ExportLine(msgspec.Struct, gc=False):
@@ -57,7 +64,7 @@ class _ExportLine(msgspec.Struct, gc=False):
     error: str = ""
 
 
-_decode_export = msgspec.json.Decoder(_ExportLine).decode_lines
+decode_export = msgspec.json.Decoder(_ExportLine).decode_lines
 
 
 class _Spool:
@@ -87,17 +94,28 @@ class TopicCopy:
     """
 
     def __init__(
-        self, policy: RetryPolicy, worker: Worker, name: str, metadata: Collection[str], fields: Collection[str] | None
+        self,
+        policy: RetryPolicy,
+        worker: Worker,
+        name: str,
+        metadata: Collection[str],
+        fields: Collection[str] | None,
+        selection: Selection = EVERYTHING,
     ) -> None:
         """``fields`` are the lower-case names of the fields that will be read, or ``None`` if any may be."""
         self.name = name
-        self.metadata = [column for column in _METADATA if column in metadata]
+        self.metadata = [column for column in METADATA if column in metadata]
         self.fields = None if "_value" in metadata else fields
         self.inference = TypeInference(needed=self.fields)
         self.parsed_fields: dict[str, tuple[str, ValueType]] = {}
         """The column name and type of each field in the table ``parsed``."""
         self.binary_columns: set[str] = set()
         """The metadata columns that hold something other than UTF-8 text."""
+        self.rows = 0
+        self.is_partial = False
+        """Whether the selection made the copy skip any records."""
+        self._selection = selection
+        self._log_starts: dict[int, int] = {}
         self._policy = policy
         self._worker = worker
         self._path = f"/broker/topics/{path_segment(name)}"
@@ -120,26 +138,37 @@ class TopicCopy:
             details={"topic": self.name, "count": self._undecodable, "examples": self._examples},
         )
 
+    @property
+    def _known_fields(self) -> dict[str, ValueType]:
+        kind = self.inference.type
+        return kind.get("struct", {}) if isinstance(kind, dict) else {}
+
+    def has_field(self, name: str) -> bool:
+        """Return whether the values have a field with this name, in any case."""
+        return name.lower() in map(str.lower, self._known_fields)
+
+    def add_unknown_field(self, name: str) -> bool:
+        """Add a field without a type if the topic has neither records nor a schema, and return whether it was added."""
+        if self.rows or self._undecodable or self._has_schema or self.has_field(name):
+            return False
+        self._known_fields[name] = "null"
+        return True
+
     def download(self, progress: Progress | None) -> Plan[dict[str, pa.Table]]:
         """Return the tables by name, in order. There is at least one. Raises ``AyderError`` or ``OSError``."""
         info = yield from self._get_json("")
         self._has_schema = "schema" in info
         if self._has_schema:
             self.inference = TypeInference((yield from self._get_json("/value-type"))["type"], self.fields)
+        self._log_starts = {partition["partition"]: partition["log_start_offset"] for partition in info["partitions"]}
         # Reading the partitions in turn fetches the oldest records first, before retention deletes them.
         unread = deque((one["partition"], None, one["high_watermark"]) for one in info["partitions"])
         try:
-            page = yield from self._next_page(unread)
-            while page is not None:
-                copying = self._worker.start(partial(self._copy_plain, page))
-                following = yield from self._next_page(unread)
-                if not (yield from self._worker.result_of(copying)):
-                    wanted = {"partition": page.partition, "offset": page.start, "end_offset": page.start + page.records}
-                    export = yield from self._get("/export", {**wanted, "metadata": 1})
-                    yield from self._worker.run_brief(partial(self._copy_decoded, page, export.body))
-                if progress is not None:
-                    progress(page.records, len(page.body))
-                page = following
+            yield from self._copy_pages(unread, progress)
+            self.is_partial = self.is_partial or bool(unread)
+            for partition in info["partitions"] if self.is_partial and not self._has_schema else ():
+                newest = yield from self._get(f"/{partition['partition']}/records", _NEWEST, _BINARY)
+                yield from self._worker.run_brief(partial(self._add_types, PageColumns(newest.body).values))
             now = yield from self._get_json("")
             if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
                 raise self._recreated()
@@ -148,6 +177,56 @@ class TopicCopy:
             return {name: spool.table() for name, spool in self._spools.items()}
         finally:
             self._worker.start(self._files.close)  # after any page that is still being written
+
+    def _copy_pages(self, unread: deque[tuple[int, Any, int]], progress: Progress | None) -> Plan[None]:
+        """Copy each page in the worker's thread while the next is fetched."""
+        wanted_rows = math.inf if self._selection.rows is None else self._selection.rows
+        page = yield from self._next_page(unread)
+        while page is not None:
+            may_suffice = self.rows + page.records >= wanted_rows
+            copying = self._worker.start(partial(self._copy_plain, page))
+            following = None if may_suffice else (yield from self._next_page(unread))
+            if not (yield from self._worker.result_of(copying)):
+                export = yield from self._export(page)
+                yield from self._worker.run_brief(partial(self._copy_decoded, page, export.body))
+            if progress is not None:
+                progress(page.records, len(page.body))
+            if may_suffice and self.rows < wanted_rows:
+                following = yield from self._next_page(unread)
+            page = following
+
+    def _export(self, page: _Page) -> Plan[Reply]:
+        wanted = {"partition": page.partition, "end_offset": page.start + page.records, "metadata": 1}
+        try:
+            return (yield from self._get("/export", {**wanted, "offset": page.start}))
+        except Refused as error:
+            if error.code != "offset_out_of_range" or not page.is_first:
+                raise
+        return (yield from self._get("/export", wanted))  # from the new log start
+
+    def _skip_to_selected(self, partition: int, offset: int | None, end: int) -> Plan[int | None]:
+        """Return the offset from which to read the next records in the selected time range, or ``end`` if there are none.
+
+        Producers may set any timestamps, so the node has to look at every record.
+        """
+        times = {"since": self._selection.since_ms, "until": self._selection.until_ms}
+        while offset != end:
+            start = self._log_starts[partition] if offset is None else offset
+            stop = min(end, start + _SEARCH_RECORDS)
+            search = {"partition": partition, "offset": offset, "end_offset": stop, "limit": 1, "metadata": 1, **times}
+            try:
+                lines = decode_export((yield from self._get("/export", search)).body)
+            except Refused as error:
+                if error.code != "not_found":
+                    raise
+                return offset  # nodes older than 0.3.0 cannot search
+            if lines and lines[0].offset < start + _MIN_PAGE_RECORDS:
+                return offset  # keeps ``None``, because retention may delete the oldest records at any moment
+            self.is_partial = True
+            if lines:
+                return int(lines[0].offset)
+            offset = stop
+        return end
 
     def _recreated(self) -> NotFound:
         text = f"topic {self.name!r} was recreated or lost its records while it was being read"
@@ -175,7 +254,14 @@ class TopicCopy:
             partition, offset, end = unread.popleft()
             if not end:
                 continue
-            parameters = {**_PAGE, "offset": offset, "limit": min(_PAGE["limit"], end - (offset or 0))}
+            if self._selection.since_ms or self._selection.until_ms:
+                offset = yield from self._skip_to_selected(partition, offset, end)
+                if offset == end:
+                    continue
+            limit = min(_PAGE["limit"], end - (offset or 0))
+            if self._selection.rows is not None:
+                limit = min(limit, max(self._selection.rows, _MIN_PAGE_RECORDS))
+            parameters = {**_PAGE, "offset": offset, "limit": limit}
             reply = yield from self._get(f"/{partition}/records", parameters, _BINARY)
             if int(reply.headers["ayder-high-watermark"]) < end:
                 raise self._recreated()
@@ -184,7 +270,7 @@ class TopicCopy:
             if next_offset < end:
                 unread.append((partition, next_offset, end))
             if start < min(end, next_offset):
-                return _Page(partition, start, min(end, next_offset) - start, reply.body)
+                return _Page(partition, start, min(end, next_offset) - start, reply.body, is_first=offset is None)
         return None
 
     def _copy_plain(self, page: _Page) -> bool:
@@ -192,7 +278,7 @@ class TopicCopy:
         if self._has_schema:
             return False
         columns = PageColumns(page.body)
-        if not (columns.is_ascii or _is_text(pa.array(columns.values, pa.binary()))):
+        if not (columns.is_ascii or is_text(pa.array(columns.values, pa.binary()))):
             return False
         hidden = columns.hidden()
         if not hidden and columns.lines is not None and columns.count == page.records and self._is_parsing():
@@ -213,7 +299,7 @@ class TopicCopy:
         if decoded is not None:
             self._write_parsed(decoded, metadata)
         else:
-            self._write("json", {"json": pa.array(values, pa.binary()).view(pa.string()), **metadata})
+            self._write("json", {"json": pa.array(without_repeated_fields(values), pa.binary()).view(pa.string()), **metadata})
         return True
 
     def _is_parsing(self) -> bool:
@@ -234,7 +320,7 @@ class TopicCopy:
 
     def _copy_decoded(self, page: _Page, export: bytes) -> None:
         """Copy a page from its export, which has a line for each record that is neither erased nor redriven."""
-        columns, lines = PageColumns(page.body), _decode_export(export)
+        columns, lines = PageColumns(page.body), decode_export(export)
         values = [bytes(line.value) for line in lines]
         rejected = set(self._add_types(values))
         kept = list(range(len(lines)))
@@ -244,7 +330,8 @@ class TopicCopy:
             for index in sorted(rejected)[: _MAX_EXAMPLES - len(self._examples)]:
                 reason = lines[index].error or "the value is not an object"
                 self._examples.append({"partition": page.partition, "offset": lines[index].offset, "reason": reason})
-        objects = pa.array([None if index in rejected else values[index] for index in kept], pa.string())
+        accepted = iter(without_repeated_fields([value for index, value in enumerate(values) if index not in rejected]))
+        objects = pa.array([None if index in rejected else next(accepted) for index in kept], pa.string())
         stored = [(values[at] or columns.values[lines[at].offset - page.start]) if at in rejected else None for at in kept]
         rows = [lines[index].offset - page.start for index in kept]
         self._write("json", {"json": objects, **self._metadata(columns, page, rows, stored)})
@@ -252,7 +339,7 @@ class TopicCopy:
     def _add_types(self, values: list[bytes]) -> list[int]:
         """Pass the values to type inference, and return the indexes of those that are not JSON objects."""
         rejected = self.inference.add(values)
-        if self.inference.has_timestamps and _any_matches(values, _LOWER_CASE_TIME):
+        if self.inference.has_timestamps and any_matches(values, LOWER_CASE_TIME):
             self.inference.add(values, thorough=True)
         return rejected
 
@@ -270,7 +357,7 @@ class TopicCopy:
                 column = pa.array(stored or [None] * count, pa.binary())
             else:
                 column = pa.repeat(pa.scalar(page.partition, pa.int32()), count)
-            if column.type == pa.binary() and not _is_text(column):
+            if column.type == pa.binary() and not is_text(column):
                 self.binary_columns.add(name)
             found[name] = column
         return found
@@ -280,13 +367,14 @@ class TopicCopy:
         if table not in self._spools:
             self._spools[table] = _Spool(self._files.enter_context(tempfile.TemporaryFile()), batch.schema)  # noqa: SIM115
         self._spools[table].write(batch)
+        self.rows += batch.num_rows
 
 
-def _any_matches(values: list[bytes], pattern: str) -> bool:
+def any_matches(values: list[bytes], pattern: str) -> bool:
     return bool(pc.any(pc.match_substring_regex(pa.array(values, pa.binary()), pattern)).as_py())
 
 
-def _is_text(values: pa.Array) -> bool:
+def is_text(values: pa.Array) -> bool:
     try:
         values.cast(pa.string())
     except pa.ArrowInvalid:

@@ -3,35 +3,50 @@
 from __future__ import annotations
 
 import json
+from collections.abc import Collection
 from typing import Final
 
 from ayder.client.errors import Invalid
 from ayder.client.sql.topic_copy import TopicCopy
-from ayder.client.sql.value_types import MAX_COLUMNS, quoted, sql_type
-
-__all__ = ["literal", "select_from"]
+from ayder.client.sql.value_types import MAX_COLUMNS, ValueType, quoted, sql_type
 
 _NOT_COPIED: Final = "CASE WHEN error('a field was read without being named; select * in a subquery') THEN NULL::{} END"
 """Stands for a field that the query does not name. DuckDB can then still suggest it, but can never read it as NULL."""
 
 
-def select_from(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
+def view_of(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
     """Return the query over one of the copy's tables, which is registered as ``source``. Raises ``Invalid``."""
     kind = copy.inference.type
     fields = kind.get("struct") if isinstance(kind, dict) else None
     if fields is None and "_value" not in copy.metadata:
         text = f"topic {copy.name!r} has more than {MAX_COLUMNS:,} different fields; select _value and use JSON functions"
         raise Invalid(text, code="invalid_sql")
+    parsed_fields = copy.parsed_fields if is_parsed else None
+    return select_from(quoted(source), fields or {}, copy.metadata, copy.binary_columns, copy.fields, parsed_fields)
+
+
+def select_from(
+    rows: str,
+    fields: dict[str, ValueType],
+    metadata: Collection[str],
+    binary_columns: Collection[str] = (),
+    copied: Collection[str] | None = None,
+    parsed_fields: dict[str, tuple[str, ValueType]] | None = None,
+) -> str:
+    """Return a query with a column for each field and metadata column.
+
+    ``rows`` is the SQL for a table in the form of ``TopicCopy``, whose attributes the other arguments correspond to.
+    """
     columns, structure, taken = [], {}, set[str]()
-    for name, field in (fields or {}).items():
+    for name, field in fields.items():
         label, column_type = name or "_", sql_type(field)
         while label.lower() in taken:
             label += "_1"
         taken.add(label.lower())
-        if copy.fields is not None and name.lower() not in copy.fields:
+        if copied is not None and name.lower() not in copied:
             value = _NOT_COPIED.format(column_type)
-        elif is_parsed:
-            column, parsed_as = copy.parsed_fields.get(name, ("NULL", "null"))
+        elif parsed_fields is not None:
+            column, parsed_as = parsed_fields.get(name, ("NULL", "null"))
             if parsed_as == "double" and column_type == "VARCHAR":  # the column also holds the field's integers
                 column = f"regexp_replace({column}::VARCHAR, '[.]0$', '')"
             value = f"to_json({column})" if column_type == "JSON" else f"{column}::{column_type}"
@@ -42,14 +57,14 @@ def select_from(copy: TopicCopy, source: str, *, is_parsed: bool) -> str:
             pointer = "/" + name.replace("~", "~0").replace("/", "~1")
             value = f"from_json(json_extract(json, {literal(pointer)}), {literal(json.dumps(column_type))})"
         columns.append(f"{value} AS {quoted(label)}")
-    for name in copy.metadata:
+    for name in metadata:
         label = name
         while label in taken:
             label = f"_{label}"
-        columns.append(f"{_metadata_value(name, is_binary=name in copy.binary_columns)} AS {label}")
+        columns.append(f"{_metadata_value(name, is_binary=name in binary_columns)} AS {label}")
     parsed = f", from_json(json, {literal(json.dumps(structure))}) AS parsed" if structure else ""
     selected = ", ".join(columns) or "'{}' AS _value"  # a view needs a column
-    return f"SELECT {selected} FROM (SELECT *{parsed} FROM {quoted(source)})"  # noqa: S608
+    return f"SELECT {selected} FROM (SELECT *{parsed} FROM {rows})"  # noqa: S608
 
 
 def _metadata_value(name: str, *, is_binary: bool) -> str:

@@ -10,12 +10,11 @@ from __future__ import annotations
 import datetime
 import re
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from functools import reduce
 from typing import Annotated, Any, Final, TypeAlias
 
 import msgspec
-
-__all__ = ["MAX_COLUMNS", "TypeInference", "ValueType", "quoted", "sql_type"]
 
 ValueType: TypeAlias = str | dict[str, Any]
 
@@ -27,7 +26,7 @@ _INT64: Final = range(-(1 << 63), 1 << 63)
 _INT128: Final = range(1 - 10**38, 10**38)  # Arrow holds it as a decimal with 38 digits
 _INTEGER: Final = Annotated[int, msgspec.Meta(ge=_INT64.start, le=_INT64.stop - 1)]
 _SCALARS: Final[dict[str, tuple[str, Any]]] = {
-    "null": ("JSON", None),
+    "null": ('"NULL"', None),
     "boolean": ("BOOLEAN", bool),
     "int64": ("BIGINT", _INTEGER),
     "uint64": ("UBIGINT", Annotated[int, msgspec.Meta(ge=0, le=_INT64.stop - 1)]),
@@ -48,8 +47,11 @@ _NOT_FINITE: Final = ("NaN", "Infinity", "-Infinity")
 _MAY_BE_TIME: Final = re.compile(r"[0-9]{2}[0-9:][-0-9:.+TZ ]{5,40}")
 _UNSUPPORTED_IN_NAME: Final = re.compile(r'["\\\x00-\x1f]')
 _MAX_PRECISION: Final = 38
-_REJECTED: Final = (msgspec.DecodeError, RecursionError, ValueError)
-_decode_any = msgspec.json.Decoder(float_hook=float).decode
+REJECTED: Final = (msgspec.DecodeError, RecursionError, ValueError)
+decode_any = msgspec.json.Decoder(float_hook=float).decode
+_decode_exactly = msgspec.json.Decoder(float_hook=msgspec.Raw).decode
+LOWER_CASE_TIME: Final = r'[0-9]t[0-9]{2}:|[0-9]z"'
+"""RFC 3339 and msgspec allow these letters in a timestamp, but DuckDB would read it as NULL."""
 
 
 class TypeInference:
@@ -77,10 +79,10 @@ class TypeInference:
         else:
             fields = self.needed_fields()
             checked = repr(fields.values())
-            if set(self._needed) == set(map(str.lower, fields)) and all(map(_is_supported, fields)):
-                kind = _struct(fields, is_complete=False)  # no needed field can still appear
+            if set(self._needed) == set(map(str.lower, fields)) and all(map(is_supported, fields)):
+                kind = struct_type(fields, is_complete=False)  # no needed field can still appear
             else:
-                kind = _struct({name: (f"f{at}", "json") for at, name in enumerate(self.type["struct"])} | fields)
+                kind = struct_type({name: (f"f{at}", "json") for at, name in enumerate(self.type["struct"])} | fields)
         self._decoder = msgspec.json.Decoder(kind)
         self.has_timestamps = "timestamp'" in checked
 
@@ -88,7 +90,7 @@ class TypeInference:
         """Return the values as structs, or ``None`` unless they all fit the current type."""
         try:
             return list(map(self._decoder.decode, values))
-        except _REJECTED:
+        except REJECTED:
             return None
 
     def decode_lines(self, lines: bytes, count: int) -> list[Any] | None:
@@ -98,7 +100,7 @@ class TypeInference:
             return None
         try:
             decoded = self._decoder.decode_lines(lines)
-        except _REJECTED:
+        except REJECTED:
             return None
         return decoded if len(decoded) == count else None
 
@@ -114,13 +116,13 @@ class TypeInference:
             if not thorough and self._fits(value):
                 continue
             try:
-                found = _decode_any(value)
-            except _REJECTED:
+                found = decode_any(value)
+            except REJECTED:
                 found = None
             if type(found) is not dict:
                 rejected.append(index)
                 continue
-            self.type = _widened(self.type, found, 0)
+            self.type = widened(self.type, found, 0)
             inspected += 1
             if inspected.bit_count() == 1:  # compiling is slow, and some topics have new fields in every record
                 self._compile()
@@ -130,12 +132,32 @@ class TypeInference:
     def _fits(self, value: bytes) -> bool:
         try:
             self._decoder.decode(value)
-        except _REJECTED:
+        except REJECTED:
             return False
         return True
 
 
-def _widened(known: ValueType, value: Any, depth: int) -> ValueType:
+def without_repeated_fields(values: list[bytes]) -> list[bytes]:
+    """Return JSON values in which a repeated field has only its last value. DuckDB would take the first, unlike other readers."""
+
+    def rewritten(text: bytes) -> bytes:
+        encoded = msgspec.json.encode(_decode_exactly(text))
+        return encoded if encoded.count(b":") < text.count(b":") + text.lower().count(b"\\u003a") else text
+
+    def checked(text: bytes) -> bytes:
+        try:
+            return rewritten(text)
+        except REJECTED:
+            return text
+
+    array = b"[%b]" % b",".join(values)
+    with suppress(*REJECTED):
+        if rewritten(array) is array:
+            return values
+    return list(map(checked, values))
+
+
+def widened(known: ValueType, value: Any, depth: int) -> ValueType:
     """Return a type that fits ``value`` and all the values of ``known``, which may be modified."""
     if value is None or known == "json":
         return known
@@ -148,14 +170,14 @@ def _widened(known: ValueType, value: Any, depth: int) -> ValueType:
     if isinstance(value, dict) and "struct" in known:
         fields = known["struct"]
         for name, item in value.items():
-            fields[name] = _widened(fields.get(name, "null"), item, depth + 1)
+            fields[name] = widened(fields.get(name, "null"), item, depth + 1)
         if len(fields) <= (_MAX_NESTED_FIELDS if depth else MAX_COLUMNS):
             return known
         first, *others = [kind for kind in fields.values() if kind != "null"] or ["null"]
         return {"map": first if all(kind == first for kind in others) else _common_type([first, *others])}
     ((container, kind),) = known.items()
     items = value if isinstance(value, list) else value.values()
-    return {container: reduce(lambda so_far, item: _widened(so_far, item, depth + 1), items, kind)}
+    return {container: reduce(lambda so_far, item: widened(so_far, item, depth + 1), items, kind)}
 
 
 def _common_type(kinds: list[ValueType]) -> str:
@@ -199,18 +221,18 @@ def _decoded_as(kind: ValueType) -> Any:
     if container != "struct":
         item = _nullable(inner)
         return list[item] if container == "list" else dict[str, item]  # type: ignore[valid-type]
-    return _struct({name: (f"f{at}", field) for at, (name, field) in enumerate(inner.items())})
+    return struct_type({name: (f"f{at}", field) for at, (name, field) in enumerate(inner.items())})
 
 
-def _struct(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
+def struct_type(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
     """Define a struct from each field's attribute and type. A complete one rejects all other fields."""
-    fields = {name: field for name, field in fields.items() if _is_supported(name)}
+    fields = {name: field for name, field in fields.items() if is_supported(name)}
     names = {attribute: name for name, (attribute, _) in fields.items()}
     types = [(attribute, _nullable(kind), None) for attribute, kind in fields.values()]
     return msgspec.defstruct("Value", types, rename=names, forbid_unknown_fields=is_complete, gc=False)
 
 
-def _is_supported(name: str) -> bool:
+def is_supported(name: str) -> bool:
     """Return whether msgspec allows this field name."""
     return not _UNSUPPORTED_IN_NAME.search(name)
 

@@ -7,7 +7,9 @@ import io
 import pyarrow.parquet
 import pytest
 
-pytestmark = pytest.mark.usefixtures("node")
+from ayder.client import Client
+
+pytestmark = pytest.mark.usefixtures("node", "one_duckdb_thread")
 
 
 def test_output_formats(cli):
@@ -22,6 +24,61 @@ def test_output_formats(cli):
     assert cli("sql", "describe sql_out", "-o", "json").documents[1]["column_type"] == "BIGINT"
 
 
+def test_times_and_integers_are_exact_at_any_depth(cli):
+    time = "timestamptz '2026-03-01 11:00:00.5+01'"
+    query = f"""set TimeZone = 'Asia/Tokyo';
+        select {time} t, [{{a: {time}, n: 'nan'::double}}, null] l, map {{'k': timestamp '2026-03-01'}} m"""
+    text = "2026-03-01T10:00:00.5Z"
+    assert cli("sql", query, "-o", "json").documents == [
+        {"t": text, "l": [{"a": text, "n": None}, None], "m": {"k": "2026-03-01T00:00:00"}}
+    ]
+    for number in (2**53 + 1, 2**70 + 1):
+        written = cli("sql", f"select [{{n: {number}::hugeint}}] l, map {{1: {number}::uhugeint}} m", "-o", "parquet").out
+        assert pyarrow.parquet.read_table(io.BytesIO(written)).to_pylist() == [{"l": [{"n": number}], "m": [(1, number)]}]
+
+
+def test_formulas(cli):
+    query = """select '=1+1' as "@a", -5 as n, 'x; -y' as t, 'é' as u"""
+    exact = cli("sql", query, "-o", "csv")
+    assert exact.lines == ["@a,n,t,u", "=1+1,-5,x; -y,é"]
+    assert "-o spreadsheet" in exact.err
+    assert cli("sql", query, "-o", "spreadsheet").lines == ['\ufeff"\'@a","n","t","u"', "'=1+1,-5,x;' -y,é"]
+    assert cli("sql", "select -5 a, -1e-9 b, 'a,=b' c from range(2)", "-o", "csv").err == ""
+    assert cli("sql", "from range(3000)", "-o", "spreadsheet").lines[1:] == list(map(str, range(3000)))
+
+
+def test_a_long_table_is_aligned_throughout(cli):
+    lines = cli("sql", "select range * 100 as n, 'x' as t from range(3000) order by 1 desc").lines
+    assert (lines[1], lines[-1], len(lines)) == ("299900  x", "     0  x", 3001)
+
+
+def test_missing_values_in_a_csv_file(cli, node):
+    text = b"id,mass\n1,9\n2,NA\n3,100\n"
+    assert "'NA'" in cli("produce", "sql_na", "--csv", stdin=text).err
+    with Client(node) as client:
+        for extra in ("", "&key_field=id"):
+            assert "'NA'" in client.api("POST", f"/broker/topics/sql_na/produce-ndjson?format=csv{extra}", text).json()["warning"]
+    assert cli("sql", "select max(mass) as most from sql_na", "-o", "json").documents == [{"most": 100}]
+
+
+def test_pipeline(cli):
+    cli("produce", "sql_bids", stdin=b'{"price":200}\n{"price":5}\n{"price":"high"}\n')
+    words = [
+        "sql",
+        "--into",
+        "sql_bids.eur",
+        "--group",
+        "eur",
+        "--drain",
+        "select price * 0.908 as price from sql_bids where price > 100",
+    ]
+    stopped = cli(*words)
+    assert stopped.code == 1
+    assert "offset 2" in stopped.err
+    assert cli(*words, "--dead-letter", "sql_bids.bad", "-o", "json").documents == [{"records": 1, "rows": 0, "dead_letters": 1}]
+    assert cli("consume", "sql_bids.eur").documents == [{"price": 181.6}]
+
+
 def test_an_incomplete_result_is_printed_but_fails(cli):
     cli("produce", "sql_partial", stdin=b'{"n":1}\nnot json\n')
     said = cli("sql", "select count(*) as n from sql_partial", "-o", "json", "-q")
@@ -32,7 +89,13 @@ def test_an_incomplete_result_is_printed_but_fails(cli):
 
 @pytest.mark.parametrize(
     ("words", "code", "message"),
-    [(["selec 1"], 1, "\nLINE 1: selec 1\n"), (["from sql_none"], 1, "sql_none"), ([], 2, "give either")],
+    [
+        (["from t", "--into", "u"], 2, "needs --group"),
+        (["from t", "--drain"], 2, "add --into"),
+        (["selec 1"], 1, "\nLINE 1: selec 1\n"),
+        (["from sql_none"], 1, "sql_none"),
+        ([], 2, "give either"),
+    ],
 )
 def test_errors(cli, words, code, message):
     said = cli("sql", *words)

@@ -3,39 +3,47 @@
 Examples:
   ayder sql 'select user, sum(amount) from orders group by 1'
   ayder sql 'select _key, _timestamp, amount from orders order by _timestamp desc limit 10'
-  ayder sql 'select * from orders join "eu-users" using (user)' -o csv > report.csv
+  ayder sql 'select * from orders join "eu-users" using (user)' -o spreadsheet > report.csv
   ayder sql 'from orders' -o parquet > orders.parquet
   ayder sql 'describe orders'                   list the columns and their types
   ayder sql 'show tables'                       list the topics
+  ayder sql --into bids.eur --group to-eur 'select auction, price * 0.908 as price from bids where price > 100'
+
+-o csv is exact, for programs. -o spreadsheet is CSV in which text never becomes a formula.
 """
 
 from __future__ import annotations
 
 import argparse
-import shutil
+import signal
 import sys
+import tempfile
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
-from ayder.cli.output.progress import Progress, say
-from ayder.cli.remote.listing import print_table
+from ayder.cli.output.progress import Progress, amount, records_text, say
+from ayder.cli.output.sql_results import TextTable, print_file
+from ayder.cli.remote.listing import report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.runner import Options
+from ayder.cli.subprocesses import handle_signals
+from ayder.client import Client
 from ayder.client.errors import Invalid
 from ayder.client.plans import Plan
 from ayder.client.sql.methods import MissingExtra, with_database
+from ayder.client.sql.pipeline_options import PipelineTotals
 from ayder.formats.printable import printable
 from ayder.formats.text_encoding import decode_text
 
 if TYPE_CHECKING:
     from ayder.client.sql.database import Database
 
-__all__ = ["add_arguments", "run"]
 
-_ESCAPES: Final = {code: repr(chr(code))[1:-1] for code in (*range(32), *range(127, 160))}
-"""Control characters would break a table's rows or be interpreted by the terminal."""
+class _Terminated(BaseException):
+    """Unwinds a pipeline after SIGTERM. A transaction that is under way takes effect entirely or not at all."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -43,7 +51,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("query", metavar="QUERY", nargs="?", help="a DuckDB query in which topics are tables")
     parser.add_argument("-F", "--file", metavar="FILE", help="read the query from this file (- for standard input)")
     parser.add_argument("--skip-undecodable", action="store_true", help="exit with 0 even if records could not be decoded")
-    parser.set_defaults(output_formats=("text", "json", "csv", "parquet"))
+    parser.set_defaults(output_formats=("text", "json", "csv", "spreadsheet", "parquet"))
+    pipeline = parser.add_argument_group("pipelines")
+    pipeline.add_argument("--into", metavar="TOPIC", help="follow the source topic and write the rows here, exactly once")
+    pipeline.add_argument("--group", metavar="GROUP", help="consumer group that holds the pipeline's position")
+    pipeline.add_argument("--source", metavar="TOPIC", help="the topic to follow (default: the first in the FROM clause)")
+    pipeline.add_argument("--dead-letter", metavar="TOPIC", help="write records that do not fit here, instead of stopping")
+    pipeline.add_argument(
+        "--type", metavar="FIELD=TYPE", action="append", help="declare the type of a source field, as in price=DOUBLE; repeatable"
+    )
+    pipeline.add_argument("--drain", action="store_true", help="exit at the end of the source")
 
 
 def run(options: Options) -> int:
@@ -52,15 +69,20 @@ def run(options: Options) -> int:
         raise UsageError("give either a query or --file, as in: ayder sql 'select count(*) from orders'")
     if options.curl:
         raise UsageError("--curl does not apply: the query runs in this process, not on the node")
+    _check_pipeline_flags(options)
     if options.output == "parquet" and sys.stdout.isatty():
         raise UsageError("Parquet is binary; redirect the output to a file, as in: > result.parquet")
     query = options.query if options.file is None else _read(options.file)
     client, progress = Node(options).client, Progress("records", quiet=options.quiet)
     try:
+        if options.into is not None:
+            return _run_pipeline(client, query, options, progress)
         code: int = client.backend.run(with_database(client, partial(_print_result, query, options, progress), progress.add))
     except MissingExtra as error:
         raise CommandExit(REFUSED, str(error)) from None
     except Invalid as error:
+        if error.code == "record_does_not_fit":
+            raise CommandExit(REFUSED, f"{error.message} (see --dead-letter and --type)") from None
         if error.code != "invalid_sql":
             raise
         progress.clear()
@@ -73,6 +95,60 @@ def run(options: Options) -> int:
     return code
 
 
+def _check_pipeline_flags(options: Options) -> None:
+    if options.into is None:
+        for flag in ("group", "source", "dead_letter", "type", "drain"):
+            if getattr(options, flag):
+                raise UsageError(f"--{flag.replace('_', '-')} applies only to a pipeline; add --into TOPIC")
+    elif not options.group:
+        raise UsageError("--into needs --group, the consumer group that holds the pipeline's position")
+    elif options.skip_undecodable:
+        raise UsageError("a pipeline never drops records; use --dead-letter TOPIC instead of --skip-undecodable")
+    elif options.output not in ("text", "json"):
+        raise UsageError(f"a pipeline writes JSON records, so -o {options.output} does not apply")
+
+
+def _run_pipeline(client: Client, query: str, options: Options, progress: Progress) -> int:
+    """Run a pipeline until it fails, is drained or gets a signal, and then say what it has written."""
+    totals = PipelineTotals()
+
+    def note(new_totals: PipelineTotals) -> None:
+        nonlocal totals
+        progress.add(new_totals.records - totals.records, 0)
+        if new_totals.dead_letters and not totals.dead_letters:
+            progress.clear()
+            say(f"a record did not fit and went to {options.dead_letter}, where its sql-error header gives the reason")
+        totals = new_totals
+
+    def terminate(_number: int) -> None:
+        raise _Terminated
+
+    types = {field: name for field, _, name in (text.rpartition("=") for text in options.type or ())}
+    if "" in types:
+        raise UsageError("--type takes FIELD=TYPE, as in price=DOUBLE")
+    try:
+        with suppress(_Terminated), handle_signals(terminate, signal.SIGTERM):
+            client.sql_into(
+                query, into=options.into, group=options.group, source=options.source, dead_letter=options.dead_letter,
+                types=types, follow=not options.drain, progress=note,
+            )  # fmt: skip
+    except ValueError as error:
+        raise UsageError(str(error)) from None
+    except KeyboardInterrupt:
+        _report(totals, options, progress)
+        raise
+    _report(totals, options, progress)
+    return DONE
+
+
+def _report(totals: PipelineTotals, options: Options, progress: Progress) -> None:
+    progress.clear()
+    sentence = f"read {records_text(totals.records)} and wrote {amount(totals.rows)} to {options.into}"
+    if totals.dead_letters:
+        sentence += f" and {amount(totals.dead_letters)} to {options.dead_letter}"
+    report_result(options, totals._asdict(), sentence)
+
+
 def _read(name: str) -> str:
     try:
         return decode_text(sys.stdin.buffer.read() if name == "-" else Path(name).read_bytes())
@@ -83,15 +159,15 @@ def _read(name: str) -> str:
 def _print_result(query: str, options: Options, progress: Progress, database: Database) -> Plan[int]:
     relation = yield from database.execute(query)
     if relation is not None and options.output == "text":
-        rows = yield from database.text_rows(relation)
-        progress.clear()
-        heads = [name.translate(_ESCAPES) for name in relation.columns]
-        print_table(heads, ([cell and cell.translate(_ESCAPES) for cell in row] for row in rows))
+        with tempfile.TemporaryFile() as file:
+            table = TextTable(relation.columns, file)
+            yield from database.text_rows(relation, table.add)
+            progress.clear()
+            table.print()
     elif relation is not None:
         path = yield from database.write(relation, options.output)
         progress.clear()
-        with path.open("rb") as file:
-            shutil.copyfileobj(file, sys.stdout.buffer)
+        print_file(path, is_plain_csv=options.output == "csv")
     sys.stdout.flush()
     progress.clear()
     for omission in database.omissions:

@@ -1,0 +1,308 @@
+"""Follows a topic, transforms its records with SQL, and writes the rows together with the group's position.
+
+A pipeline is in one of two states:
+
+* **Resuming.** It reads the group's position and the stored column types, and opens a reader there.
+* **Running.** Each step takes the next records and sends one transaction with their rows, the new position, and the column
+  types if they have changed.
+
+A transaction requires that the position and the types are still those that the pipeline last saw. If it fails for that reason
+(another copy ran, or the group was reset), or its outcome is unknown, the pipeline resumes. That condition alone makes the
+output exactly once, so transactions need no idempotency key.
+
+Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of some
+record, it is tried with half as many, until that record is alone. The record then goes to the dead-letter topic or stops the
+pipeline, with everything before it written.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+
+from ayder.client.entries import get_call
+from ayder.client.errors import Conflict, Forbidden, Invalid, NotFound, OutcomeUnknown, Unavailable
+from ayder.client.plans import Pause, Plan
+from ayder.client.records import Record, as_bytes, text_or_base64
+from ayder.client.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy, json_of
+from ayder.client.session import path_segment
+from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
+from ayder.client.sql.pipeline_source import Batch, Overtaken, Source
+from ayder.client.sql.pipeline_statement import Rows, Statement
+from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
+
+NAMESPACE: Final = "ayder.sql"
+"""The KV namespace that holds the column types of each group and source."""
+_SAMPLE_RECORDS: Final = 100_000
+_MAX_ROWS: Final = 9000
+"""Leaves room for the commits within a node's default limit of 10,000 operations. A single record may have more rows."""
+_MAX_BYTES: Final = 4 << 20
+_FIRST_STEP_RECORDS: Final = 256
+_MAX_REASON_CHARACTERS: Final = 500
+
+logger = logging.getLogger("ayder.client")
+
+
+class _Produce(msgspec.Struct, omit_defaults=True, gc=False):
+    topic: str
+    json: msgspec.Raw
+    timestamp_ms: int
+    key: str | None = None
+    key_b64: bytes | None = None
+    partition: int | None = None
+
+
+class Pipeline:
+    """One run of a pipeline."""
+
+    def __init__(
+        self,
+        policy: RetryPolicy,
+        statement: Statement,
+        options: PipelineOptions,
+        progress: Callable[[PipelineTotals], object] | None,
+    ) -> None:
+        self._totals = PipelineTotals()
+        self._policy = policy
+        self._statement = statement
+        self._options = options
+        self._progress = progress
+        self._source = Source(policy, statement.source, options.group)
+        self._partitions = 0
+        """The number of partitions of the output topic."""
+        self._step_records = _FIRST_STEP_RECORDS
+        self._types = ColumnTypes({}, statement.needed)
+        self._is_bound = False
+        self._types_key = f"{options.group}/{statement.source}"
+        self._stored: Fields = {}
+        self._stored_version: int | None = 0
+        """The version of the stored types, 0 if there are none, or ``None`` if the token may not store any."""
+
+    def run(self) -> Plan[PipelineTotals]:
+        """Run until the pipeline is stopped or, unless it follows the source, has reached the end."""
+        if self._statement.source in (self._options.into, self._options.dead_letter):
+            text = f"a pipeline cannot write to its source {self._statement.source!r}: it would read its own output forever"
+            raise Invalid(text, code="invalid_sql")
+        with_declared({}, self._options.types)  # reports an unknown type before the first record arrives
+        while True:
+            try:
+                yield from self._resume()
+                yield from self._follow()
+            except Overtaken:
+                continue  # resuming reports the loss, unless another copy has processed those records
+            except Conflict as error:
+                if error.code != "condition_failed":
+                    raise
+                logger.info("group %s was moved by another client; resuming from its position", self._options.group)
+            except (Unavailable, OutcomeUnknown) as error:
+                if not (self._partitions and self._options.follow):
+                    raise
+                logger.warning("the pipeline will resume from its group's position: %s", error)
+                self._step_records = max(1, self._step_records // 2)  # a proxy may drop a large request without a response
+            else:
+                return self._totals
+            if self._options.is_stopped():
+                return self._totals
+            yield Pause(RETRY_INTERVAL_S, is_idle=True)
+
+    # -- resuming -------------------------------------------------------------------------------------------------
+    def _resume(self) -> Plan[None]:
+        yield from self._source.open(follow=self._options.follow)
+        yield from self._load_types()
+        fields = self._types.fields | self._stored | self._source.declared_fields
+        self._types = ColumnTypes(fields, self._statement.needed)
+        has_types = self._is_bound or self._source.has_schema
+        if not has_types:
+            sampler = self._source.sampler()
+            remaining = _SAMPLE_RECORDS
+            while remaining > 0 and (batch := (yield from self._source.read(sampler))) is not None:
+                has_types = self._learn(batch) or has_types
+                remaining -= len(batch.records)
+        if has_types:
+            yield from self._bind()
+        if not self._partitions:
+            if self._options.dead_letter:
+                yield from self._create(self._options.dead_letter)
+            self._partitions = yield from self._create(self._options.into)
+
+    def _load_types(self) -> Plan[None]:
+        if self._stored_version is None:
+            return
+        try:
+            entry = yield from self._policy.execute(get_call(f"/kv/{NAMESPACE}", self._types_key))
+        except Forbidden:
+            if not self._source.has_schema:
+                logger.warning("without the scope kv:%s, column types are inferred again at each start", NAMESPACE)
+            self._stored_version = None
+            return
+        self._stored, self._stored_version = {}, entry.cas if entry else 0
+        if entry and self._source.committed:  # a group that was deleted, or whose topic was, starts afresh
+            self._stored = json.loads(entry.value)
+
+    def _learn(self, batch: Batch) -> bool:
+        """Widen the types to fit a batch, and return whether it has any values to learn from."""
+        values = [value for value in batch.values if value]
+        self._types = self._types.learned(values, fixed=self._stored)
+        return bool(values)
+
+    def _bind(self) -> Plan[None]:
+        self._types = ColumnTypes(with_declared(self._types.fields, self._options.types), self._statement.needed)
+        try:
+            yield from self._statement.bind(self._types)
+        except Invalid as error:
+            message = error.message.partition("\n\nLINE")[0]  # that line would show the generated query
+            if "not found" in message or "does not have a column" in message:
+                message += "\nIf the source has no record with this field yet, declare the field's type."
+            raise Invalid(message, code=error.code) from None
+        self._is_bound = True
+
+    def _create(self, topic: str) -> Plan[int]:
+        """Create a topic with as many partitions as the source, unless it exists, and return its number of partitions."""
+        describe = Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False)
+        try:
+            info = yield from self._policy.execute(describe)
+        except NotFound:
+            with suppress(Conflict):
+                body = as_bytes({"name": topic, "partitions": self._source.partitions})
+                yield from self._policy.execute(Call("POST", "/broker/topics", json_of, body=body))
+            info = yield from self._policy.execute(describe)
+        schema = info.get("schema", {})
+        if topic == self._options.into and (schema.get("encoding") == "binary" or schema.get("framing") == "confluent"):
+            raise Invalid(f"a pipeline writes JSON, but topic {topic!r} accepts only encoded values", code="schema_mismatch")
+        return len(info["partitions"])
+
+    # -- running --------------------------------------------------------------------------------------------------
+    def _follow(self) -> Plan[None]:
+        while not self._options.is_stopped() and (batch := (yield from self._source.next_batch())) is not None:
+            has_rows = self._reads_undecodable and any(batch.errors)
+            if not self._is_bound and (self._learn(batch) or has_rows):
+                yield from self._bind()
+            while batch.records:
+                part = batch.part(0, self._step_records)
+                try:
+                    done = yield from self._step(part)
+                except Misfit as misfit:
+                    if len(part.records) > 1:
+                        self._step_records = len(part.records) // 2
+                        continue
+                    yield from self._commit(part.records, [], [self._dead_letter(part.records[0], misfit)])
+                    done = 1
+                self._step_records = min(_MAX_ROWS, max(2 * done, self._step_records if done == len(part.records) else 1))
+                batch = batch.part(done, None)
+
+    @property
+    def _reads_undecodable(self) -> bool:
+        return "_value" in self._statement.metadata
+
+    def _step(self, batch: Batch) -> Plan[int]:
+        """Process some of the first records in one transaction, and return their number. Raises ``Misfit`` or ``AyderError``."""
+        count, misfits = yield from self._check_types(batch)
+        has_row = [
+            bool(value or (error and self._reads_undecodable)) for value, error in zip(batch.values, batch.errors, strict=True)
+        ]
+        indexes = [index for index in range(count) if has_row[index] and index not in misfits]
+        operations: list[Any] = []
+        if indexes:
+            records = [batch.records[index] for index in indexes]
+            rows = yield from self._statement.apply(records, [batch.values[index] for index in indexes], _MAX_ROWS - len(misfits))
+            if rows.covered < len(indexes):
+                count = indexes[rows.covered]
+            operations = self._produce(records, rows)
+        dead_letters = [self._dead_letter(batch.records[index], misfit) for index, misfit in misfits.items() if index < count]
+        try:
+            yield from self._commit(batch.records[:count], operations, dead_letters)
+        except Invalid as error:
+            is_about_row = error.details.get("operation", len(operations)) < len(operations) and error.code != "not_supported"
+            if not (is_about_row or error.status == 413):
+                raise
+            raise Misfit(f"its rows cannot be written to {self._options.into!r}: {error.message}") from None
+        return count
+
+    def _check_types(self, batch: Batch) -> Plan[tuple[int, dict[int, Misfit]]]:
+        """Return how many of the first records can be processed with the same types, and the misfits among them.
+
+        The types change only at the start of a step, so that a record's rows do not depend on the records after it.
+        """
+        misfits = {}
+        if not self._reads_undecodable:
+            misfits = {index: Misfit(f"it cannot be decoded: {error}") for index, error in enumerate(batch.errors) if error}
+        count = len(batch.records)
+        for index in self._types.suspects([value or b"{}" for value in batch.values]):
+            try:
+                refined = self._types.refined(batch.values[index] or b"{}")
+                if refined is not self._types and index > 0:
+                    count = index
+                    break
+                if refined is not self._types:
+                    yield from self._statement.bind(refined)
+                    self._types = refined
+            except Misfit as misfit:
+                misfits[index] = misfit
+            except Invalid as error:
+                misfits[index] = Misfit(error.message.partition("\n")[0])
+        if misfits and not self._options.dead_letter:
+            count = min(count, max(1, min(misfits)))  # write what precedes the first misfit, and stop at the next step
+        return count, {index: misfits[index] for index in sorted(misfits) if index < count}
+
+    def _produce(self, records: Sequence[Record], rows: Rows) -> list[dict[str, _Produce]]:
+        operations = []
+        for row, index in enumerate(rows.records):
+            record = records[index]
+            time_ms = rows.times_ms[row] if rows.times_ms else None
+            produce = _Produce(
+                self._options.into, msgspec.Raw(rows.values[row]), record.timestamp_ms if time_ms is None else time_ms
+            )
+            key = rows.keys[row] if rows.keys else record.key
+            if not key:  # the node would spread such rows over the partitions, and lose their order
+                produce.partition = record.partition % self._partitions
+            elif key.isascii():
+                produce.key = key.decode()
+            else:
+                produce.key_b64 = key
+            operations.append({"produce": produce})
+        return operations
+
+    def _dead_letter(self, record: Record, misfit: Misfit) -> dict[str, Any]:
+        """Return the operation that stores a record in the dead-letter topic. Raises ``Invalid`` if there is no such topic."""
+        place = {"topic": record.topic, "partition": record.partition, "offset": record.offset}
+        if not self._options.dead_letter:
+            raise Invalid(
+                f"the pipeline stopped at partition {record.partition}, offset {record.offset} of {record.topic!r}: {misfit}. "
+                "The records before it have been processed; name a dead-letter topic to set such records aside",
+                code="record_does_not_fit",
+                details=place,
+            )
+        headers = {f"sql-{name}": str(value) for name, value in place.items()}
+        headers["sql-error"] = " ".join(str(misfit).split())[:_MAX_REASON_CHARACTERS]
+        fields = text_or_base64("value", record.value) | (text_or_base64("key", record.key) if record.key else {})
+        return {
+            "produce": {"topic": self._options.dead_letter, **fields, "timestamp_ms": record.timestamp_ms, "headers": headers}
+        }
+
+    def _commit(self, records: Sequence[Record], rows: list[Any], dead_letters: list[Any]) -> Plan[None]:
+        """Send the transaction that moves the group past these records."""
+        operations = [*rows, *dead_letters, *self._source.commits(records)]
+        fields = self._stored | self._types.fields
+        stores_types = self._stored_version is not None and fields != self._stored
+        if stores_types:
+            operations.append(
+                {"put": {"namespace": NAMESPACE, "key": self._types_key, "json": fields, "cas": self._stored_version}}
+            )
+        body = msgspec.json.encode({"operations": operations})
+        if len(body) > _MAX_BYTES and len(records) > 1:
+            raise Misfit("the transaction is too large")
+        reply = yield from self._policy.execute(Call("POST", "/broker/transaction", lambda reply: reply, body=body))
+        if stores_types:
+            self._stored, self._stored_version = fields, reply.json()["results"][-1]["cas"]
+        self._source.advance(records)
+        totals = self._totals
+        self._totals = PipelineTotals(
+            totals.records + len(records), totals.rows + len(rows), totals.dead_letters + len(dead_letters)
+        )
+        if self._progress is not None:
+            self._progress(self._totals)

@@ -1,0 +1,41 @@
+"""The arguments and the result of a pipeline. This module does not need the ``sql`` extra."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from ayder.client.session import path_segment
+
+
+class PipelineTotals(NamedTuple):
+    """What one run of a pipeline is known to have committed. A transaction whose response was lost is not counted."""
+
+    records: int = 0
+    """The number of source records, including those that gave no rows."""
+    rows: int = 0
+    dead_letters: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class PipelineOptions:
+    """The arguments of ``sql_into`` that do not concern the statement."""
+
+    into: str
+    group: str
+    dead_letter: str | None
+    types: Mapping[str, str]
+    follow: bool
+    stop: threading.Event | None
+
+    def __post_init__(self) -> None:
+        for name in (self.into, self.group):
+            path_segment(name)
+        if self.dead_letter == self.into:
+            raise ValueError("the dead-letter topic must differ from the output topic")
+
+    def is_stopped(self) -> bool:
+        """Return whether the caller has asked the pipeline to end."""
+        return self.stop is not None and self.stop.is_set()

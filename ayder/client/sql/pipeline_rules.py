@@ -1,0 +1,139 @@
+"""Finds the source of a pipeline's statement, and rejects statements whose rows depend on more than one of its records.
+
+A relation *streams* if it derives from the source. Projections, filters, ``unnest``, and joins that keep or drop each source
+record on its own may be applied to such a relation. Everything is allowed on the others, which are read only once.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from typing import Any, Final, NamedTuple
+
+from ayder.client.errors import Invalid
+from ayder.client.sql.syntax import Node, Parser
+
+_MODIFIERS: Final = {"DISTINCT_MODIFIER": "distinct", "ORDER_MODIFIER": "order by"}
+_KEEPS_LEFT: Final = ("INNER", "LEFT", "SEMI", "ANTI")
+_KEEPS_RIGHT: Final = ("INNER", "RIGHT")
+_EXPRESSIONS: Final = ("select_list", "where_clause", "group_expressions", "having", "qualify", "modifiers")
+
+
+class _Cte(NamedTuple):
+    query: Node
+    scope: _Scope
+    """The common table expressions that ``query`` can refer to."""
+
+
+_Scope = Mapping[str, _Cte | None]
+"""Common table expressions by their names in lower case. A recursive one is ``None`` within itself."""
+_NO_CTES: Final[_Scope] = {}
+
+
+def _scope_in(node: Node, scope: _Scope) -> _Scope:
+    for entry in node.get("cte_map", {}).get("map", ()):
+        query = entry["value"].get("query_node") or entry["value"]["query"]["node"]
+        scope = {**scope, entry["key"].lower(): _Cte(query, scope)}
+    if node.get("type") == "RECURSIVE_CTE_NODE":
+        scope = {**scope, node["cte_name"].lower(): None}
+    return scope
+
+
+def _cte_name(table: Node) -> str:
+    return "" if table["schema_name"] else str(table["table_name"]).lower()
+
+
+def tables_of(node: Any, scope: _Scope = _NO_CTES) -> Iterator[Node]:
+    """Yield the tables and table functions that a query reads, beginning with its ``FROM`` clause, from left to right."""
+    if isinstance(node, list):
+        for item in node:
+            yield from tables_of(item, scope)
+    elif isinstance(node, dict):
+        scope = _scope_in(node, scope)
+        if node.get("type") == "BASE_TABLE" and _cte_name(node) in scope:
+            if cte := scope[_cte_name(node)]:
+                yield from tables_of(cte.query, cte.scope)
+        elif node.get("type") in ("BASE_TABLE", "TABLE_FUNCTION"):
+            yield node
+        others = [child for name, child in node.items() if name not in ("from_table", "cte_map")]
+        yield from tables_of([node.get("from_table"), *others], scope)
+
+
+class Rules:
+    """Checks a statement against its source. The methods raise ``Invalid`` (invalid_sql)."""
+
+    def __init__(self, parser: Parser, source: str) -> None:
+        self._parser = parser
+        self._source = source
+
+    def is_source(self, table: Node) -> bool:
+        """Return whether an item of ``tables_of`` is the source."""
+        return table["type"] == "BASE_TABLE" and _cte_name(table) == self._source.lower()
+
+    def _streams(self, node: Any, scope: _Scope) -> bool:
+        return any(map(self.is_source, tables_of(node, scope)))
+
+    def _rejection(self, what: str) -> Invalid:
+        return Invalid(
+            f"a pipeline transforms each record of {self._source!r} on its own, so it cannot use {what}: the result would "
+            "depend on how the records were batched. Aggregate and join streams with a continuous query (`ayder stream put`; "
+            "see `ayder docs stream-processing`), which can read a pipeline's output",
+            code="invalid_sql",
+        )
+
+    def check(self, node: Node, scope: _Scope = _NO_CTES) -> None:
+        """Check a query, or an item of a ``FROM`` clause."""
+        if not self._streams(node, scope):
+            return
+        scope = _scope_in(node, scope)
+        if node.get("sample"):
+            raise self._rejection("a sample (filter with `random()` or `hash()` instead)")
+        match node["type"]:
+            case "SELECT_NODE":
+                self._check_select(node, scope)
+            case "SET_OPERATION_NODE" if node["setop_type"].startswith("UNION") and node["setop_all"]:
+                for branch in node.get("children") or (node["left"], node["right"]):
+                    if not self._streams(branch, scope):
+                        raise self._rejection("`union all` with rows that do not come from the source")
+                    self.check(branch, scope)
+            case "CTE_NODE":
+                self.check(node["child"], scope)
+            case "JOIN":
+                self._check_join(node, scope)
+            case "SUBQUERY":
+                self.check(node["subquery"]["node"], scope)
+            case "PIVOT" if node["unpivot_names"]:
+                self.check(node["source"], scope)
+            case "BASE_TABLE":
+                if cte := scope.get(_cte_name(node)):
+                    self.check(cte.query, cte.scope)
+            case "SET_OPERATION_NODE":
+                raise self._rejection("`union` without `all`, `except` or `intersect`")
+            case _:
+                raise self._rejection("`pivot`, recursion, `describe` or a table function over the source")
+        for modifier in node.get("modifiers", ()):
+            raise self._rejection(f"`{_MODIFIERS.get(modifier['type'], 'limit')}`")
+
+    def _check_select(self, select: Node, scope: _Scope) -> None:
+        expressions = [select[name] for name in _EXPRESSIONS]
+        if self._streams(expressions, scope):
+            raise self._rejection("a subquery over the source")
+        for kind, name in self._parser.calls(expressions):
+            if kind != "scalar":
+                raise self._rejection(f"the {kind} function `{name.removesuffix('_star')}`")
+        is_grouped = select["group_sets"] or select["having"] or select["aggregate_handling"] != "STANDARD_HANDLING"
+        if is_grouped or select["group_expressions"]:
+            raise self._rejection("`group by`")
+        self.check(select["from_table"], scope)
+
+    def _check_join(self, join: Node, scope: _Scope) -> None:
+        left_streams, right_streams = self._streams(join["left"], scope), self._streams(join["right"], scope)
+        if self._streams(join["condition"], scope):
+            raise self._rejection("a subquery over the source")
+        if left_streams and right_streams:
+            raise self._rejection("a join of the source with itself")
+        if join["ref_type"] == "POSITIONAL":
+            raise self._rejection("a positional join")
+        is_symmetric = join["ref_type"] in ("REGULAR", "CROSS", "NATURAL")
+        if not (join["join_type"] in _KEEPS_LEFT if left_streams else is_symmetric and join["join_type"] in _KEEPS_RIGHT):
+            raise self._rejection("a join that keeps or selects the rows of the other table (put the source on the left)")
+        self.check(join["left"] if left_streams else join["right"], scope)

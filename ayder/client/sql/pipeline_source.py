@@ -1,0 +1,224 @@
+"""Reads a pipeline's source as JSON objects, from the position of its group, and keeps track of that position.
+
+Partitions are merged by timestamp, so that the output keeps the order of event time, on which later windows rely.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import msgspec
+
+from ayder.client.errors import NotFound, Refused
+from ayder.client.plans import Plan
+from ayder.client.reading import Options, Reader
+from ayder.client.records import Record
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.session import path_segment
+from ayder.client.sql.pipeline_types import Fields
+from ayder.client.sql.topic_copy import decode_export
+from ayder.client.sql.value_types import REJECTED
+
+_BATCH_RECORDS: Final = 7000
+_BATCH_BYTES: Final = 4 << 20
+_NO_COMMIT: Final = -1
+_check_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False)).decode
+
+logger = logging.getLogger("ayder.client")
+
+
+class Overtaken(Exception):
+    """Retention has deleted records that the reader had not reached."""
+
+
+class Batch(NamedTuple):
+    """Records, with their decoded values and errors. An erased record or a redriven copy has neither."""
+
+    records: list[Record]
+    values: list[bytes]
+    """Each record's value as a JSON object, or empty."""
+    errors: list[str]
+    """Why each record's value cannot be decoded, or empty."""
+
+    def part(self, start: int, stop: int | None) -> Batch:
+        """Return a slice of the batch."""
+        return Batch(self.records[start:stop], self.values[start:stop], self.errors[start:stop])
+
+
+class Source:
+    """A topic and a group's position in it. Its attributes are valid after ``open``."""
+
+    def __init__(self, policy: RetryPolicy, topic: str, group: str) -> None:
+        self.committed: dict[int, int] = {}
+        """The last processed offset of each partition that has one."""
+        self.declared_fields: Fields = {}
+        """The fields of the topic's schema."""
+        self._policy = policy
+        self._topic = topic
+        self._group = group
+        self._path = f"/broker/topics/{path_segment(topic)}"
+        self._info: dict[str, Any] = {}
+        self._reader = self._new_reader(None, follow=False)
+
+    @property
+    def partitions(self) -> int:
+        """The number of partitions."""
+        return len(self._info["partitions"])
+
+    @property
+    def has_schema(self) -> bool:
+        """Whether the topic validates its values."""
+        return "schema" in self._info
+
+    def _get(self, path: str) -> Plan[Any]:
+        return self._policy.execute(Call("GET", path, json_of, changes=False))
+
+    def _new_reader(self, start: str | None, *, follow: bool) -> Reader[Record]:
+        def record(*fields: Any, topic_id: str = "") -> Record:
+            return Record(*fields)
+
+        return Reader(self._policy, self._topic, record, Options(start, follow, None, None, self._group))
+
+    def _describe(self) -> Plan[None]:
+        info = yield from self._get(self._path)
+        if self._info and info.get("topic_id") != self._info.get("topic_id"):
+            text = f"topic {self._topic!r} was deleted and recreated; start the pipeline again to read the new topic"
+            raise NotFound(text, code="topic_made_anew", details={"topic": self._topic})
+        self._info = info
+
+    def _lost(self) -> dict[str, Any] | None:
+        """Return the description of a partition in which records were deleted before the group had processed them."""
+        for partition in self._info["partitions"]:
+            if self.committed.get(partition["partition"], partition["log_start_offset"]) + 1 < partition["log_start_offset"]:
+                return dict(partition)
+        return None
+
+    def open(self, *, follow: bool) -> Plan[None]:
+        """Start to read at the group's position. Raises ``Refused`` if the records there have been deleted."""
+        yield from self._describe()
+        self.committed = {}
+        with suppress(NotFound):
+            for status in (yield from self._get(f"/broker/groups/{path_segment(self._group)}"))["partitions"]:
+                if status["topic"] == self._topic and status["committed_offset"] not in (None, _NO_COMMIT):
+                    self.committed[status["partition"]] = status["committed_offset"]
+        if lost := self._lost():
+            number, start = lost["partition"], lost["log_start_offset"]
+            raise Refused(
+                f"offsets {self.committed[number] + 1} to {start - 1} of partition {number} of {self._topic!r} were deleted "
+                "before the pipeline read them. To go on without them, run: "
+                f"ayder group seek {self._group} {self._topic} earliest -p {number}",
+                code="offset_out_of_range",
+                details={"topic": self._topic, "partition": number, "log_start_offset": start},
+            )
+        for partition in self._info["partitions"] if self.committed else ():
+            if partition["log_start_offset"] and partition["partition"] not in self.committed:
+                text = "the first %d records of partition %d of %s were deleted before group %s had processed any of them"
+                logger.warning(text, partition["log_start_offset"], partition["partition"], self._topic, self._group)
+        if self.has_schema:
+            kind = (yield from self._get(f"{self._path}/value-type"))["type"]
+            self.declared_fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
+        self._reader = self._new_reader(None, follow=follow)
+
+    def sampler(self) -> Reader[Record]:
+        """Return a reader of the records that the group has yet to process, or of the newest ones if there are none."""
+        ends = {partition["partition"]: partition["high_watermark"] for partition in self._info["partitions"]}
+        has_backlog = any(self.committed.get(number, _NO_COMMIT) + 1 < end for number, end in ends.items())
+        return self._new_reader(None if has_backlog else "tail:1000", follow=False)
+
+    def next_batch(self) -> Plan[Batch | None]:
+        """Return the next records, which may be none, or ``None`` at the end. Raises ``Overtaken`` or ``AyderError``.
+
+        The earlier batches must have been committed.
+        """
+        batch = yield from self.read(self._reader)
+        expected = {number: offset + 1 for number, offset in self.committed.items()}
+        has_gap = False  # which redriven copies for other groups also leave
+        for record in batch.records if batch else ():
+            has_gap = has_gap or record.offset > expected.get(record.partition, record.offset)
+            expected[record.partition] = record.offset + 1
+        if batch is None:
+            yield from self._describe()
+        if (has_gap or batch is None) and self._lost():
+            raise Overtaken
+        return batch
+
+    def read(self, reader: Reader[Record]) -> Plan[Batch | None]:
+        """Return a reader's next records, without waiting for more once there are some."""
+        page = yield from reader.next_page()
+        if page is None:
+            return None
+        records, size = list(page), sum(len(record.value) for record in page)
+        while page and reader.has_backlog and len(records) < _BATCH_RECORDS and size < _BATCH_BYTES:
+            page = (yield from reader.next_page()) or ()
+            records += page
+            size += sum(len(record.value) for record in page)
+        if records:
+            yield from self._describe()
+        return (yield from self._decoded(records))
+
+    def _decoded(self, records: list[Record]) -> Plan[Batch]:
+        """Decode the values. The node exports those that need a schema or are not plain JSON, as it does for one-off queries."""
+        batch = Batch(records, [b""] * len(records), [""] * len(records))
+        undecoded: dict[int, dict[int, int]] = {}
+        """For each partition, the index of each record by its offset."""
+        has_schema = self.has_schema
+        for index, record in enumerate(records):
+            if record.headers and (
+                record.headers.get("ayder-only-for") or ("ayder-erased" in record.headers and not record.value)
+            ):
+                continue
+            if not has_schema and _is_object(record.value):
+                batch.values[index] = record.value
+            else:
+                undecoded.setdefault(record.partition, {})[record.offset] = index
+        for partition, indexes in undecoded.items():
+            wanted = {"partition": partition, "offset": min(indexes), "end_offset": max(indexes) + 1, "metadata": 1}
+            request = Call("GET", f"{self._path}/export", lambda reply: decode_export(reply.body), wanted, changes=False)
+            try:
+                lines = yield from self._policy.execute(request)
+            except Refused as error:
+                if error.code != "offset_out_of_range":
+                    raise
+                raise Overtaken from error
+            for line in lines:
+                if line.offset in indexes and _is_object(value := bytes(line.value)):
+                    batch.values[indexes[line.offset]] = value
+                elif line.offset in indexes:
+                    batch.errors[indexes[line.offset]] = line.error or "the value is not an object"
+        return batch
+
+    def commits(self, records: Sequence[Record]) -> list[dict[str, Any]]:
+        """Return the operations that move the group past these records, provided that nobody else has moved it."""
+        common = {"topic": self._topic, "group": self._group}
+        if "topic_id" in self._info:
+            common["topic_id"] = self._info["topic_id"]
+        return [
+            {
+                "commit": {
+                    **common,
+                    "partition": number,
+                    "offset": offset,
+                    "expected_offset": self.committed.get(number, _NO_COMMIT),
+                }
+            }
+            for number, offset in _last_offsets(records).items()
+        ]
+
+    def advance(self, records: Sequence[Record]) -> None:
+        """Note that these records have been committed."""
+        self.committed |= _last_offsets(records)
+
+
+def _last_offsets(records: Sequence[Record]) -> dict[int, int]:
+    return {record.partition: record.offset for record in records}
+
+
+def _is_object(value: bytes) -> bool:
+    try:
+        _check_object(value if value.isascii() else value.decode())
+    except REJECTED:
+        return False
+    return True

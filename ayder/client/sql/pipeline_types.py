@@ -1,0 +1,160 @@
+"""The column types of a pipeline's source, which stay the same from batch to batch.
+
+Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
+can only be *refined*: a field that has been absent or null takes the type of its first value. Any other value that the types
+cannot hold exactly is a ``Misfit``.
+"""
+
+from __future__ import annotations
+
+import copy
+from collections.abc import Collection, Iterator, Mapping
+from contextlib import suppress
+from functools import cached_property
+from typing import Any, Final
+
+import msgspec
+
+from ayder.client.sql.topic_copy import any_matches
+from ayder.client.sql.value_types import (
+    LOWER_CASE_TIME,
+    MAX_COLUMNS,
+    REJECTED,
+    ValueType,
+    decode_any,
+    is_supported,
+    sql_type,
+    struct_type,
+    widened,
+)
+
+Fields = dict[str, ValueType]
+
+_DECLARABLE: Final = {
+    sql_type(kind): kind
+    for kind in ("boolean", "int64", "int128", "double", "mixed", "date", "timestamp", "local_timestamp", "json")
+}
+_WIDER: Final = {"int64": ("int128", "double"), "int128": ("double",)}
+_MAX_OTHER_FIELDS: Final = 1000
+"""Limits how often the decoder is rebuilt for a source that has new fields in every record."""
+_TIMES: Final = ("date", "time", "timestamp", "local_timestamp")
+
+
+class Misfit(Exception):
+    """A record cannot be transformed or its rows cannot be stored. The argument is the reason."""
+
+
+class ColumnTypes:
+    """The type of each field that a statement reads. Instances are immutable."""
+
+    def __init__(self, fields: Fields, needed: Collection[str] | None) -> None:
+        """``needed`` are the lower-case names that the statement uses, or ``None`` if it reads every field."""
+        self.fields = {name: kind for name, kind in fields.items() if needed is None or name.lower() in needed}
+        self._needed = needed
+
+    @cached_property
+    def _decoder(self) -> msgspec.json.Decoder[Any]:
+        attributes = {name: (f"f{at}", kind) for at, (name, kind) in enumerate(self.fields.items())}
+        is_complete = self._needed is None or not all(map(is_supported, self.fields))
+        return msgspec.json.Decoder(struct_type(attributes, is_complete=is_complete))
+
+    def suspects(self, values: list[bytes]) -> Iterator[int]:
+        """Yield the indexes of the JSON objects that may not fit. The others certainly do."""
+        if "timestamp'" in repr(self.fields) and any_matches(values, LOWER_CASE_TIME):
+            yield from range(len(values))
+            return
+        decode = self._decoder.decode
+        for index, value in enumerate(values):
+            try:
+                decode(value)
+            except REJECTED:
+                yield index
+
+    def refined(self, value: bytes) -> ColumnTypes:
+        """Return the types that also fit a JSON object, which are ``self`` if it fits already. Raises ``Misfit``."""
+        fields = dict(self.fields)
+        try:
+            document = decode_any(value)
+        except REJECTED as error:
+            raise Misfit(f"the value cannot be decoded: {error}") from None
+        for name, item in document.items():
+            if self._needed is None or name in fields:
+                fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=False)
+        if len(fields) > MAX_COLUMNS:
+            raise Misfit(f"the source would have more than {MAX_COLUMNS:,} different fields")
+        return self if fields == self.fields else ColumnTypes(fields, self._needed)
+
+    def learned(self, values: list[bytes], fixed: Collection[str]) -> ColumnTypes:
+        """Return the types that fit a sample of JSON objects, apart from values that conflict with earlier ones.
+
+        The fields named in ``fixed`` are only refined.
+        """
+        types, others = ColumnTypes(dict(self.fields), None), Fields()
+        for value in values:
+            try:
+                types._decoder.decode(value)
+                continue
+            except REJECTED:
+                fields = dict(types.fields)
+            for name, item in _items(value):
+                if self._needed is not None and name.lower() not in self._needed:
+                    others[name] = "json"  # the decoder then skips this field, but still notices new ones
+                elif name in fields or len(fields) < MAX_COLUMNS:
+                    with suppress(Misfit):
+                        fields[name] = _fitted(name, fields.get(name, "null"), item, may_widen=name not in fixed)
+            if len(others) < _MAX_OTHER_FIELDS:
+                fields |= others
+            if fields != types.fields:
+                types = ColumnTypes(fields, None)
+        return ColumnTypes(types.fields, self._needed)
+
+
+def _items(value: bytes) -> Any:
+    try:
+        return decode_any(value).items()
+    except REJECTED:
+        return ()
+
+
+def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> ValueType:
+    """Return the type of a field after this value. Raises ``Misfit``."""
+    kind = widened(copy.deepcopy(known), value, 1)
+    _check_change(name, known, kind, may_widen=may_widen)
+    return kind
+
+
+def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
+    if old in ("null", new) or (old, new) == ("string", "mixed"):  # both are VARCHAR
+        return
+    if isinstance(old, dict) and isinstance(new, dict):
+        if old.keys() == new.keys():
+            ((container, inner),) = old.items()
+            if container != "struct":
+                _check_change(path, inner, new[container], may_widen=may_widen)
+            for name, kind in inner.items() if container == "struct" else ():
+                _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
+            return
+        if may_widen and "map" in new:
+            return
+    elif may_widen and isinstance(old, str) and (new in _WIDER.get(old, ()) or (old in _TIMES and new == "string")):
+        return
+    wider = sql_type(new) if isinstance(new, str) else "JSON"
+    raise Misfit(f"field {path!r} has a value that is not {sql_type(old)} (to accept it, declare the field's type as {wider})")
+
+
+def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
+    """Return the fields with the types that the user gave, by name or dotted path. Raises ``ValueError`` for an unknown type."""
+    fields = copy.deepcopy(fields)
+    for path, name in declared.items():
+        if name.upper() not in _DECLARABLE:
+            raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)}, not {name!r}")
+        parent, (*parents, last) = fields, [path] if path in fields else path.split(".")
+        for part in parents:
+            kind: Any = parent.get(part)
+            while isinstance(kind, dict) and "list" in kind:
+                kind = kind["list"]
+            if not (isinstance(kind, dict) and "struct" in kind):
+                kind = parent[part] = {"struct": {}}
+            parent = kind["struct"]
+        parent[last] = _DECLARABLE[name.upper()]
+    return fields

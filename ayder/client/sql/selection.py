@@ -1,0 +1,100 @@
+"""Works out which records of a topic a query can use, so that the others need not be downloaded.
+
+DuckDB still applies the whole query to the copy, so a selection only has to include every record that matters.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Final, NamedTuple
+
+from ayder.client.sql.syntax import Node, Parser, nodes, query_of
+
+_LOWER_BOUNDS: Final = ("COMPARE_GREATERTHAN", "COMPARE_GREATERTHANOREQUALTO", "COMPARE_EQUAL")
+_UPPER_BOUNDS: Final = ("COMPARE_LESSTHAN", "COMPARE_LESSTHANOREQUALTO", "COMPARE_EQUAL")
+_CLAUSES: Final = ("where_clause", "group_expressions", "group_sets", "having", "qualify", "sample")
+_TIMES_MS: Final = range(10**11, 10**14)
+"""The times that an export accepts as numbers, from 1973 on. Other bounds are ignored."""
+
+
+class Selection(NamedTuple):
+    """The part of a topic to download. The default is all of it."""
+
+    rows: int | None = None
+    """The number of rows that suffices, whichever they are."""
+    since_ms: int | None = None
+    until_ms: int | None = None
+    """The exclusive upper bound on ``_timestamp``."""
+
+
+EVERYTHING: Final = Selection()
+
+
+def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> Selection:
+    """Return the selection for a query that is a single ``SELECT`` and names the topic once, and otherwise ``EVERYTHING``."""
+    if tree["error"] or len(tree["statements"]) > 1:
+        return EVERYTHING
+    tables = [node for node in nodes(tree) if node.get("type") == "BASE_TABLE" and node["table_name"].lower() == topic.lower()]
+    if len(tables) != 1 or tables[0]["sample"] or tables[0]["column_name_alias"]:
+        return EVERYTHING
+    table, root = tables[0], query_of(tree)
+    if root.get("from_table") is table and (rows := _plain_limit(parser, root, parameters)) is not None:
+        return Selection(rows)
+    lower, upper = list[int](), list[int]()
+    for select in nodes(tree):
+        if select.get("type") != "SELECT_NODE" or select["sample"] or not _is_joined(select["from_table"], table):
+            continue
+        names = [[(table["alias"] or topic).lower(), "_timestamp"]]
+        if select["from_table"] is table:
+            names.append(["_timestamp"])
+        for is_lower, bound in _bounds(select["where_clause"], names):
+            time_ms = parser.evaluate("epoch_ms({}::TIMESTAMPTZ)", bound, parameters)
+            if time_ms is not None and time_ms in _TIMES_MS:
+                (lower if is_lower else upper).append(time_ms if is_lower else time_ms + 1)
+    return Selection(None, max(lower, default=None), min(upper, default=None))
+
+
+def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None:
+    """Return the limit plus the offset of a query that makes one row of each record, or ``None`` for any other query."""
+    if [modifier["type"] for modifier in select["modifiers"]] != ["LIMIT_MODIFIER"] or any(map(select.get, _CLAUSES)):
+        return None
+    (modifier,) = select["modifiers"]
+    if modifier.get("limit_type") == "PERCENTAGE" or not modifier["limit"] or select["aggregate_handling"] != "STANDARD_HANDLING":
+        return None
+    has_subquery = any(node.get("type") == "SUBQUERY" for node in nodes(select["select_list"]))
+    if has_subquery or any(
+        kind != "scalar" or name in ("unnest", "unlist") for kind, name in parser.calls(select["select_list"])
+    ):
+        return None
+    counts = [parser.evaluate("{}::BIGINT", modifier[part], parameters) for part in ("limit", "offset") if modifier[part]]
+    return None if None in counts else int(sum(counts))
+
+
+def _is_joined(item: Node, table: Node) -> bool:
+    """Return whether a ``FROM`` clause has the table in a place where filtering it before the joins gives the same rows."""
+    if item["type"] == "JOIN" and item["ref_type"] in ("REGULAR", "CROSS", "NATURAL") and not item.get("sample"):
+        return _is_joined(item["left"], table) or _is_joined(item["right"], table)
+    return item is table
+
+
+def _bounds(condition: Node | None, names: list[list[str]]) -> Iterator[tuple[bool, Node]]:
+    """Yield the bounds that a condition puts on the column with one of these names, and whether each is a lower bound."""
+
+    def is_column(node: Node) -> bool:
+        return [part.lower() for part in node.get("column_names", ())] in names
+
+    if condition is None:
+        return
+    kind = condition["type"]
+    if kind == "CONJUNCTION_AND":
+        for child in condition["children"]:
+            yield from _bounds(child, names)
+    elif kind == "COMPARE_BETWEEN" and is_column(condition["input"]):
+        yield True, condition["lower"]
+        yield False, condition["upper"]
+    elif condition["class"] == "COMPARISON":
+        for column, other, is_reversed in (("left", "right", False), ("right", "left", True)):
+            if is_column(condition[column]) and kind in _LOWER_BOUNDS:
+                yield not is_reversed, condition[other]
+            if is_column(condition[column]) and kind in _UPPER_BOUNDS:
+                yield is_reversed, condition[other]
