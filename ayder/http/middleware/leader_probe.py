@@ -70,7 +70,8 @@ class LeaderProbe:
             return []
         if self._failure:
             return [self._failure]
-        return [f"leader {leader.node_id}: {warning}" for warning in self._leader_warnings if warning not in own]
+        warnings = [warning.replace("this node", "the leader") for warning in self._leader_warnings if warning not in own]
+        return [f"leader {leader.node_id}: {warning}" for warning in warnings]
 
     async def refresh(self) -> None:
         """Start a probe and wait briefly for it. A later result is kept for the next caller."""

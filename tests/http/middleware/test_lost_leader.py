@@ -258,10 +258,10 @@ async def test_a_follower_reports_the_leaders_warnings_and_that_it_cannot_forwar
     monkeypatch.setattr(leader_probe, "_MAX_DELAY_S", 20.0)
     async with three_nodes() as cluster:
         leader, (follower, other) = cluster.leader, cluster.followers
-        leader.node.warning_sources.append(lambda: ["a webhook is failing", "the same everywhere"])
+        leader.node.warning_sources.append(lambda: ["this node is slow", "the same everywhere"])
         follower.node.warning_sources.append(lambda: ["the same everywhere"])
         warnings = (await follower.get("/ready"))["warnings"]
-        assert warnings == ["the same everywhere", f"leader {name_of(leader)}: a webhook is failing"]
+        assert warnings == ["the same everywhere", f"leader {name_of(leader)}: the leader is slow"]
 
         urls = other.node.broker.client_urls
         right_url, urls[name_of(leader)] = urls[name_of(leader)], f"http://127.0.0.1:{free_ports(1)[0]}"
