@@ -10,6 +10,7 @@ from ayder.kv.idempotency import held_keys
 from ayder.node.verify import verify
 from tests.archive.test_restore import archived, archiving, restored
 from tests.broker.test_erasure import holding
+from tests.broker.test_shared_runs import create, outcomes, submit, together, values
 from tests.support.clocks import Clocks
 from tests.support.lives import living
 from tests.support.retries import as_retried
@@ -64,3 +65,19 @@ async def test_a_restore_remembers_and_refuses_the_same_keys(tmp_path, monkeypat
         assert (client.node.broker.state.end_offsets(), held()) == (ends, ENTRIES + 1)
         assert [await send(client, write, 0) for write in WRITES] == expected
         await send(client, WRITES[0], "refused", ok=429)
+
+
+async def test_a_restore_remembers_the_keys_of_a_shared_run_with_an_erased_record(tmp_path, monkeypatch):
+    monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 1e6)  # so that the restore has to mask the entries
+    async with archiving(tmp_path / "a", **SETTINGS) as client:
+        await create(client)
+        await archived(client)
+        await outcomes([submit(client, b"a", b"private", b"ann"), submit(client, b"b")])
+        await client.post("/broker/erase", {"keys": ["ann"], "topics": "*"})
+        await archived(client)
+    directory = restored(tmp_path / "archive", tmp_path / "b")
+    assert holding(directory, b"private") == []
+    async with living(directory, **SETTINGS) as client:
+        assert await outcomes([submit(client, b"a", b"private", b"ann")]) == [(0, True)]
+        assert await together(client, b"b", b"c") == [(1, True), (2, False)]
+        assert await values(client) == [b"", b"value b", b"value c"]
