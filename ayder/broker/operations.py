@@ -74,7 +74,7 @@ def _failed(message: str, **details: object) -> AyderError:
     return AyderError(ErrorCode.CONDITION_FAILED, f"{message}; nothing happened", **details)
 
 
-@attrs.frozen(slots=True)
+@attrs.define(slots=True)  # not frozen, which would triple the cost of creating one
 class Append:
     """Append a record. ``place`` is its position among the transaction's records for this partition."""
 

@@ -38,7 +38,6 @@ from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_de
 
 NAMESPACE: Final = "ayder.sql"
 """The KV namespace that holds the column types of each group and source."""
-_SAMPLE_RECORDS: Final = 100_000
 _MAX_ROWS: Final = 9000
 """Leaves room for the commits within a node's default limit of 10,000 operations. A single record may have more rows."""
 _MAX_BYTES: Final = 4 << 20
@@ -50,7 +49,8 @@ logger = logging.getLogger("ayder.client")
 
 class _Produce(msgspec.Struct, omit_defaults=True, gc=False):
     topic: str
-    json: msgspec.Raw
+    value_b64: bytes
+    """A node decodes a request with many commas slowly, to keep serving others, and base64 has none."""
     timestamp_ms: int
     key: str | None = None
     key_b64: bytes | None = None
@@ -118,11 +118,8 @@ class Pipeline:
         self._types = ColumnTypes(fields, self._statement.needed)
         has_types = self._is_bound or self._source.has_schema
         if not has_types:
-            sampler = self._source.sampler()
-            remaining = _SAMPLE_RECORDS
-            while remaining > 0 and (batch := (yield from self._source.read(sampler))) is not None:
+            for batch in (yield from self._source.sample()):
                 has_types = self._learn(batch) or has_types
-                remaining -= len(batch.records)
         if has_types:
             yield from self._bind()
         if not self._partitions:
@@ -254,9 +251,7 @@ class Pipeline:
         for row, index in enumerate(rows.records):
             record = records[index]
             time_ms = rows.times_ms[row] if rows.times_ms else None
-            produce = _Produce(
-                self._options.into, msgspec.Raw(rows.values[row]), record.timestamp_ms if time_ms is None else time_ms
-            )
+            produce = _Produce(self._options.into, rows.values[row], record.timestamp_ms if time_ms is None else time_ms)
             key = rows.keys[row] if rows.keys else record.key
             if not key:  # the node would spread such rows over the partitions, and lose their order
                 produce.partition = record.partition % self._partitions

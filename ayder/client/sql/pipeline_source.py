@@ -6,6 +6,7 @@ Partitions are merged by timestamp, so that the output keeps the order of event 
 from __future__ import annotations
 
 import logging
+from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
@@ -24,6 +25,8 @@ from ayder.client.sql.value_types import REJECTED
 
 _BATCH_RECORDS: Final = 7000
 _BATCH_BYTES: Final = 4 << 20
+_SAMPLE_RECORDS: Final = 100_000
+_SAMPLE_BYTES: Final = 32 << 20
 _NO_COMMIT: Final = -1
 _check_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False)).decode
 
@@ -60,6 +63,8 @@ class Source:
         self._topic = topic
         self._group = group
         self._path = f"/broker/topics/{path_segment(topic)}"
+        self._sampled: deque[Batch] = deque()
+        """Batches that have been read for a sample, and are the next to be processed."""
         self._info: dict[str, Any] = {}
         self._reader = self._new_reader(None, follow=False)
 
@@ -100,6 +105,7 @@ class Source:
         """Start to read at the group's position. Raises ``Refused`` if the records there have been deleted."""
         yield from self._describe()
         self.committed = {}
+        self._sampled.clear()
         with suppress(NotFound):
             for status in (yield from self._get(f"/broker/groups/{path_segment(self._group)}"))["partitions"]:
                 if status["topic"] == self._topic and status["committed_offset"] not in (None, _NO_COMMIT):
@@ -122,18 +128,29 @@ class Source:
             self.declared_fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
         self._reader = self._new_reader(None, follow=follow)
 
-    def sampler(self) -> Reader[Record]:
-        """Return a reader of the records that the group has yet to process, or of the newest ones if there are none."""
+    def sample(self) -> Plan[list[Batch]]:
+        """Return the first records that the group has yet to process, or the newest ones if there are none."""
         ends = {partition["partition"]: partition["high_watermark"] for partition in self._info["partitions"]}
-        has_backlog = any(self.committed.get(number, _NO_COMMIT) + 1 < end for number, end in ends.items())
-        return self._new_reader(None if has_backlog else "tail:1000", follow=False)
+        starts = {partition["partition"]: partition["log_start_offset"] for partition in self._info["partitions"]}
+        has_backlog = any(self.committed.get(number, starts[number] - 1) + 1 < end for number, end in ends.items())
+        reader = self._reader if has_backlog else self._new_reader("tail:1000", follow=False)
+        batches, records, size = [], 0, 0
+        while records < _SAMPLE_RECORDS and size < _SAMPLE_BYTES and (batch := (yield from self._read(reader))) is not None:
+            batches.append(batch)
+            records += len(batch.records)
+            size += sum(len(record.value) for record in batch.records)
+            if not reader.has_backlog:
+                break
+        if has_backlog:
+            self._sampled += batches
+        return batches
 
     def next_batch(self) -> Plan[Batch | None]:
         """Return the next records, which may be none, or ``None`` at the end. Raises ``Overtaken`` or ``AyderError``.
 
         The earlier batches must have been committed.
         """
-        batch = yield from self.read(self._reader)
+        batch = self._sampled.popleft() if self._sampled else (yield from self._read(self._reader))
         expected = {number: offset + 1 for number, offset in self.committed.items()}
         has_gap = False  # which redriven copies for other groups also leave
         for record in batch.records if batch else ():
@@ -145,7 +162,7 @@ class Source:
             raise Overtaken
         return batch
 
-    def read(self, reader: Reader[Record]) -> Plan[Batch | None]:
+    def _read(self, reader: Reader[Record]) -> Plan[Batch | None]:
         """Return a reader's next records, without waiting for more once there are some."""
         page = yield from reader.next_page()
         if page is None:

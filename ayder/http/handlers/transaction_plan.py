@@ -154,6 +154,8 @@ class Plan:
     """The ``records`` of each partition, encoded for the log, by partition uid."""
     _expanded: int = attrs.field(default=0, init=False)
     """The number of operations so far, where a cursor counts once for each partition."""
+    _authorized: set[tuple[str, str]] = attrs.field(factory=set, init=False)
+    """The actions and topics that have been checked. Most large transactions repeat a few."""
     _receipts: int = attrs.field(default=0, init=False)
     _receipt_ranges: int = attrs.field(default=0, init=False)
 
@@ -240,8 +242,10 @@ class Plan:
                 raise AyderError(ErrorCode.INVALID_REQUEST, text)
 
     def _topic(self, action: str, name: str) -> Topic:
-        self.principal.require(action, check_name("topic", name))
-        self.scope = self.scope or f"_topic.{name}"
+        if (action, name) not in self._authorized:
+            self.principal.require(action, check_name("topic", name))
+            self._authorized.add((action, name))
+            self.scope = self.scope or f"_topic.{name}"
         topic = self.context.broker.topic(name)
         if topic.storage == ROCKET:
             raise AyderError(
