@@ -40,7 +40,7 @@ must '"outer_right":1' "$(join "$on,\"join\":{\"type\":\"full\"},\"emit\":{$emit
 
 echo "5. fetch one row at a time, continuing from next_offsets and next_skip_rows"
 must '"next_offsets":{"left":0,"right":0},"next_skip_rows":1' "$(join "$on,\"emit\":{$emit,\"max_rows\":1}")"
-must '"next_offsets":{"left":2,"right":1},"next_skip_rows":0' "$(join "$on,\"emit\":{$emit,\"max_rows\":1,\"skip_rows\":1}")"
+must '"next_offsets":{"left":2,"right":0},"next_skip_rows":0' "$(join "$on,\"emit\":{$emit,\"max_rows\":1,\"skip_rows\":1}")"
 
 echo "6. use Avro on the left side: a record with the string rome and the number 1"
 avro=avro-$$

@@ -129,7 +129,7 @@ class _Client(SqlMethods[W]):
             The JSON response, with ``rows`` and ``aggregates``.
 
         Raises:
-            Incomplete: One of the node's limits stopped the query before it had covered the whole topic.
+            Incomplete: One of the node's limits stopped the query, or retention deleted records before they were read.
             Invalid: The query is malformed.
             NotFound: The topic does not exist.
         """
@@ -141,17 +141,17 @@ class _Client(SqlMethods[W]):
 
         Args:
             join: The JSON body of ``POST /broker/join``.
-            timeout: The time limit in seconds (default: the client's), to which 60 seconds are added for the scan.
+            timeout: The time limit in seconds (default: the client's), to which the node's limit for the scan is added.
 
         Returns:
-            The JSON response.
+            The JSON response. If ``truncated`` is true, continue from ``next_offsets`` and ``next_skip_rows``.
 
         Raises:
+            Incomplete: The window did not fit in the node's memory, or retention deleted records before they were read.
             Invalid: The join is malformed.
             NotFound: A topic does not exist.
         """
-        request = Call("POST", "/broker/join", json_of, body=as_bytes(join), changes=False, timeout=timeout, wait_s=WORK_S)
-        return self._session.policy.execute(request)
+        return run_query(self._session.policy, join, timeout, "/broker/join")
 
     @call
     def erase(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import logging
 from collections.abc import Mapping
 from typing import Any
@@ -11,7 +12,7 @@ from ayder.client.plans import Plan
 from ayder.client.records import as_bytes
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
-__all__ = ["Incomplete", "run_query", "time_limit_s"]
+__all__ = ["Incomplete", "incomplete_message", "run_query", "time_limit_s"]
 
 _PAGE_S = 60.0
 _SCAN_S = 600.0
@@ -21,36 +22,70 @@ logger = logging.getLogger("ayder.client")
 
 
 class Incomplete(AyderError):
-    """One of the node's limits stopped a query before it had covered the whole topic. ``details`` is the partial response."""
+    """A query or join did not cover its whole topics, because a limit stopped it or because retention deleted unread records.
+
+    ``details`` is the partial response.
+    """
+
+
+def _is_paged(source: Any) -> bool:
+    if not isinstance(source, Mapping):
+        return False
+    return isinstance(source.get("partitions"), list) or any(source.get(name) is not None for name in _PAGING_FIELDS)
 
 
 def _covers_whole_topic(query: Any) -> bool:
     if not isinstance(query, Mapping):
         return False
-    source = query.get("source")
-    if not isinstance(source, Mapping):
+    if "left" in query:
+        return not _is_paged(query["left"]) and not _is_paged(query.get("right"))
+    if not isinstance(query.get("source"), Mapping):
         return "query" in query
-    is_paged = isinstance(source.get("partitions"), list) or any(source.get(name) is not None for name in _PAGING_FIELDS)
-    return not is_paged and bool(query.get("aggregate") or query.get("window"))
+    return not _is_paged(query["source"]) and bool(query.get("aggregate") or query.get("window"))
 
 
 def time_limit_s(query: Any) -> float:
     """Return the maximum time, in seconds, that a node may spend on a query or join."""
-    return _SCAN_S if _covers_whole_topic(query) else _PAGE_S
+    is_join = isinstance(query, Mapping) and "left" in query
+    return _SCAN_S if is_join or _covers_whole_topic(query) else _PAGE_S
 
 
-def run_query(policy: RetryPolicy, query: str | Mapping[str, Any], timeout: float | None) -> Plan[Mapping[str, Any]]:
-    """Send a query, given in the one-line syntax or as JSON, and check that its result is complete."""
+def incomplete_message(query: Any, response: Mapping[str, Any]) -> str | None:
+    """Return why a result is incomplete, or ``None`` if it is complete or is one page of a result that is read in pages.
+
+    The node decides this. The message is built here only for nodes of older releases.
+    """
+    if "incomplete" in response:
+        return str(response["incomplete"])
+    if response.get("deleted"):
+        return f"the result is incomplete: retention deleted {response['deleted']:,} records before they were read"
+    if response.get("truncated") and _covers_whole_topic(query) and "left" not in query:
+        return f"the result is incomplete, because the query reached its {response['stopped_by']}"
+    return None
+
+
+def run_query(
+    policy: RetryPolicy, query: str | Mapping[str, Any], timeout: float | None, path: str = "/broker/query"
+) -> Plan[Mapping[str, Any]]:
+    """Send a query or join, given in the one-line syntax or as JSON. Log its warnings, and check that its result is complete."""
     is_text = isinstance(query, str) and not query.lstrip().startswith("{")
     body: Any = {"query": query} if is_text else query
     wait_s = time_limit_s(body) if isinstance(body, Mapping) else _SCAN_S
-    call = Call("POST", "/broker/query", json_of, body=as_bytes(body), changes=False, timeout=timeout, wait_s=wait_s)
+    call = Call("POST", path, json_of, body=as_bytes(body), changes=False, timeout=timeout, wait_s=wait_s)
     response: Mapping[str, Any] = yield from policy.execute(call)
-    if response and response.get("truncated") and _covers_whole_topic(body):
-        limit = response["stopped_by"]
-        message = response.get("incomplete", f"the result is incomplete, because the query reached its {limit}")
+    if not response:
+        return response
+    if isinstance(body, str):
+        body = json.loads(body)  # the node has accepted it
+    for warning in response.get("warnings", ()):
+        logger.warning("%s", warning)
+    if (message := incomplete_message(body, response)) is not None:
+        cause = "deleted" if response.get("deleted") else response["stopped_by"]
         # A JSON query that sets its own limits may be paging through the topic, as may one sent to an older node.
-        if "query" in body or (limit in ("memory", "max_ms") and limit not in body):
-            raise Incomplete(message, code=limit, status=200, details=response)
+        is_unexpected = "query" in body or (cause in ("deleted", "memory", "max_ms") and cause not in body)
+        if is_unexpected and _covers_whole_topic(body):
+            raise Incomplete(message, code=cause, status=200, details=response)
         logger.warning("%s", message)
+    elif response.get("truncated") and _covers_whole_topic(body) and not body.get("emit", {}).get("skip_rows"):
+        logger.warning("the result is incomplete: the join reached its %s; continue from next_offsets", response["stopped_by"])
     return response

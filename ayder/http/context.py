@@ -21,6 +21,7 @@ from ayder.http.messages import Answer, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query
 from ayder.http.threads import LoopBudget
+from ayder.streams.join_scan import UnfinishedJoins
 
 if TYPE_CHECKING:
     from ayder.archive.writer import ArchiveWriter
@@ -153,6 +154,7 @@ class Context:
     leader_probe: LeaderProbe
     page_budget: LoopBudget = attrs.field(factory=LoopBudget)
     group_turns: GroupTurns = attrs.field(factory=GroupTurns)
+    unfinished_joins: UnfinishedJoins = attrs.field(factory=UnfinishedJoins)
 
 
 def require_ready(context: Context) -> None:

@@ -102,6 +102,7 @@ class Decode(Struct, frozen=True, forbid_unknown_fields=True):
     framing: Framing = "none"
     schema: Name | None = None
     version: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None = None
+    fallback: bool = False
 
     @property
     def is_plain_json(self) -> bool:

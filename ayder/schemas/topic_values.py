@@ -7,6 +7,7 @@ tried with the earlier versions and then as plain JSON.
 from __future__ import annotations
 
 from contextlib import suppress
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -20,9 +21,8 @@ from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
 from ayder.schemas.field_types import protobuf_field_names
 from ayder.schemas.registry import SchemaRegistry
+from ayder.schemas.registry_codecs import Schemas
 from ayder.schemas.subjects import Registered
-
-__all__ = ["TopicValues", "decodes_for", "is_single_line_json", "registered_for"]
 
 _MAX_EARLIER_VERSIONS: Final = 16
 _MAX_SCHEMA_IDS: Final = 64
@@ -39,9 +39,9 @@ def registered_for(registry: SchemaRegistry, schema: TopicSchema) -> Registered:
     return found
 
 
-def decodes_for(registry: SchemaRegistry, schema: TopicSchema, reader: Registered) -> list[Decode]:
-    """Return the ways to decode a topic's values as ``reader``, in the order in which to try them."""
-    decode = Decode(
+def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
+    """Return the way to decode a topic's values as ``reader``."""
+    return Decode(
         type=reader.content.type,
         schema=reader.name,
         version=reader.version,
@@ -49,13 +49,17 @@ def decodes_for(registry: SchemaRegistry, schema: TopicSchema, reader: Registere
         framing="confluent" if schema.framing == "confluent" else "none",
         apply_defaults=True,
     )
-    decodes = [decode]
-    if decode.type == "avro" and decode.framing == "none":  # nothing in such a value identifies its writer's schema
-        subject = registry.directory().subjects.get(reader.name)
-        earlier = [one.version for one in (subject.versions if subject else ()) if one.version < reader.version]
-        writers = [registry.find(reader.name, version) for version in reversed(earlier[-_MAX_EARLIER_VERSIONS:])]
-        decodes += [msgspec.structs.replace(decode, writer_schema_text=one.content.text) for one in writers if one]
-    return decodes
+
+
+def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> list[Decode]:
+    """Return the ways to decode values that were written with versions before ``reader``, the newest first."""
+    if decode.type != "avro" or decode.framing != "none":  # only then does a value need, but not identify, its writer's schema
+        return []
+    writers = filter(None, (schemas.find(reader.name, version) for version in range(reader.version - 1, 0, -1)))
+    return [
+        msgspec.structs.replace(decode, writer_schema_text=writer.content.text)
+        for writer in islice(writers, _MAX_EARLIER_VERSIONS)
+    ]
 
 
 def is_single_line_json(values: list[bytes]) -> bool:
@@ -115,7 +119,8 @@ class TopicValues:
         schema, reader = self._schema, self._reader
         if schema is None or reader is None:
             return []
-        decodes = decodes_for(self._registry, schema, reader)
+        current = topic_decode(schema, reader)
+        decodes = [current, *earlier_decodes(self._registry, current, reader)]
         return [codec for one in decodes if (codec := await self._build(one, reader)) is not None]
 
     async def _framed_codec(self, value: bytes) -> Codec | None:

@@ -1,4 +1,6 @@
-"""The groups of an aggregate without a window, stored compactly and updated one batch of records at a time.
+"""The groups of an aggregate, stored compactly and updated one batch of records at a time.
+
+Each record belongs to at most one window, and windows never close.
 
 With many groups, the time per record is dominated by cache misses, of which there is one for each object between a key and its
 totals. Here a key maps to a row number, and a row's count and integer totals are adjacent in one array. ``Group`` objects are
@@ -16,16 +18,16 @@ from operator import itemgetter, not_
 from typing import Any, Final
 
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
+from ayder.streams.event_time import assigner
 from ayder.streams.expressions import MISSING, column_getter
 from ayder.streams.group_keys import Key, group_key, large_table
 from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
 from ayder.streams.ordering import column_getters, count_of, sort_key
-from ayder.streams.spec import Aggregate, Measure
-
-__all__ = ["ColumnarGroups"]
+from ayder.streams.spec import Aggregate, Measure, Window
 
 _MAX_INTEGER: Final = (1 << 63) - 1
 _FREED_AT_ONCE: Final = 500
+_WINDOW_BYTES: Final = 400
 _MAX_PRESELECTED_LIMIT: Final = 500
 """Largest ``limit`` for which rows that cannot be in the result are skipped before sorting."""
 _NULLS: Final = frozenset({type(None), type(MISSING)})
@@ -48,6 +50,8 @@ def _add_to_maximums(maximums: memoryview, rows: Sequence[int], values: Sequence
             maximums[row] = value
 
 
+_Bounds = tuple[int, int] | tuple[None, None]
+"""The start and end of a window, or ``None`` twice if the query has no window."""
 _Update = Callable[[memoryview, Sequence[int], Sequence[int]], None]
 _INTEGER_OPS: Final[dict[str, tuple[_Update | None, int]]] = {
     "sum": (_add_to_sums, 0),
@@ -179,17 +183,21 @@ class _Column:
 
 
 class ColumnarGroups:
-    """A table with one row per group, in order of arrival."""
+    """A table with one row per group and window, in order of arrival."""
 
-    def __init__(self, aggregate: Aggregate) -> None:
+    def __init__(self, aggregate: Aggregate, window: Window | None = None) -> None:
         self.memory_bytes = 0
         """Upper estimate, which allows for a ``Group`` per row because sorting may need them all."""
         self._aggregate = aggregate
         self._key_getters = [column_getter(path) for path in aggregate.group_by]
         self._getters = {one.field: column_getter(one.field) for one in aggregate.measures if one.field is not None}
         self._numeric_fields = {one.field for one in aggregate.measures if one.op in TAKE_NUMBERS}
-        self._rows: dict[Key, int] = large_table()
-        """Not a ``defaultdict``, which is faster, because the garbage collector would visit all its keys in one pause."""
+        self._assign = None if window is None or window.type == "all" else assigner(window)
+        self._tables: dict[_Bounds, dict[Key, int]] = {}
+        """The row of each key, by window.
+
+        A ``defaultdict`` would be faster, but the garbage collector would visit all its keys in one pause.
+        """
         self._cells = _Cells()
         self._columns = [_Column(measure, self._cells) for measure in aggregate.measures]
         self._arrivals = 0
@@ -199,11 +207,15 @@ class ColumnarGroups:
         """Number of groups."""
         return self._cells.rows
 
+    def is_one_window(self, first_ms: int, last_ms: int) -> bool:
+        """Return whether two event times belong to the same window."""
+        return self._assign is None or self._assign(first_ms) == self._assign(last_ms)
+
     def add(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
         """Add records. ``on_no_number`` receives the record's index, the field and each value that a numeric measure skips."""
         if not records:
             return
-        rows = self._rows_of(records)
+        rows = self._rows_of(records, times)
         fields: dict[str | None, tuple[list[Any], set[type]]] = {None: ([], set())}
         for field, get in self._getters.items():
             values = get(records)
@@ -221,33 +233,68 @@ class ColumnarGroups:
         for row in rows:
             counts[row] += 1
 
-    def _rows_of(self, records: list[Any]) -> Sequence[int]:
-        """Return the row of each record, adding rows for new keys."""
+    def _rows_of(self, records: list[Any], times: list[int]) -> Sequence[int]:
+        """Return the row of each record, adding rows for new groups."""
         parts = [get(records) for get in self._key_getters]
         parts = [values if set(map(type, values)) <= {str, int} else list(map(group_key, values)) for values in parts]
         keys = parts[0] if len(parts) == 1 else list(zip(*parts, strict=True)) if parts else [()] * len(records)
-        if len(keys) > 1:
-            with suppress(KeyError):
-                return itemgetter(*keys)(self._rows)  # type: ignore[no-any-return]  # the fastest way if no key is new
-        rows = list(map(self._rows.setdefault, keys, map(len, repeat(self._rows))))
-        if added := len(self._rows) - self.groups:
-            new_keys = islice(reversed(self._rows), added)
-            self.memory_bytes += sum(map(held_bytes, new_keys if len(parts) == 1 else chain.from_iterable(new_keys)))
-            self.memory_bytes += added * (GROUP_BYTES + len(self._columns) * ACCUMULATOR_BYTES)
-            self._cells.add_rows(added)
-            for column in self._columns:
-                column.grow()
+        if self._assign is None:
+            return self._rows_in((None, None), keys)
+        bounds = self._assign(min(times))[0]
+        if max(times) < bounds[1]:
+            return self._rows_in(bounds, keys)
+        rows, new_keys, table = [], list[Key](), dict[Key, int]()
+        start_ms = end_ms = 0
+        for key, time_ms in zip(keys, times, strict=True):
+            if not start_ms <= time_ms < end_ms:
+                start_ms, end_ms = bounds = self._assign(time_ms)[0]
+                table = self._table(bounds)
+            row = table.get(key)
+            if row is None:
+                row = table[key] = self.groups + len(new_keys)
+                new_keys.append(key)
+            rows.append(row)
+        self._add_rows(new_keys)
         return rows
 
+    def _table(self, bounds: _Bounds) -> dict[Key, int]:
+        table = self._tables.get(bounds)
+        if table is None:
+            table = self._tables[bounds] = large_table()
+            self.memory_bytes += _WINDOW_BYTES
+        return table
+
+    def _rows_in(self, bounds: _Bounds, keys: list[Key]) -> Sequence[int]:
+        """Return the rows of these keys in one window."""
+        table = self._table(bounds)
+        if len(keys) > 1:
+            with suppress(KeyError):
+                return itemgetter(*keys)(table)  # type: ignore[no-any-return]  # the fastest way if no key is new
+        known = len(table)
+        next_rows = map((self.groups - known).__add__, map(len, repeat(table)))
+        rows = list(map(table.setdefault, keys, next_rows))
+        self._add_rows(list(islice(reversed(table), len(table) - known)))
+        return rows
+
+    def _add_rows(self, keys: list[Key]) -> None:
+        if keys:
+            self.memory_bytes += sum(map(held_bytes, keys if len(self._key_getters) == 1 else chain.from_iterable(keys)))
+            self.memory_bytes += len(keys) * (GROUP_BYTES + len(self._columns) * ACCUMULATOR_BYTES)
+            self._cells.add_rows(len(keys))
+            for column in self._columns:
+                column.grow()
+
     def finish(self) -> Iterator[Group | None]:
-        """Yield each group in order of arrival, or ``None`` in place of a group that cannot be within the limit."""
+        """Yield each window's groups in order of arrival, or ``None`` in place of a group that cannot be within the limit."""
         is_single = len(self._key_getters) == 1
-        for (key, row), is_candidate in zip(self._rows.items(), self._candidates(), strict=False):
+        groups = ((bounds, key, row) for bounds, table in self._tables.items() for key, row in table.items())
+        for (bounds, key, row), is_candidate in zip(groups, self._candidates(), strict=False):
             if not is_candidate:
                 yield None
                 continue
             values = tuple([part[0] if type(part) is tuple else part for part in ((key,) if is_single else key)])
-            yield Group(values, tuple([column.accumulator(row) for column in self._columns]), count=self._cells.at(row, 0))
+            accumulators = tuple([column.accumulator(row) for column in self._columns])
+            yield Group(values, accumulators, start_ms=bounds[0], end_ms=bounds[1], count=self._cells.at(row, 0))
 
     def _candidates(self) -> Iterator[bool]:
         """Yield for each row whether it can be within the limit, judging by the first sort column of the earlier rows."""
@@ -256,7 +303,7 @@ class ColumnarGroups:
             yield from repeat(True)
             return
         descending, best, cutoff = self._aggregate.order_by[0].descending, [], sort_key(None, descending=False)
-        for value in map(value_of, range(self.groups)):
+        for value in map(value_of, chain.from_iterable(map(dict.values, self._tables.values()))):
             key = sort_key(value, descending=descending)
             if key < cutoff:
                 best.append(key)
@@ -282,7 +329,9 @@ class ColumnarGroups:
         """Free the groups incrementally, because freeing 100,000 objects at once would block the event loop."""
         for column in self._columns:
             yield from column.release()
-        while self._rows:
-            for _ in range(min(_FREED_AT_ONCE, len(self._rows))):
-                self._rows.popitem()
-            yield
+        while self._tables:
+            _, table = self._tables.popitem()
+            while table:
+                for _ in range(min(_FREED_AT_ONCE, len(table))):
+                    table.popitem()
+                yield

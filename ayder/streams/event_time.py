@@ -7,7 +7,7 @@ the watermark reaches its end. See Akidau et al., "The Dataflow Model", section 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import Any
 
 from ayder.streams.calendar_periods import Periods, zone_named
@@ -15,8 +15,6 @@ from ayder.streams.expressions import getter
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import TimeUnit, Window
 from ayder.streams.timestamps import EARLY_1970, parse_timestamp
-
-__all__ = ["EARLY_1970", "Assigner", "TimeOf", "Watermark", "assigner", "is_closed", "time_of"]
 
 TimeOf = Callable[[Any, int], int | None]
 """Maps a decoded record and its timestamp to its event time in Unix milliseconds, or ``None`` if it has no valid time."""
@@ -34,6 +32,13 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
     get = getter(field, rules)
     zone = zone_named(time_zone)
     return lambda found, _timestamp_ms: parse_timestamp(get(found), unit, rules, zone)
+
+
+def count_early_1970(times: Sequence[int]) -> int:
+    """Count the event times that fall in early 1970, and so were probably not milliseconds."""
+    if min(times) >= EARLY_1970.stop:
+        return 0
+    return sum(map(EARLY_1970.__contains__, times))
 
 
 def assigner(window: Window) -> Assigner:

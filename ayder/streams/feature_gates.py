@@ -5,9 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.streams.rules import SECOND
-
-__all__ = ["STREAMS_LEVEL", "features_of_level_2", "gated_features"]
+from ayder.streams.rules import SECOND, THIRD
 
 STREAMS_LEVEL: Final = 2
 """The feature level at which every member can read version 3 of the rules, approximate measures, and state in chunks."""
@@ -29,6 +27,15 @@ def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
     for measure in aggregate.get("measures", ()):
         if measure["op"].startswith("approx_"):
             yield measure["op"]
+
+
+def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
+    """Yield the keywords in a valid specification that release 0.3.0 rejects, possibly repeated."""
+    if definition.get("rules", 0) > THIRD:
+        yield f"rules {definition['rules']}"
+    for name in ("source", "left", "right"):
+        if "fallback" in definition.get(name, {}).get("decode", ()):
+            yield "fallback"
 
 
 def _compares_fields(condition: Any) -> bool:

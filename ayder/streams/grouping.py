@@ -14,6 +14,7 @@ import heapq
 import math
 import weakref
 from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
 from itertools import chain
@@ -26,10 +27,8 @@ from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percen
 from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, getter
 from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values, large_table
-from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.rules import FOURTH, NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
-
-__all__ = ["ACCUMULATOR_BYTES", "GROUP_BYTES", "Group", "Grouping", "group_key", "release_group"]
 
 GROUP_BYTES: Final = 400
 ACCUMULATOR_BYTES: Final = 120
@@ -140,7 +139,7 @@ class Grouping:
             self._windows = _Unwindowed(self)
         elif window.type == "session":
             assert window.gap_ms is not None
-            self._windows = _Sessions(self, window.gap_ms)
+            self._windows = _Sessions(self, window.gap_ms, prevents_overlap=rules >= FOURTH)
         else:
             self._windows = _Aligned(self, window)
 
@@ -230,6 +229,11 @@ class Grouping:
             accumulator.load(one)
         self._windows.reinsert(key_of_values(values), group)
         return group
+
+    def restore_session_end(self, values: tuple[Any, ...], end_ms: int) -> None:
+        """Restore the end of a group's closed session."""
+        assert isinstance(self._windows, _Sessions)
+        self._windows.remember_end(key_of_values(values), end_ms)
 
 
 def _weak(grouping: Grouping) -> Grouping:
@@ -327,9 +331,12 @@ class _Sessions:
     A closed session stays in place until it is returned but accepts no more records, so its content does not depend on when
     that happens. For each key, ``_due`` holds a time no later than the end of its first session, so only due keys are
     examined.
+
+    With ``prevents_overlap``, a record from before the end of its key's last closed session is late. That end is remembered
+    for one more gap. From then on it is enough that a record whose own gap has passed cannot extend a session backwards.
     """
 
-    def __init__(self, grouping: Grouping, gap_ms: int) -> None:
+    def __init__(self, grouping: Grouping, gap_ms: int, *, prevents_overlap: bool) -> None:
         self._grouping = _weak(grouping)
         self._gap_ms = gap_ms
         self._by_key: dict[Key, Group | list[Group]] = {}
@@ -343,10 +350,18 @@ class _Sessions:
         An entry is stale unless its time matches ``_due_at``.
         """
         self._due_at: dict[Key, int] = {}
+        self._prevents_overlap = prevents_overlap
+        self._closed_until: OrderedDict[Key, int] = OrderedDict()
+        """The end of each key's last returned session, in the order in which they closed."""
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:
         sessions = self._sessions(key)
         closed = 0 if watermark_ms is None else _closed_count(sessions, watermark_ms)
+        if self._prevents_overlap and watermark_ms is not None and time_ms < watermark_ms:
+            closed_until_ms = _end(sessions[closed - 1]) if closed else self._closed_until.get(key, -math.inf)
+            precedes_open = closed == len(sessions) or time_ms < _start(sessions[closed])
+            if time_ms < closed_until_ms or (precedes_open and is_closed(time_ms + self._gap_ms, watermark_ms)):
+                return ()
         first = last = max(closed, bisect_right(sessions, time_ms, key=_start))
         while first > closed and sessions[first - 1].last_ms + self._gap_ms > time_ms:
             first -= 1
@@ -362,6 +377,16 @@ class _Sessions:
         sessions[first:last] = [session]
         self._keep(key, sessions)
         return (session,)
+
+    def remember_end(self, key: Key, end_ms: int) -> None:
+        """Note that a session of this key has closed."""
+        self._closed_until[key] = max(end_ms, self._closed_until.pop(key, end_ms))
+
+    def _forget_ends(self, until_ms: int, at_most: int) -> None:
+        for _ in range(min(at_most, len(self._closed_until))):
+            if next(iter(self._closed_until.values())) > until_ms:
+                break
+            self._closed_until.popitem(last=False)
 
     def _sessions(self, key: Key) -> list[Group]:
         known = self._by_key.get(key)
@@ -413,7 +438,10 @@ class _Sessions:
             next_due_ms = self._due[0][0] - 1 if self._due else watermark_ms
             count = _closed_count(sessions, min(max(due_ms, next_due_ms), watermark_ms))
             closed += sessions[:count]
+            if count and self._prevents_overlap:
+                self.remember_end(key, _end(sessions[count - 1]))
             self._keep(key, sessions[count:])
+        self._forget_ends(watermark_ms - self._gap_ms, len(closed) + _FREED_AT_ONCE)
         self._grouping.groups -= len(closed)
         return closed
 
@@ -422,7 +450,7 @@ class _Sessions:
             yield from (known,) if isinstance(known, Group) else known
 
     def tables(self) -> Iterator[dict[Any, Any]]:
-        return iter((self._by_key, self._due_at))
+        return iter((self._by_key, self._due_at, self._closed_until))
 
 
 def _closed_count(sessions: list[Group], watermark_ms: int) -> int:

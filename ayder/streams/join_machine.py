@@ -1,227 +1,243 @@
-"""The operator for ``POST /broker/join``. It consumes both sides and produces rows and continuation offsets.
+"""The operators of ``POST /broker/join``. ``join_scan.py`` feeds them with records.
 
-An *event* is a record that has a join key and an event time, and its *partners* are the events that it matches. Rows follow
-the arrival order of the *driving side*, which is the left side except in a right join. The rows of one event follow the
-arrival order of its partners. In a full join, the other side's unmatched events come last.
+Rows follow the log order of the *driving side*, which is the left side except in a right join. Each of its events is looked
+up in the other side (``windowed_join.py``), and gets its rows at once, in the log order of its partners. A full join then
+makes a second pass with the sides swapped, for the unmatched events of the right side.
 
-Every row belongs to one driving event, so a truncated response can be continued exactly: the driving side resumes at the
-first event with unsent rows and skips the rows already sent, and the other side resumes at the first partner still needed. A
-full join has rows without a driving event, so it restarts from the original offsets and skips all rows already sent.
+Every row belongs to one driving event, and does not depend on where reading began. A page can therefore end anywhere: the
+driving side resumes at the first event with unsent rows, and skips those of its rows that were sent. The other side keeps its
+start offsets until the last page. A full join needs both sides twice, so each page starts again and skips all rows sent.
+
+Invariant: an event is returned as unmatched only if it has no partner in the whole of the other side.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from typing import Any, Final
+from bisect import bisect_left
+from collections.abc import Callable, Generator, Iterator, Sequence
+from operator import attrgetter, ge, le
+from typing import Final
 
 from ayder.schemas.decoding import Codec
-from ayder.schemas.errors import Undecodable
-from ayder.streams.event_time import EARLY_1970, time_of
-from ayder.streams.expressions import getter, projection
-from ayder.streams.group_keys import group_key
-from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, join_key_fields, join_row
-from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, SourceDecoder
-from ayder.streams.omissions import Omissions
+from ayder.streams.join_side import Event, Events, JoinSide
+from ayder.streams.json_rows import JsonArrayChunks, join_key_fields, join_row
+from ayder.streams.machine import Batch
 from ayder.streams.spec import JoinRequest
-from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, WindowedJoin, join_key
+from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, Partner, WindowedJoin, key_parts
 
-__all__ = ["JoinMachine", "SidePartition"]
-
-MAX_PAIRS: Final = 2_000_000
-_EVENTS_AT_ONCE: Final = 64
-"""Number of unmatched events to skip between chances to pause."""
 SidePartition = tuple[int, int]
 """A ``(side, partition number)`` pair."""
+NEEDS_BLOCKS: Final = "blocks"
+"""The ``stopped_by`` of a ``JoinMachine`` that continues once the blocks around ``needed_ms`` are in memory."""
+_arrival: Final = attrgetter("arrival")
 
 
 class JoinMachine:
-    """Runs one join request. Call ``feed`` with all records, then exhaust ``emit`` and ``find_next``."""
+    """Turns the records of the driving side into rows. Call ``start_pass`` before ``feed``."""
 
-    def __init__(self, request: JoinRequest, left: Codec, right: Codec) -> None:
+    def __init__(self, request: JoinRequest, left: Codec, right: Codec, *, row_limit: int | None = None) -> None:
+        """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another."""
         self.stopped_by: str | None = None
         self.rows = JsonArrayChunks()
-        self.scanned = [0, 0]
-        self.missing_key = [Omissions(explain=request.explain) for _ in range(2)]
-        """Records without a key, by side."""
-        self.missing_time = [Omissions(explain=request.explain) for _ in range(2)]
-        """Records without an event time, by side."""
-        self.in_early_1970 = [0, 0]
-        """Number of event times that fell in early 1970, and so were probably not milliseconds, by side."""
+        self.sides = (JoinSide(request, LEFT, left), JoinSide(request, RIGHT, right))
+        self.driver = RIGHT if request.join.type == "right" else LEFT
+        self.is_full_join = request.join.type == "full"
+        self.pairs = 0
         self.unmatched = [0, 0]
         """Number of rows for unmatched events, by side."""
-        self.next_offsets: dict[SidePartition, int] = {}
-        self.next_skip_rows = 0
-        kind = request.join.type
-        driver = RIGHT if kind == "right" else LEFT
-        window, emit = request.window, request.emit
-        self.join = WindowedJoin(size_ms=window.size_ms, lateness_ms=window.allowed_lateness_ms, driver=driver, once=request.once)
-        self.decoders = [SourceDecoder(codec, explain=request.explain) for codec in (left, right)]
-        self._keys = (join_key(request.on.left), join_key(request.on.right))
-        self._times = (
-            time_of(window.left_time_field, window.left_time_unit, time_zone=window.time_zone),
-            time_of(window.right_time_field, window.right_time_unit, time_zone=window.time_zone),
-        )
-        self._key_paths = (request.on.left, request.on.right)
-        self._time_paths = ([window.left_time_field or ""], [window.right_time_field or ""])
-        self._projections = tuple(projection(paths) if paths else None for paths in (emit.left_fields, emit.right_fields))
-        self._missing = b"null" if emit.missing_as == "null" else b"{}"
-        self._request = request
-        self._outer = kind != "inner"
-        self._full = kind == "full"
-        self._last_key_fields = (-1, b"")
-        """Key number and encoded key fields of the last row, cached because an event's rows are consecutive."""
-        self.is_cut = False
-        """Whether some rows did not fit in the response."""
-        self._cut_event: int | None = None
-        """Index of the event, on the side that orders the rows, at which the response was truncated."""
+        self.needed_ms = 0
+        self.is_overdue: Callable[[], bool] = lambda: False
+        """Says whether the time limit has passed."""
+        self.request = request
+        self._row_limit = row_limit
+        self._missing = b"null" if request.emit.missing_as == "null" else b"{}"
+        self._side = self.driver
+        """The side that is being fed."""
+        self._others: WindowedJoin | None = None
+        self._position = 0
+        """Number of rows that have been added or skipped."""
+        self._position_of_event = 0
+        """Value of ``_position`` before the first event that is not finished."""
+        self._steps: Iterator[None] | None = None
+        """The rest of the work on the current batch."""
+        self._batch = Batch(0, 0, 0, [], [])
+        self._events = Events(0, (), [], [], [], [])
+        self._finished = 0
+        """Number of records at the start of the current batch that have all their rows."""
+        self._slice_ended: Callable[[], bool] = lambda: False
+
+    @property
+    def has_progress(self) -> bool:
+        """Whether the next page would begin later than this one."""
+        return bool(self.rows.count or (not self.is_full_join and self.sides[self.driver].consumed))
+
+    @property
+    def next_skip_rows(self) -> int:
+        """The number of rows that the next page must skip, if there is one."""
+        passed = max(self._position, self.request.emit.skip_rows)
+        return passed if self.is_full_join else passed - self._position_of_event
+
+    @property
+    def watermark_ms(self) -> int:
+        """The lower of the two sides' latest event times minus the allowed lateness, or 0 while a side is empty."""
+        left, right = (side.newest_ms for side in self.sides)
+        return 0 if left is None or right is None else min(left, right) - self.request.window.allowed_lateness_ms
+
+    def start_pass(self, side: int, others: WindowedJoin) -> None:
+        """Prepare for the records of ``side``, whose partners are in ``others``."""
+        self._side, self._others = side, others
 
     def feed(self, batch: Batch) -> int:
-        side, join, slice_ended = batch.source, self.join, batch.slice_ended
-        key_of, event_time, project = self._keys[side], self._times[side], self._projections[side]
-        decoder = self.decoders[side]
-        decode = decoder.codec.decode
-        taken = 0
-        for index, value in enumerate(batch.values):
-            if (taken and slice_ended()) or (join.unpaired is not None and not self._pair_pending(slice_ended)):
-                break
-            if join.memory_bytes > MEMORY_BYTES or join.pairs > MAX_PAIRS:
-                self.stopped_by = "memory"
-                break
-            taken += 1
-            if value is ERASED:
-                continue
-            try:
-                found = decode(value)
-            except Undecodable as error:
-                decoder.refuse(batch, index, str(error))
-                continue
-            if type(found) is not dict:
-                decoder.refuse(batch, index, "not an object")
-                continue
-            key = key_of(found)
-            time_ms = event_time(found, batch.times[index])
-            if key is None:
-                self._miss(self.missing_key[side], self._key_paths[side], batch, index, found)
-            elif time_ms is None:
-                self._miss(self.missing_time[side], self._time_paths[side], batch, index, found)
-            else:
-                if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
-                    self.in_early_1970[side] += 1
-                body = b"{}" if project is None else encode_or_null(project(found))
-                join.feed(side, key, time_ms, (batch.partition, batch.first_offset + index), body)
-        self.scanned[side] += taken
-        return taken
+        """Work on a batch. Return 0 until it is finished or the operator stops; until then, feed the same batch again."""
+        self._slice_ended = batch.slice_ended
+        if self.stopped_by is None and self.has_progress and self.is_overdue():
+            self.stopped_by = "max_ms"
+        if self._steps is None:
+            if self.stopped_by is not None:
+                return 0
+            self._batch, self._events, self._finished = batch, self.sides[self._side].read(batch), 0
+            self._steps = self._join(self._events, batch.first_offset)
+        if self.stopped_by is None and self._advance(self._steps):
+            return 0
+        self._steps = None
+        if self._side == self.driver:
+            _count_records(self.sides[self._side], self._batch, self._events, self._finished)
+        return self._finished
 
-    def _miss(self, omitted: Omissions, paths: Sequence[str], batch: Batch, index: int, found: dict[str, Any]) -> None:
-        """Count a record that cannot be joined, giving the first unusable field in ``paths`` as the reason."""
-        values = [(path, getter(path)(found)) for path in paths]
-        path, value = next((each for each in values if group_key(each[1]) is None), values[0])
-        omitted.add_value(batch.partition, batch.first_offset + index, path, value)
+    def _advance(self, steps: Iterator[None]) -> bool:
+        """Work until the next pause. Return whether the batch will be continued."""
+        for _ in steps:
+            return self.stopped_by in (None, NEEDS_BLOCKS)
+        return False
 
-    def _pair_pending(self, slice_ended: Callable[[], bool]) -> bool:
-        """Pair the newest event with its partners. Return false if the time slice ended first."""
-        while self.join.unpaired is not None:
-            self.join.pair_pending()
-            if slice_ended():
-                return False
-        return True
+    def _join(self, events: Events, first_offset: int) -> Iterator[None]:
+        """Add the rows of these events, yielding when the time slice ends and when ``stopped_by`` has been set."""
+        others = self._others
+        assert others is not None
+        partners_of, is_outer = others.partners, self.request.join.type != "inner"
+        first_ms, last_ms = others.covered
+        for index, key, time_ms, record in zip(events.indexes, events.keys, events.times, events.records, strict=True):
+            if not first_ms <= time_ms <= last_ms:
+                self._finished, self.needed_ms, self.stopped_by = index, time_ms, NEEDS_BLOCKS
+                yield
+                first_ms, last_ms = others.covered
+            partners = partners_of(key, time_ms)
+            if partners or is_outer:
+                self._finished = index
+                yield from self._add_rows(Event(key, time_ms, record), first_offset + index, partners)
+        self._finished = events.records_read
 
-    # -- rows -----------------------------------------------------------------------------------------------------
-    def emit(self) -> Iterator[None]:
-        """Fill ``rows`` up to the response limits, yielding where the caller may pause."""
-        while self.join.unpaired is not None:
-            self.join.pair_pending()
+    def _add_rows(self, event: Event, offset: int, partners: Sequence[Partner]) -> Iterator[None]:
+        if self.request.once:
+            partners = yield from self._left_first(event.time_ms, offset, partners)
+        shown: Sequence[Partner | None] = partners
+        if self._side != self.driver:  # the first pass has returned the pairs
+            shown = () if partners else (None,)
+        elif partners:
+            self.pairs += len(partners)
+            if len(partners) > 1:  # records that are appended between two pages then come last
+                shown = sorted(partners, key=_arrival)
+        elif self.request.join.type != "inner":
+            shown = (None,)
+        skipped = min(len(shown), max(0, self.request.emit.skip_rows - self._position))
+        self._position += skipped
+        if skipped < len(shown):
+            key_fields = join_key_fields(key_parts(event.key))
+            own = (event.time_ms, self.sides[self._side].body_of(event.record))
+            for partner in shown[skipped:]:
+                other = None if partner is None else (partner.time_ms, partner.body)
+                left, right = (own, other) if self._side == LEFT else (other, own)
+                if self._add(join_row(key_fields, left, right, self._missing)) and partner is None:
+                    self.unmatched[self._side] += 1
+                if self.stopped_by is not None or self._slice_ended():
+                    yield
+        elif self._slice_ended():
             yield
-        to_skip = self._request.emit.skip_rows
-        position = 0
-        for found in self._all_rows():
-            if found is not None:
-                left, right, row_of_event = found
-                if position >= to_skip and not self._add(left, right):
-                    self._cut_event = right if self.join.driver == RIGHT else left
-                    self.next_skip_rows = position if self._full else row_of_event
-                    return
-                position += 1
-            yield
+        self._position_of_event = self._position
 
-    def _add(self, left: int | None, right: int | None) -> bool:
+    def _left_first(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
+        """Return only the partners for which the left record's ``(time, offset)`` is not after the right record's."""
+        position, is_kept = (time_ms, offset), ge if self._side == LEFT else le
+        kept = []
+        for first in range(0, len(partners), PARTNERS_PER_CALL):
+            some = partners[first : first + PARTNERS_PER_CALL]
+            kept += [partner for partner in some if is_kept((partner.time_ms, partner.offset), position)]
+            if self._slice_ended():
+                yield
+        return kept
+
+    def _add(self, row: bytes) -> bool:
         """Add a row, or return false if the response is full."""
-        row = self._row(left, right)
-        if self._is_full(row):
-            return False
-        self.rows.add(row)
-        if left is None or right is None:
-            self.unmatched[RIGHT if left is None else LEFT] += 1
-        return True
-
-    def _all_rows(self) -> Iterator[tuple[int | None, int | None, int] | None]:
-        """Yield ``(left event, right event, row index within the driving event)``, or ``None`` where the caller may pause."""
-        join = self.join
-        by_right = join.driver == RIGHT
-        partners_of = join.sides[join.driver].partners
-        for event in range(len(join.sides[join.driver])):
-            partners = partners_of(event)
-            for row_of_event, partner in enumerate(partners):
-                yield (partner, event, row_of_event) if by_right else (event, partner, row_of_event)
-            if partners:
-                continue
-            if self._outer:
-                yield (None, event, 0) if by_right else (event, None, 0)
-            elif event % _EVENTS_AT_ONCE == 0:
-                yield None
-        if self._full:
-            for event in join.unmatched(RIGHT):
-                yield None, event, 0
-
-    def _is_full(self, row: bytes) -> bool:
-        if self.rows.count >= self._request.emit.max_rows:
+        rows = self.rows
+        if rows.count >= self.request.emit.max_rows:
             self.stopped_by = "max_rows"
-        elif self.rows.count and self.rows.size_bytes + len(row) > self._request.max_bytes:
-            self.stopped_by = "max_bytes"
-        else:
             return False
-        self.is_cut = True
+        if rows.count and rows.size_bytes + len(row) > self.request.max_bytes:
+            self.stopped_by = "max_bytes"
+            return False
+        rows.add(row)
+        self._position += 1
+        if rows.count == self._row_limit:
+            self.stopped_by = "max_rows"
         return True
 
-    def _row(self, left: int | None, right: int | None) -> bytes:
-        left_side, right_side = self.join.sides
-        left_event = None if left is None else (left_side.times[left], left_side.bodies[left])
-        right_event = None if right is None else (right_side.times[right], right_side.bodies[right])
-        if left is not None:
-            key_fields = self._key_fields(LEFT, left)
-        else:
-            assert right is not None
-            key_fields = self._key_fields(RIGHT, right)
-        return join_row(key_fields, left_event, right_event, self._missing)
 
-    def _key_fields(self, side: int, event: int) -> bytes:
-        key = self.join.sides[side].keys[event]
-        if key != self._last_key_fields[0]:
-            self._last_key_fields = (key, join_key_fields(self.join.key_parts(side, event)))
-        return self._last_key_fields[1]
+class Indexer:
+    """The operator that reads the side in which partners are looked up for the first time, and builds its index.
 
-    # -- continuation ---------------------------------------------------------------------------------------------
-    def find_next(self, starts: Mapping[SidePartition, int], ends: Mapping[SidePartition, int]) -> Iterator[None]:
-        """Compute ``next_offsets``, from which the next request continues, yielding where the caller may pause.
+    It also keeps the first blocks in memory, so that a small topic is decoded only once.
+    """
 
-        ``starts`` and ``ends`` are the offsets at which this request began and stopped reading.
-        """
-        self.next_offsets = dict(starts if self.is_cut and self._full else ends)
-        if self._cut_event is None or self._full:
-            return
-        driver, other = self.join.driver, 1 - self.join.driver
-        own, others = self.join.sides[driver], self.join.sides[other]
-        for event in range(self._cut_event, len(own)):
-            partners = self.join.partners(event)
-            if partners or self._outer:
-                self._read_again((driver, own.partitions[event]), own.offsets[event])
-                for count, partner in enumerate(partners, 1):
-                    self._read_again((other, others.partitions[partner]), others.offsets[partner])
-                    if count % PARTNERS_PER_CALL == 0:
-                        yield
-            yield
+    def __init__(self, side: JoinSide, others: WindowedJoin, *, counts: bool) -> None:
+        self.stopped_by: str | None = None
+        self._side = side
+        self._others = others
+        self._counts = counts
 
-    def _read_again(self, partition: SidePartition, offset: int) -> None:
-        """Make the next request start at or before this offset."""
-        if offset < self.next_offsets[partition]:
-            self.next_offsets[partition] = offset
+    def feed(self, batch: Batch) -> int:
+        events, others = self._side.read(batch), self._others
+        if self._counts:
+            _count_records(self._side, batch, events, events.records_read)
+        if events.times:
+            size_bytes = sum(map(len, batch.values[: events.records_read]))
+            block, is_new = others.index.add((batch.partition, batch.first_offset), events.records_read, size_bytes, events.times)
+            if others.holds(block) or (is_new and others.memory_bytes < others.spare_bytes):
+                others.add(block, events.keys, _partners_in(self._side, batch, events))
+        return events.records_read
+
+
+class BlockLoader:
+    """The operator that reads a block into memory."""
+
+    def __init__(self, side: JoinSide, others: WindowedJoin, block: Block) -> None:
+        self.stopped_by: str | None = None
+        self._side = side
+        self._others = others
+        self._block = block
+        others.add(block, (), ())  # retention may have deleted all its records
+
+    def feed(self, batch: Batch) -> int:
+        events = self._side.read(batch)
+        # After records that retention has deleted, a read can extend beyond the block.
+        count = bisect_left(events.indexes, self._block.end_offset - batch.first_offset)
+        self._others.add(self._block, events.keys[:count], _partners_in(self._side, batch, events)[:count])
+        return events.records_read
+
+
+def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
+    arrivals, first_offset, body_of = batch.arrivals, batch.first_offset, side.body_of
+    start = (batch.partition << 64) + first_offset
+    return [
+        Partner(time_ms, (arrivals[index] << 80) + start + index, first_offset + index, body_of(record))
+        for index, time_ms, record in zip(events.indexes, events.times, events.records, strict=True)
+    ]
+
+
+def _count_records(side: JoinSide, batch: Batch, events: Events, records: int) -> None:
+    """Add the first ``records`` records of a batch to a side's statistics."""
+    side.consumed += records
+    count = bisect_left(events.indexes, records)
+    side.count_events(events.keys[:count], events.times[:count])
+    for skipped in events.skipped:
+        if skipped.at < records:
+            side.count_skipped(batch, skipped)

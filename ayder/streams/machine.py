@@ -7,7 +7,7 @@ more.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Final, Protocol
 
@@ -15,9 +15,7 @@ import attrs
 
 from ayder.schemas.decoding import Codec, JsonCodec
 from ayder.schemas.errors import Undecodable
-from ayder.streams.omissions import MAX_EXPLAINED, Omissions
-
-__all__ = ["ERASED", "MAX_EXPLAINED", "MEMORY_BYTES", "SCAN_MEMORY_BYTES", "Batch", "FallbackCodec", "Machine", "SourceDecoder"]
+from ayder.streams.omissions import Omissions
 
 MEMORY_BYTES: Final = 64 << 20
 """Approximate memory limit of one operator, in bytes."""
@@ -49,6 +47,8 @@ class Batch:
     """A function that says whether the operator must pause for other tasks. Called after each record; false by default."""
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""
+    arrivals: Sequence[int] = ()
+    """The log time at which each record was appended."""
 
 
 class Machine(Protocol):
@@ -63,7 +63,7 @@ class Machine(Protocol):
 
 @attrs.frozen
 class FallbackCodec:
-    """A codec that tries others when the preferred one fails. Only the preferred one may be a ``SlowCodec``."""
+    """A codec that tries others when the preferred one fails. Only the preferred one gets to do slow work in a thread."""
 
     preferred: Codec
     fallbacks: tuple[Codec, ...]
@@ -84,7 +84,7 @@ class SourceDecoder:
 
     def __init__(self, codec: Codec, *, explain: bool) -> None:
         self.codec = codec
-        self.is_json = isinstance(codec, JsonCodec)
+        self.is_json = isinstance(codec.preferred if isinstance(codec, FallbackCodec) else codec, JsonCodec)
         self.omitted = Omissions(explain=explain)
         self.samples: list[bytes] = []
         """Prefixes of the first few undecodable values."""

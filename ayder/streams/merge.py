@@ -165,7 +165,8 @@ class Merge:
         self._taken_from = number
         values, times = chunk.values[first:last], chunk.times[first:last]
         keys = None if chunk.keys is None else chunk.keys[first:last]
-        return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys)
+        arrivals = chunk.arrivals[first:last]
+        return Batch(cursor.source, cursor.partition, chunk.first_offset + first, values, times, slice_ended, keys, arrivals)
 
     def consumed(self, count: int) -> None:
         """Advance past the first ``count`` records of the last batch. The rest will be returned again."""

@@ -24,15 +24,20 @@ class Omissions:
         self.known: list[dict[str, Any]] = []
         """Partition, offset and reason of each example."""
 
+    @property
+    def wants_example(self) -> bool:
+        """Whether the next skipped record would be kept as an example."""
+        return len(self.known) < self._limit
+
     def add(self, partition: int, offset: int, reason: str) -> None:
         """Count a skipped record."""
         self.count += 1
-        if len(self.known) < self._limit:
+        if self.wants_example:
             self.known.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})
 
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
         """Count a record that was skipped because of the value of ``field``."""
-        self.add(partition, offset, f"{field!r} {describe_value(value)}" if len(self.known) < self._limit else "")
+        self.add(partition, offset, f"{field!r} {describe_value(value)}" if self.wants_example else "")
 
 
 def describe_value(value: Any) -> str:

@@ -41,13 +41,13 @@ class PartitionReader:
         return chunk_of(page, self._end_offset, with_keys=self._with_keys)
 
 
-async def merge_of(cursors: Sequence[Cursor]) -> Merge:
+async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
     """Return a merge of cursors that have a ``PartitionReader``. With many of them, it reads only those that it reaches."""
     if len(cursors) <= _FEW_PARTITIONS:
-        return Merge(cursors)
+        return Merge(cursors, scale=scale)
     readers = [cast(PartitionReader, cursor.records) for cursor in cursors]
     places = [(reader.partition, cursor.next_offset) for reader, cursor in zip(readers, cursors, strict=True)]
-    return Merge(cursors, not_before=await readers[0].fetcher.earliest_log_times(places))
+    return Merge(cursors, scale=scale, not_before=await readers[0].fetcher.earliest_log_times(places))
 
 
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:

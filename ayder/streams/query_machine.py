@@ -15,24 +15,23 @@ from ayder.formats.lenient_json import readable
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
-from ayder.streams.aggregates import TAKE_NUMBERS, Percentile
+from ayder.streams.aggregates import Percentile
 from ayder.streams.batch_decoder import BatchDecoder
 from ayder.streams.columnar_groups import ColumnarGroups
 from ayder.streams.elements import elements_of
-from ayder.streams.event_time import EARLY_1970, Watermark, time_of
-from ayder.streams.expressions import comparisons_in, getter, predicate, projection
+from ayder.streams.event_time import Watermark
+from ayder.streams.expressions import column_getter, comparisons_in, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
-from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, SourceDecoder
-from ayder.streams.omissions import Omissions
+from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch
 from ayder.streams.ordering import Sorter, column_getters, sort_key
+from ayder.streams.query_tally import QueryTally
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
 from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
+from ayder.streams.timestamps import EARLY_1970, TimeColumn
 from ayder.streams.unseen_fields import UnseenFields
-
-__all__ = ["WINDOWS_AT_ONCE", "QueryMachine"]
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES - (1 << 20)
 """Hard limit on the encoded groups, in bytes, just below the size that a follower of release 0.2.0 can forward.
@@ -49,7 +48,7 @@ _MAX_BATCHED_FIELDS: Final = 24
 """Maximum number of conditions, key fields and measures with which a whole batch is processed without pausing."""
 
 
-class QueryMachine:
+class QueryMachine(QueryTally):
     """Runs one query request. Call ``feed`` with all records, then exhaust ``render_groups``."""
 
     def __init__(
@@ -60,17 +59,12 @@ class QueryMachine:
         ``ends`` has the end offset of each partition with records to read. If it is given, the watermark waits for the slowest
         of them, so that records that are in time order within their partition are never late.
         """
+        super().__init__(request, codec, reads_all=request.is_whole_topic)
         self.stopped_by: str | None = None
         self.rows = JsonArrayChunks()
         self.aggregates = JsonArrayChunks()
         """Encoded group rows."""
-        self.decoder = SourceDecoder(codec, explain=request.explain)
-        self.scanned = self.matched = self.late = 0
-        self.first_object: dict[str, Any] | None = None
-        self.missing_time = Omissions(explain=request.explain)
-        """Records without an event time."""
-        self.in_early_1970 = 0
-        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
+        self.scanned = 0
         self._request = request
         self._accepts = predicate(request.conditions, time_zone=None if request.window is None else request.window.time_zone)
         fields = request.transform.left_fields
@@ -80,22 +74,11 @@ class QueryMachine:
         self._row_limit = row_limit
         self._group_bytes = _GROUP_BYTES + _MEASURE_BYTES * len(aggregate.measures) + _KEY_FIELD_BYTES * len(aggregate.group_by)
         self._estimates_size = _estimates_size(request, self._group_bytes)
-        self._columnar = ColumnarGroups(aggregate) if self._can_batch() else None
+        self._columnar = ColumnarGroups(aggregate, window) if self._can_batch() else None
         self._grouping = Grouping(aggregate, window) if request.is_grouped and self._columnar is None else None
         self._elements = elements_of(aggregate, window, NEWEST)
-        self._time_of = None
-        if window is not None and window.time_field is not None:
-            self._time_of = time_of(window.time_field, window.time_unit, time_zone=window.time_zone)
-        self.without_number = {
-            one.field: Omissions(explain=request.explain)
-            for one in aggregate.measures
-            if one.field is not None and one.op in TAKE_NUMBERS
-        }
-        """Records skipped by numeric measures, by field."""
         if self._grouping is not None:
             self._grouping.on_no_number = self._leave_out
-        self._place = (0, 0)
-        """Partition and offset of the record that is being grouped."""
         lateness_ms = None if window is None else window.allowed_lateness_ms
         self._watermark = None if lateness_ms is None else Watermark(lateness_ms)
         self._ends = ends or {}
@@ -106,27 +89,29 @@ class QueryMachine:
         self._closed: list[Group] = []
         """Groups of closed windows."""
         self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
-        self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if request.is_whole_topic else ())
-        self.unseen_in_groups = UnseenFields(paths_of(aggregate))
         self.unseen_in_rows = UnseenFields(fields if fields and self._max_rows else ())
+        self._time_values = None if self._time_field is None else column_getter(self._time_field)
+        self._orders_by_time = any(measure.op in ("first", "last") for measure in aggregate.measures)
         self._sorter = Sorter(aggregate.limit)
         self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._columnar is not None else None
 
     def _can_batch(self) -> bool:
         request, aggregate = self._request, self._request.aggregate
         fields = len(list(comparisons_in(request.conditions))) + len(aggregate.group_by) + len(aggregate.measures)
+        window = request.window
+        has_one_open_window = window is None or (window.type not in ("hopping", "session") and window.allowed_lateness_ms is None)
         return (
             request.is_whole_topic
             and self.decoder.is_json
-            and not (self._estimates_size or self._max_rows or aggregate.each or request.window)
+            and not (self._estimates_size or self._max_rows or aggregate.each)
+            and has_one_open_window
             and fields <= _MAX_BATCHED_FIELDS
         )
 
     @property
     def depends_on_order(self) -> bool:
         """Whether any value in the result depends on how the records of different partitions are interleaved."""
-        takes_by_arrival = any(one.op in ("first", "last") for one in self._request.aggregate.measures)
-        return takes_by_arrival or bool(self._max_rows) or self._watermark is not None
+        return self._orders_by_time or bool(self._max_rows) or self._watermark is not None
 
     @property
     def watermark_ms(self) -> int | None:
@@ -187,7 +172,32 @@ class QueryMachine:
         assert self._columnar is not None
         self.unseen_in_groups.observe(records)
         times = batch.times if len(indexes) == len(batch.times) else [batch.times[at] for at in indexes]
+        window = self._request.window
+        if window is None or not records:
+            self._columnar.add(records, times, leave_out)
+            return
+        column = TimeColumn.parse(times if self._time_values is None else self._time_values(records), window.time_unit)
+        if column is None or column.first_ms < EARLY_1970.stop:
+            indexes, records, times = self._with_event_times(batch, indexes, records)
+        elif not self._orders_by_time and self._columnar.is_one_window(column.first_ms, column.last_ms):
+            times = [column.first_ms] * len(records)  # only the window matters, so the times need no conversion
+        else:
+            times = column.milliseconds()
         self._columnar.add(records, times, leave_out)
+
+    def _with_event_times(
+        self, batch: Batch, indexes: Sequence[int], records: list[Any]
+    ) -> tuple[list[int], list[Any], list[int]]:
+        """Return the indexes, records and event times of those records that have an event time."""
+        kept_indexes, kept_records, times = [], [], []
+        for index, record in zip(indexes, records, strict=True):
+            self._place = (batch.partition, batch.first_offset + index)
+            time_ms = self._event_time(record, batch.times[index])
+            if time_ms is not None:
+                kept_indexes.append(index)
+                kept_records.append(record)
+                times.append(time_ms)
+        return kept_indexes, kept_records, times
 
     def _feed_each(self, batch: Batch) -> int:
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
@@ -216,10 +226,7 @@ class QueryMachine:
                 found = decode(value)
                 if type(found) is not dict:
                     raise Undecodable("not an object")
-                if self.first_object is None:
-                    self.first_object = found
-                if self.unseen_in_filter.paths:
-                    self.unseen_in_filter.observe((found,))
+                self._note_object(found)
                 fits = accepts is None or accepts(found)
                 grouped = (found,) if elements is None or not fits else elements(found)
             except Undecodable as error:
@@ -268,20 +275,14 @@ class QueryMachine:
         if self._project is not None:
             self.unseen_in_rows.observe((found,))
             found = self._project(found)
-        elif self.decoder.is_json:
+        elif self.decoder.is_json and not _is_framed(batch.values[index]):
             return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
         return encode_or_null(found)
 
     def _group(self, grouping: Grouping, found: dict[str, Any], timestamp_ms: int) -> None:
-        time_ms = timestamp_ms if self._time_of is None else self._time_of(found, timestamp_ms)
-        watermark = self._watermark
-        if self.unseen_in_groups.paths:
-            self.unseen_in_groups.observe((found,))
+        time_ms, watermark = self._event_time(found, timestamp_ms), self._watermark
         if time_ms is None:
-            self._miss_time(found)
             return
-        if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
-            self.in_early_1970 += 1
         if watermark is None:
             grouping.feed(found, time_ms, None)
         else:
@@ -291,14 +292,6 @@ class QueryMachine:
                 self._progress[self._place[0]] = time_ms = int(max(time_ms, self._progress[self._place[0]]))
             if self._slowest_other_ms > -math.inf:
                 watermark.observe(int(min(time_ms, self._slowest_other_ms)))
-
-    def _miss_time(self, found: dict[str, Any]) -> None:
-        assert self._request.window is not None and self._request.window.time_field is not None
-        field = self._request.window.time_field
-        self.missing_time.add_value(*self._place, field, getter(field)(found))
-
-    def _leave_out(self, field: str, value: Any) -> None:
-        self.without_number[field].add_value(*self._place, field, value)
 
     def render_groups(self) -> Iterator[None]:
         """Encode the groups into ``aggregates``, yielding where the caller may pause.
@@ -360,6 +353,11 @@ class QueryMachine:
             yield from release_group(self._closed.pop())
         if self._grouping is not None:
             yield from self._grouping.release()
+
+
+def _is_framed(value: bytes) -> bool:
+    """Return whether a value has a Confluent header with a small schema id. Big-endian UTF-16 starts with only one zero."""
+    return value.startswith(b"\0\0")
 
 
 def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:

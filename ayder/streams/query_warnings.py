@@ -8,135 +8,75 @@ from __future__ import annotations
 
 import difflib
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any, Final
 
 from ayder.formats.csv_rows import delimiter_of
 from ayder.streams.aggregates import TAKE_NUMBERS
 from ayder.streams.comparisons import comparable
-from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
-from ayder.streams.continuous.steps import ContinuousMachine
 from ayder.streams.expressions import MISSING, comparisons_in, getter
-from ayder.streams.join_machine import JoinMachine
+from ayder.streams.join_side import JoinSide
 from ayder.streams.machine import SourceDecoder
 from ayder.streams.omissions import Omissions, describe_value
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.spec import MAX_RECORDS, MAX_SCAN_MS, Condition, JoinRequest, QueryRequest, TimeUnit, Window
+from ayder.streams.query_tally import QueryTally
+from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest, TimeUnit
 from ayder.streams.timestamps import EARLY_1970, parse_timestamp
-from ayder.streams.windowed_join import LEFT, RIGHT
-
-__all__ = ["incomplete_result", "join_warnings", "query_warnings", "silent_partitions", "stream_warnings"]
+from ayder.streams.windowed_join import key_parts
 
 _MAX_NAMES: Final = 20
 _MAX_NAME_CHARACTERS: Final = 40
-_COMPARED_KEYS: Final = 10_000
 _CONTROL_CHARACTER: Final = re.compile(rb"[\x00-\x08\x0e-\x1f]")
 
 
 def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) -> list[str]:
     """Return the warnings for a finished query. ``has_more`` is true if the source has unread records."""
-    found = [*_about_source("source", run.decoder), *_about_null(request.conditions)]
+    warnings = []
     if has_more and request.is_grouped and request.source.limit is None and run.stopped_by is None:
-        found.append(_about_limit("source", run.scanned, "were aggregated"))
-    if run.first_object is not None:
-        found += _about_times_in_filter(request.conditions, run.first_object)
-        if not run.matched:
-            found += _about_filter(request.conditions, run.first_object)
-        found += _about_unseen(request, run, run.first_object)
+        warnings.append(
+            f"source.limit: only the first {run.scanned} records were aggregated, and there are more. The limit can be raised "
+            f"to {MAX_RECORDS}"
+        )
+    warnings += input_warnings(request, run, has_all_rows=not run.stopped_by)
     if run.late and request.is_whole_topic:
-        found.append(f"window.allowed_lateness_ms: {run.late} late records were not aggregated; omit it to include them")
+        warnings.append(f"window.allowed_lateness_ms: {run.late} late records were not aggregated; omit it to include them")
+    return warnings
+
+
+def input_warnings(request: QueryRequest, run: QueryTally, *, has_all_rows: bool) -> Iterator[str]:
+    """Yield the warnings about the records that a one-off or continuous query has read."""
+    yield from _about_source("source", run.decoder)
+    yield from _about_null(request.conditions)
+    if run.first_object is not None:
+        yield from _about_times_in_filter(request.conditions, run.first_object)
+        if not run.matched:
+            yield from _about_filter(request.conditions, run.first_object)
+        yield from _about_unseen(request, run, run.first_object, has_all_rows=has_all_rows)
     window = request.window
     if window is not None and window.time_field is not None:
-        found += _about_times(
+        yield from _about_times(
             "window.time_field", window.time_field, window.time_unit, "time_unit", run.in_early_1970, run.missing_time
         )
     for field, omitted in run.without_number.items():
         if omitted.count:
-            measures = ", ".join(
-                sorted({one.op for one in request.aggregate.measures if one.field == field and one.op in TAKE_NUMBERS})
-            )
-            found.append(f"aggregate.measures: {measures} skipped {_records(omitted)}: {_instead(omitted, '12.50')}")
-    return found
+            ops = {measure.op for measure in request.aggregate.measures if measure.field == field} & TAKE_NUMBERS
+            yield f"aggregate.measures: {', '.join(sorted(ops))} skipped {_records(omitted)}: {_instead(omitted, '12.50')}"
 
 
-def incomplete_result(request: QueryRequest, run: QueryMachine, records: int) -> str:
-    """Say which limit ended a query before it had read all ``records``, and how to get the complete result."""
-    limit, advice = {
-        "limit": ("source.limit", "name only the topic in source to cover all of it"),
-        "emit_rows": (
-            f"the limit of {request.transform.emit_rows:,} rows (emit_rows)",
-            "omit transform.emit_rows" if request.is_grouped else "add a filter or a limit",
-        ),
-        "max_bytes": (
-            f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
-            "raise max_bytes, add a filter or a limit",
-        ),
-        "max_ms": (
-            f"the time limit of {request.max_ms:,} ms (max_ms)",
-            "raise max_ms" if request.max_ms < MAX_SCAN_MS else "create a continuous query",
-        ),
-        "memory": (
-            f"the memory limit of {run.memory_limit >> 20} MiB",
-            "add a filter, use approximate measures such as approx_distinct and approx_p95",
-        ),
-    }[run.stopped_by or "limit"]
-    return (
-        f"the result is incomplete: the query reached {limit} after {run.scanned:,} of {records:,} records; {advice}, "
-        "or use `ayder sql`"
-    )
-
-
-def join_warnings(request: JoinRequest, run: JoinMachine, *, has_more: tuple[bool, bool]) -> list[str]:
-    """Return the warnings for a finished join. ``has_more`` says, for each side, whether it has unread records."""
-    found: list[str] = []
-    window = request.window
-    sides = (
-        ("left", LEFT, window.left_time_field, window.left_time_unit),
-        ("right", RIGHT, window.right_time_field, window.right_time_unit),
-    )
-    for name, side, time_field, time_unit in sides:
-        found += _about_source(name, run.decoders[side])
-        if has_more[side] and (request.left, request.right)[side].limit is None and run.stopped_by is None:
-            found.append(_about_limit(name, run.scanned[side], "were joined"))
-        if run.missing_key[side].count:
-            found.append(f"on.{name}_key: no join key in {_records(run.missing_key[side])}: {_reason(run.missing_key[side])}")
-        if time_field is not None:
-            path, unit_name = f"window.{name}_time_field", f"{name}_time_unit"
-            found += _about_times(path, time_field, time_unit, unit_name, run.in_early_1970[side], run.missing_time[side])
-    return [*found, *_about_pairs(request, run)]
-
-
-def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> list[str]:
-    """Return the warnings from a trial run of a continuous query."""
-    window = spec.window
-    if not run.in_early_1970 or window is None:
-        return []
-    if isinstance(window, Window):
-        return list(_about_seconds("window.time_field", window.time_field, window.time_unit, "time_unit", run.in_early_1970))
-    fields = ((window.left_time_field, window.left_time_unit, "left"), (window.right_time_field, window.right_time_unit, "right"))
-    return [
-        sentence
-        for field, unit, side in fields
-        for sentence in _about_seconds(f"window.{side}_time_field", field, unit, f"{side}_time_unit", run.in_early_1970)
-    ]
-
-
-def silent_partitions(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> str:
-    """Say which partitions keep a continuous query's windows open by getting no records, or return an empty string."""
-    silent = run.watermark.silent_partitions()
-    if not silent or not run.waits_for_time:
-        return ""
-    places = []
-    for index, source in enumerate(sources_of(spec)):
-        numbers = [str(partition) for of_source, partition in silent if of_source == index]
-        if numbers:
-            shown = ", ".join(numbers[:_MAX_NAMES]) + (", …" if len(numbers) > _MAX_NAMES else "")
-            places.append(f"{'partition' if len(numbers) == 1 else 'partitions'} {shown} of {source.topic}")
-    waiting = f"windows stay open until records arrive in {' and '.join(places)}"
-    if spec.idle_ms:
-        return f"{waiting}, or until idle_ms ({spec.idle_ms:,}) has passed"
-    return f"{waiting}; recreate the query with an idle_ms above 0, or list only the partitions that are in use"
+def join_warnings(request: JoinRequest, sides: Sequence[JoinSide], pairs: int) -> list[str]:
+    """Return the warnings about the records that a join has read."""
+    warnings: list[str] = []
+    for side in sides:
+        warnings += _about_source(side.name, side.decoder)
+        if side.missing_key.count:
+            warnings.append(f"on.{side.name}_key: no join key in {_records(side.missing_key)}: {_reason(side.missing_key)}")
+        if side.time_field is not None:
+            path, unit_name = f"window.{side.name}_time_field", f"{side.name}_time_unit"
+            warnings += _about_times(path, side.time_field, side.time_unit, unit_name, side.in_early_1970, side.missing_time)
+    if not pairs:
+        warnings += _about_pairs(request, *sides)
+    return warnings
 
 
 def _records(omitted: Omissions) -> str:
@@ -155,13 +95,6 @@ def _instead(omitted: Omissions, written: str) -> str:
     """Return the reason for skipping. If the value was a string, also suggest the accepted format."""
     reason = _reason(omitted)
     return f"{reason}; use a format such as {written}" if " is the string " in reason else reason
-
-
-def _about_limit(source: str, records: int, what: str) -> str:
-    """Warn that the default limit was reached, because the caller may assume that the result covers all records."""
-    return (
-        f"{source}.limit: only the first {records} records {what}, and there are more. The limit can be raised to {MAX_RECORDS}"
-    )
 
 
 def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
@@ -188,7 +121,7 @@ def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
         yield f"{name}: the record looks binary. To read Avro or Protobuf, set the topic's schema or {name}.decode"
 
 
-def _about_unseen(request: QueryRequest, run: QueryMachine, record: dict[str, Any]) -> Iterator[str]:
+def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any], *, has_all_rows: bool) -> Iterator[str]:
     """Name the fields that had no value in any record. Numeric measures have a warning of their own."""
     places = [(path, "filter") for path in run.unseen_in_filter.paths]
     if run.matched:
@@ -196,7 +129,7 @@ def _about_unseen(request: QueryRequest, run: QueryMachine, record: dict[str, An
         places += [
             (path, "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures") for path in unseen
         ]
-    if run.rows.count and not run.stopped_by:
+    if run.matched and has_all_rows:
         places += [(path, "transform.left_fields") for path in run.unseen_in_rows.paths]
     tested_for_presence = {one.field for one in comparisons_in(request.conditions) if one.op in ("exists", "missing")}
     names = [name for name in islice(record, _MAX_NAMES) if len(name) <= _MAX_NAME_CHARACTERS]
@@ -269,20 +202,19 @@ def _array_above(path: str, record: dict[str, Any]) -> str:
     return next((one for one in beginnings if isinstance(getter(one)(record), list)), "")
 
 
-def _about_pairs(request: JoinRequest, run: JoinMachine) -> Iterator[str]:
+def _about_pairs(request: JoinRequest, left: JoinSide, right: JoinSide) -> Iterator[str]:
     """Explain why a join found no pairs although both sides have records."""
-    left, right = run.join.sides
-    if run.join.pairs or not left or not right:
+    if not left.first_keys or not right.first_keys:
         return
-    if set(islice(left.keys, _COMPARED_KEYS)) & set(islice(right.keys, _COMPARED_KEYS)):
+    if not set(left.first_keys).isdisjoint(right.first_keys):
         yield (
             "window.size_ms: no records were joined: some keys are equal, but their times are more than "
             f"{request.window.size_ms} ms apart"
         )
         return
-    for one, other in zip(run.join.key_parts(LEFT, 0), run.join.key_parts(RIGHT, 0), strict=True):
-        if isinstance(one, str) is not isinstance(other, str):
-            keys = f"the first left key {describe_value(one)} but the first right key {describe_value(other)}"
+    for left_part, right_part in zip(key_parts(left.first_keys[0]), key_parts(right.first_keys[0]), strict=True):
+        if isinstance(left_part, str) is not isinstance(right_part, str):
+            keys = f"the first left key {describe_value(left_part)} but the first right key {describe_value(right_part)}"
             yield f"on: no records were joined: {keys}, and a number never equals a string"
 
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final, Literal
 
-__all__ = ["FIRST", "FOURTH", "NEWEST", "SECOND", "THIRD", "Rules"]
-
 Rules = Literal[1, 2, 3, 4]
 """The rules version. It is saved in stored specifications, where an absent version means 1.
 
@@ -24,7 +22,8 @@ written to the table. The JSON and payloads listed above are accepted. Avro and 
 Version 3: a filter compares two strings as text, even if both look like numbers. Continuous queries have one watermark per
 partition, and a row that is made from one record keeps that record's key unless the query has ``partition_by``.
 
-Version 4: ``gt``, ``ge``, ``lt`` and ``le`` compare two strings in number syntax as numbers.
+Version 4: ``gt``, ``ge``, ``lt`` and ``le`` compare two strings in number syntax as numbers. Output records keep their event
+time. A record that would make two sessions of a group overlap is late. A source without ``decode`` is read as an export reads it.
 """
 FIRST: Final = 1
 SECOND: Final = 2

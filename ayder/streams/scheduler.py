@@ -23,12 +23,12 @@ from ayder.schemas.decoding import Codec
 from ayder.streams.machine import Batch, FallbackCodec, Machine
 from ayder.streams.merge import Merge
 
-__all__ = ["MAX_RUNNING", "MAX_WAITING", "QueryScheduler", "drain", "execute", "node_scheduler"]
-
 SLICE_S: Final = 0.001
 MAX_RUNNING: Final = 4
 MAX_WAITING: Final = 64
 MAX_LONG_SCANS: Final = 2
+CLEANUP_S: Final = 10.0
+"""Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
 
 
 class QueryScheduler:

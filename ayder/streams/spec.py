@@ -248,7 +248,10 @@ class Dedupe(Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
-    """The request body of ``POST /broker/join``."""
+    """The request body of ``POST /broker/join``.
+
+    A join covers its sources to their ends. Unless a source has a ``limit``, ``max_ms`` defaults to its maximum.
+    """
 
     left: Source
     right: Source
@@ -259,7 +262,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
     dedupe_once: bool | None = None
     dedupe: Dedupe | None = None
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
-    max_ms: Annotated[int, Meta(ge=1, le=MAX_PAGE_MS)] = 10_000
+    max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = 10_000
     explain: bool = False
 
     @property
@@ -294,6 +297,8 @@ def read_join(body: Any) -> JoinRequest:
     """Validate a join, given as decoded JSON. Raises ``SpecRefused``."""
     request: JoinRequest = typed(body, JoinRequest)
     refuse(join_mistakes(request))
+    if request.left.limit is None and request.right.limit is None:
+        return structs.replace(request, max_ms=body.get("max_ms", MAX_SCAN_MS))
     return request
 
 
@@ -327,6 +332,8 @@ def _source(source: Source, path: str) -> Iterator[Mistake]:
         yield Mistake(f"{path}.partitions", "cannot be combined with partition")
     if isinstance(source.partitions, list) and len(set(source.partitions)) < len(source.partitions):
         yield Mistake(f"{path}.partitions", "lists a partition twice")
+    if source.decode.fallback and source.decode.schema is None:
+        yield Mistake(f"{path}.decode.fallback", "requires schema, the name of a registered schema")
     if source.offset is not None and source.partition is None:
         yield Mistake(f"{path}.offset", "requires partition; use offsets to read several partitions")
     if source.offsets is not None and source.partition is not None:

@@ -10,14 +10,16 @@ from __future__ import annotations
 import datetime
 import re
 from decimal import ROUND_FLOOR, Context, Decimal
+from itertools import repeat
+from operator import floordiv, sub
 from typing import Any, Final, Literal
+
+import attrs
 
 from ayder.formats.rfc3339 import parse_time
 from ayder.schemas.decoding import INT64_MAX
 from ayder.streams.comparisons import comparable
 from ayder.streams.rules import FIRST, NEWEST, Rules
-
-__all__ = ["EARLY_1970", "TimeUnit", "parse_timestamp"]
 
 TimeUnit = Literal["s", "ms", "us", "ns", "ymd"]
 """Unit of a numeric time. ``ymd`` means the digits YYYYMMDD, optionally followed by hours, minutes and seconds."""
@@ -36,6 +38,8 @@ _UTC: Final = re.compile(r"(?: ?[+-]00:?00)? (?:UTC|GMT)\Z")
 _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?", re.ASCII)
 """Spreadsheet dates such as ``1.3.2026 9:15`` and ``2026/3/1``."""
 _EXACT: Final = Context(prec=100, traps=[])
+_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+_MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 
 
 def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
@@ -56,6 +60,41 @@ def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zo
             return found
     time_ms = _milliseconds(value, unit)
     return time_ms if -_MAX_TIME_MS <= time_ms <= _MAX_TIME_MS else None
+
+
+@attrs.frozen
+class TimeColumn:
+    """Many times in one of the two usual forms, Unix milliseconds or RFC 3339 with a zone, which are quick to parse at once.
+
+    The results are the same as those of ``parse_timestamp``.
+    """
+
+    values: list[Any]
+    """Only integers, or only datetimes. Converting a datetime costs more than parsing it, so that is done on demand."""
+    first_ms: int
+    last_ms: int
+
+    @classmethod
+    def parse(cls, values: list[Any], unit: TimeUnit | None) -> TimeColumn | None:
+        """Parse a non-empty list, or return ``None`` if its values must be parsed one at a time."""
+        try:
+            if type(values[0]) is str and max(map(len, values)) <= _MAX_CHARACTERS:
+                moments = list(map(datetime.datetime.fromisoformat, values))
+                # Comparing or subtracting a time without a zone raises TypeError.
+                return cls(moments, (min(moments) - _EPOCH) // _MILLISECOND, (max(moments) - _EPOCH) // _MILLISECOND)
+        except (TypeError, ValueError):
+            return None
+        if unit in (None, "ms") and set(map(type, values)) == {int}:
+            column = cls(values, min(values), max(values))
+            if column.first_ms >= 0 and column.last_ms < _FIRST_WITH_SECONDS:
+                return column
+        return None
+
+    def milliseconds(self) -> list[int]:
+        """Return the times as Unix milliseconds."""
+        if type(self.values[0]) is int:
+            return self.values
+        return list(map(floordiv, map(sub, self.values, repeat(_EPOCH)), repeat(_MILLISECOND)))
 
 
 def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
@@ -82,6 +121,10 @@ def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
     text = text.strip()
     if len(text) > _MAX_CHARACTERS:
         return None
+    try:
+        return (datetime.datetime.fromisoformat(text) - _EPOCH) // _MILLISECOND  # fast path for RFC 3339 with a zone
+    except (TypeError, ValueError):
+        pass
     text = _UTC.sub("Z", text)
     time_ms = _parsed(text, zone)
     date = _DATE.fullmatch(text) if time_ms is None else None

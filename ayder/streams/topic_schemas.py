@@ -1,43 +1,58 @@
-"""Decodes a source that has no ``decode`` field with the schema of its topic."""
+"""Builds the codec of a source. Without a ``decode`` field, values are read as an export reads them (``topic_values.py``).
+
+That is with the topic's schema, or failing that with its earlier versions, by a Confluent schema id, or as plain JSON.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from contextlib import suppress
+
+import attrs
+from msgspec import structs
 
 from ayder.model.commands import TopicSchema
 from ayder.schemas.codecs import build_codec
 from ayder.schemas.decoding import Codec, Decode, JsonCodec, ReadOptions
 from ayder.schemas.errors import SpecRefused
+from ayder.schemas.field_types import protobuf_field_names
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.topic_values import decodes_for, registered_for
+from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.topic_values import earlier_decodes, registered_for, topic_decode
 from ayder.streams.machine import FallbackCodec
 from ayder.streams.spec import DEFAULT_DECODE, Source
 
-__all__ = ["implied_decodes", "source_codec"]
+
+def implied_decode(source: Source, schema: TopicSchema | None, registry: SchemaRegistry) -> Decode | None:
+    """Return the ``decode`` that a source gets from its topic's schema, or ``None`` if it has its own or there is no schema."""
+    if source.decode is not DEFAULT_DECODE or schema is None:
+        return None
+    return structs.replace(topic_decode(schema, registered_for(registry, schema)), fallback=True)
 
 
-def implied_decodes(source: Source, schema: TopicSchema | None, registry: SchemaRegistry) -> list[Decode]:
-    """Return the ways to decode a source with its topic's schema, the current version first.
-
-    The list is empty if the source has its own ``decode``, or if the topic's values are plain JSON.
-    """
-    if source.decode is not DEFAULT_DECODE or schema is None or (schema.encoding, schema.framing) == ("json", "none"):
-        return []
-    return decodes_for(registry, schema, registered_for(registry, schema))
-
-
-async def source_codec(
-    source: Source, implied: Sequence[Decode], path: str, registry: SchemaRegistry, options: ReadOptions
-) -> Codec:
-    """Build the codec for a source of a one-off query or join. Raises ``SpecRefused``.
-
-    Like an export, it also reads the records that were written before the topic got its current schema.
-    """
-    if not implied:
-        return await build_codec(source.decode, path, registry, options)
-    current, earlier = await build_codec(implied[0], path, registry, options), []
-    for decode in implied[1:]:
+async def source_codec(decode: Decode, path: str, schemas: Schemas, options: ReadOptions) -> Codec:
+    """Build the codec for ``decode``, including its fallbacks. Raises ``SpecRefused``."""
+    reader = schemas.find(decode.schema, decode.version) if decode.fallback and decode.schema is not None else None
+    if reader is None:
+        return await build_codec(decode, path, schemas, options)
+    if decode.encoding == "json" and decode.framing == "none":
+        # A value with fields that the schema lacks is read as plain JSON, so that it keeps them.
+        options = attrs.evolve(options, unknown_fields=False, names=options.names | protobuf_field_names(reader.content))
+    current, earlier = await build_codec(decode, path, schemas, options), []
+    for older in earlier_decodes(schemas, decode, reader):
         with suppress(SpecRefused):  # the versions are incompatible
-            earlier.append(await build_codec(decode, path, registry, options))
-    return FallbackCodec(current, (*earlier, JsonCodec(Decode())))
+            earlier.append(await build_codec(older, path, schemas, options))
+    return FallbackCodec(current, (*earlier, *await _by_schema_id(path, schemas, options), JsonCodec(Decode())))
+
+
+async def schemaless_codec(path: str, registry: SchemaRegistry, options: ReadOptions) -> Codec:
+    """Build the codec with which a one-off query reads a topic that has no schema."""
+    plain = await build_codec(DEFAULT_DECODE, path, registry, options)
+    if not registry.directory().subjects:
+        return plain
+    return FallbackCodec(plain, await _by_schema_id(path, registry, options))
+
+
+async def _by_schema_id(path: str, schemas: Schemas, options: ReadOptions) -> tuple[Codec, ...]:
+    """Return the codecs for values in the Confluent wire format whose schema is registered."""
+    decodes = [Decode(type=kind, framing="confluent", apply_defaults=True) for kind in ("avro", "proto")]
+    return tuple([await build_codec(decode, path, schemas, options) for decode in decodes])

@@ -1,32 +1,34 @@
-"""The windowed join, which pairs events from two sides that have equal keys and nearby event times.
+"""Finds an event's partners on the other side of a join, in memory that depends on the window and not on the topic's length.
 
-Pass events to ``feed`` in arrival order, then read the result from ``partners`` and ``unmatched``. A pair has equal keys and
-``|left time - right time| <= size``. The watermark is the lower of the two sides' latest event times, minus the allowed
-lateness. An event is late if it is more than ``size`` older than the watermark, and also than its own partition's latest
-event time minus the allowed lateness. Late events are dropped, as are events without a key. Composite
-keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1`` differs from ``"1"``.
+An *event* is a record that has a join key and an event time. Two events are *partners* if their keys are equal and their times
+differ by at most the window size. Composite keys are typed tuples: ``("a|b", "c")`` differs from ``("a", "b|c")``, and ``1``
+differs from ``"1"``.
 
-Events are stored in columns and identified by index, so that 100,000 of them are only a few objects for the garbage
-collector. An event can have that many partners, so ``feed`` pairs it with the first ``PARTNERS_PER_CALL`` and
-``pair_pending`` does the rest. Keys are split over several dicts, because resizing a dict copies all its entries at once.
+The side in which partners are looked up is first read once, to build a ``TimeIndex``: the range of event times in each *block*
+of a few hundred consecutive records. ``WindowedJoin`` then holds only the blocks that overlap the current event's window, and
+a few recently used ones. Any other block is read from the log again when it is needed. Records that are out of order therefore
+cost time or memory, but never a pair.
 
-Invariants: an event's partners are listed in pairing order; no pair is made twice; ``memory_bytes`` is an upper estimate.
+Invariants: every partner of an event whose time is within ``WindowedJoin.covered`` is in memory; ``memory_bytes`` is an upper
+estimate.
 """
 
 from __future__ import annotations
 
-from array import array
-from bisect import bisect_left, bisect_right
+import math
+from bisect import bisect_left, bisect_right, insort
+from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
-from itertools import chain
-from typing import Any, Final, Generic, TypeVar
+from itertools import accumulate
+from operator import attrgetter
+from typing import Any, Final
+
+from msgspec import Struct
 
 from ayder.streams.aggregates import held_bytes
 from ayder.streams.expressions import getter
-from ayder.streams.group_keys import group_key
+from ayder.streams.group_keys import group_key, large_table
 from ayder.streams.rules import NEWEST, Rules
-
-__all__ = ["LEFT", "PARTNERS_PER_CALL", "RIGHT", "Column", "JoinKey", "Position", "Side", "WindowedJoin", "join_key", "key_parts"]
 
 LEFT: Final = 0
 RIGHT: Final = 1
@@ -35,16 +37,16 @@ JoinKey = Any
 """A join key: a number, a string, ``(bool,)``, or a tuple of these for several fields."""
 Position = tuple[int, int]
 """Partition and offset."""
-_EVENT_BYTES: Final = 90
-_KEY_BYTES: Final = 280
-_PAIR_BYTES: Final = 8
-_FREED_AT_ONCE: Final = 500
 PARTNERS_PER_CALL: Final = 1000
-"""Maximum number of partners that an event is paired with in one call."""
+"""Number of an event's partners to examine between chances to pause."""
+BLOCK_RECORDS: Final = 128
+"""A block ends with the batch that brings it to this many records, or to ``_BLOCK_BYTES``."""
+_BLOCK_BYTES: Final = 64 << 10
+SPARE_BYTES: Final = 8 << 20
+"""Initial amount of memory for blocks outside the current window."""
+_EVENT_BYTES: Final = 330
 _TABLES: Final = 16
-_CHUNK_BITS: Final = 9
-_CHUNK: Final = 1 << _CHUNK_BITS
-T = TypeVar("T")
+"""Keys are split over several dicts, because resizing a dict copies all its entries at once."""
 
 
 def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], JoinKey | None]:
@@ -73,285 +75,195 @@ def key_parts(key: JoinKey) -> list[Any]:
     return [part[0] if isinstance(part, tuple) else part for part in parts]
 
 
-class Column(Generic[T]):
-    """An append-only list stored in chunks of 512. Inner loops read ``chunks[index >> 9][index & 511]`` directly.
+class Partner(Struct, frozen=True, order=True, gc=False):
+    """An event that is held in memory. Partners sort by event time."""
 
-    Full chunks become tuples, because the garbage collector stops tracking a tuple of scalars but always tracks a list.
-    """
-
-    __slots__ = ("chunks", "last")
-
-    def __init__(self) -> None:
-        self.last: list[T] = []
-        """The partly filled chunk. A caller that appends to it directly must call ``close_chunk`` when it is full."""
-        self.chunks: list[Sequence[T]] = [self.last]
-
-    def append(self, value: T) -> None:
-        self.last.append(value)
-        if len(self.last) == _CHUNK:
-            self.close_chunk()
-
-    def close_chunk(self) -> None:
-        """Freeze the last chunk, which must be full, and start a new one."""
-        self.chunks[-1] = tuple(self.last)
-        self.last = []
-        self.chunks.append(self.last)
-
-    def __getitem__(self, index: int) -> T:
-        return self.chunks[index >> _CHUNK_BITS][index & _CHUNK - 1]
-
-    def __len__(self) -> int:
-        return (len(self.chunks) - 1) * _CHUNK + len(self.last)
+    time_ms: int
+    arrival: int
+    """Log time, partition and offset in one integer, which sorts in the order in which the records were appended."""
+    offset: int
+    body: bytes
+    """The selected fields, as JSON."""
 
 
-_NONE: Final = -1
-_MANY: Final = -2
-"""Marker for references to events, which are encoded as integers.
+class Block(Struct, eq=False, gc=False):
+    """Consecutive records of a partition, and the range of their event times."""
 
-``_NONE`` means no event, a non-negative number is the index of a single event, and ``_MANY - i`` means the array of events at
-index ``i`` of a ``Column``.
-"""
+    partition: int
+    first_offset: int
+    end_offset: int
+    min_ms: int
+    max_ms: int
+    size_bytes: int = 0
 
 
-class Side:
-    """The events of one join side, stored in columns in arrival order and identified by index."""
-
-    __slots__ = (
-        "_by_key", "_many", "_many_times", "_pairs", "_partners", "bodies", "keys", "newest_ms", "offsets", "partitions", "times",
-    )  # fmt: skip
+class TimeIndex:
+    """The blocks of one side of a join. It holds no content of any record."""
 
     def __init__(self) -> None:
-        self.times = array("q")
-        self.offsets = array("q")
-        self.partitions = array("H")
-        self.keys = array("I")
-        self.bodies = Column[bytes]()
-        self.newest_ms: int | None = None
-        self._by_key = array("i")
-        """For each key number, a reference to its events. Multiple events are stored in ``_many``."""
-        self._many: Column[array[int]] = Column()
-        """The events of each key that has several, sorted by event time."""
-        self._many_times: Column[array[int]] = Column()
-        """Event times, parallel to ``_many``."""
-        self._pairs = array("i")
-        """For each event, a reference to the events that it matches, or to their array in ``_partners``.
+        self.blocks: list[Block] = []
+        """After ``seal``, these are sorted by ``min_ms``."""
+        self.ends: dict[int, int] = {}
+        """By partition, the offset up to which records have been indexed."""
+        self.latest_ms: list[int] = []
+        """For each block, the highest event time in it or in any block before it. Set by ``seal``."""
+        self._open: Block | None = None
 
-        Only the side that orders the join's rows fills this in.
-        """
-        self._partners: Column[array[int]] = Column()
+    def add(self, start: Position, count: int, size_bytes: int, times: Sequence[int]) -> tuple[Block, bool]:
+        """Index ``count`` records that contain events at these times. Return their block, and whether it is new."""
+        partition, offset = start
+        block, is_new = self._open, False
+        if block is None or (block.partition, block.end_offset) != start:
+            block, is_new = Block(partition, offset, offset, times[0], times[0]), True
+            self.blocks.append(block)
+        block.min_ms, block.max_ms = min(block.min_ms, *times), max(block.max_ms, *times)
+        block.end_offset += count
+        block.size_bytes += size_bytes
+        is_full = block.end_offset - block.first_offset >= BLOCK_RECORDS or block.size_bytes >= _BLOCK_BYTES
+        self._open = None if is_full else block
+        return block, is_new
 
-    def __len__(self) -> int:
-        return len(self.times)
+    def seal(self) -> None:
+        """Prepare for lookups. Records that are added afterwards start a new block."""
+        self._open = None
+        self.blocks.sort(key=_min_ms)
+        self.latest_ms = list(accumulate(map(attrgetter("max_ms"), self.blocks), max))
 
-    def append(self, key: int, time_ms: int, position: Position, body: bytes) -> int:
-        """Store an event and return its index."""
-        number = len(self.times)
-        self.times.append(time_ms)
-        self.partitions.append(position[0])
-        self.offsets.append(position[1])
-        self.keys.append(key)
-        bodies = self.bodies
-        bodies.last.append(body)
-        if number & _CHUNK - 1 == _CHUNK - 1:
-            bodies.close_chunk()
-        self._pairs.append(_NONE)
-        by_key = self._by_key
-        if key >= len(by_key):
-            if key > len(by_key):
-                by_key.extend([_NONE] * (key - len(by_key)))
-            by_key.append(number)
-            return number
-        known = by_key[key]
-        if known == _NONE:
-            by_key[key] = number
-        elif known >= 0:
-            first, second = sorted((known, number), key=self.times.__getitem__)
-            by_key[key] = _MANY - len(self._many)
-            self._many_times.append(array("q", (self.times[first], self.times[second])))
-            self._many.append(array("I", (first, second)))
-        else:
-            _insert(self._many_times[_MANY - known], self._many[_MANY - known], time_ms, number)
-        return number
-
-    def near(self, key: int, time_ms: int, size_ms: int) -> array[int] | None:
-        """Return the events with this key within ``size_ms`` of ``time_ms``, by time and then arrival. ``None`` means none."""
-        known = self._by_key[key] if key < len(self._by_key) else _NONE
-        if known == _NONE:
-            return None
-        if known >= 0:
-            return array("I", (known,)) if -size_ms <= time_ms - self.times[known] <= size_ms else None
-        times, numbers = self._many_times[_MANY - known], self._many[_MANY - known]
-        first = bisect_left(times, time_ms - size_ms)
-        return numbers[first : bisect_right(times, time_ms + size_ms, first)] or None
-
-    def pair(self, number: int, partners: array[int]) -> None:
-        """Add partners to an event. The array must not be changed afterwards."""
-        known = self._pairs[number]
-        if known == _NONE and len(partners) == 1:
-            self._pairs[number] = partners[0]
-        elif known <= _MANY:
-            self._partners[_MANY - known].extend(partners)
-        else:
-            self._pairs[number] = _MANY - len(self._partners)
-            self._partners.append(partners if known == _NONE else array("I", (known, *partners)))
-
-    def pair_each(self, events: array[int], partner: int) -> None:
-        """Add one partner to each of these events."""
-        pairs, chunks = self._pairs, self._partners.chunks
-        for one in events:
-            known = pairs[one]
-            if known == _NONE:
-                pairs[one] = partner
-            elif known <= _MANY:
-                index = _MANY - known
-                chunks[index >> _CHUNK_BITS][index & _CHUNK - 1].append(partner)
-            else:
-                pairs[one] = _MANY - len(self._partners)
-                self._partners.append(array("I", (known, partner)))
-
-    def partners(self, number: int) -> Sequence[int]:
-        """Return an event's partners in pairing order."""
-        known = self._pairs[number]
-        return () if known == _NONE else (known,) if known >= 0 else self._partners[_MANY - known]
-
-    def columns(self) -> Iterator[Column[Any]]:
-        """Return the columns that hold many Python objects."""
-        return iter((self.bodies, self._many_times, self._many, self._partners))
+    def overlapping(self, first_ms: int, last_ms: int) -> list[Block]:
+        """Return the blocks that may have events from ``first_ms`` to ``last_ms``, inclusive."""
+        candidates = self.blocks[bisect_left(self.latest_ms, first_ms) : bisect_right(self.blocks, last_ms, key=_min_ms)]
+        return [block for block in candidates if block.max_ms >= first_ms]
 
 
-def _insert(times: array[int], numbers: array[int], time_ms: int, number: int) -> None:
-    """Insert an event into two parallel arrays that are ordered by time, then by arrival."""
-    if time_ms >= times[-1]:
-        times.append(time_ms)
-        numbers.append(number)
-    else:
-        at = bisect_right(times, time_ms)
-        times.insert(at, time_ms)
-        numbers.insert(at, number)
+_min_ms: Final = attrgetter("min_ms")
+_time_ms: Final = attrgetter("time_ms")
+
+
+class _LoadedBlock(Struct, gc=False):
+    """The events of a block that is in memory, in the batches in which they were added."""
+
+    batches: list[tuple[tuple[JoinKey, ...], tuple[Partner, ...]]]
+    memory_bytes: int = 0
 
 
 class WindowedJoin:
-    """Holds the events and pairs of one join."""
+    """The events of one side of a join that are in memory, by key.
 
-    def __init__(self, *, size_ms: int, lateness_ms: int, driver: int = LEFT, once: bool = False) -> None:
-        """Create a join whose pairs are listed by the events of side ``driver``.
+    To move to another event time, call ``move_to``, exhaust ``evict``, ``add`` the events of the missing blocks, and call
+    ``update_covered``.
+    """
 
-        With ``once``, a pair is dropped if the right record came first, comparing event time and then offset.
-        """
-        self.sides = (Side(), Side())
-        self.driver = driver
-        self.pairs = 0
-        self.late = [0, 0]
+    def __init__(self, index: TimeIndex, size_ms: int) -> None:
+        self.index = index
         self.memory_bytes = 0
-        self.matched = (bytearray(), bytearray())
-        """For each side and event, 1 if the event has a partner."""
+        self.spare_bytes = SPARE_BYTES
+        self.covered: tuple[float, float] = (math.inf, -math.inf)
+        """The first and last event time for which ``partners`` is complete."""
         self._size_ms = size_ms
-        self._once = once
-        self._lateness_ms = lateness_ms
-        self._key_numbers = tuple([dict[JoinKey, int]() for _ in range(_TABLES)])
-        """Maps each key to its number. The key's hash selects the dict."""
-        self._keys = Column[JoinKey]()
-        """Keys by number."""
-        self._key_count = 0
-        self.unpaired: array[int] | None = None
-        """Partners that ``pair_pending`` has not paired with the newest event yet, or ``None`` if none remain."""
-        self._newest = (LEFT, 0)
-        self._partition_times: tuple[dict[int, int], dict[int, int]] = ({}, {})
-        """Highest event time by side and partition."""
+        self._tables: tuple[dict[JoinKey, Partner | list[Partner]], ...] = tuple([large_table() for _ in range(_TABLES)])
+        """Each key's events, sorted. A single event is stored without a list, which the garbage collector would track."""
+        self._loaded: OrderedDict[Block, _LoadedBlock] = OrderedDict()
+        """The least recently needed block comes first."""
+        self._needed: set[Block] = set()
+        self._time_ms = 0
 
-    @property
-    def watermark_ms(self) -> int:
-        """The lower of the two sides' latest event times minus the allowed lateness, or 0 while a side is empty."""
-        left, right = (side.newest_ms for side in self.sides)
-        return 0 if left is None or right is None else min(left, right) - self._lateness_ms
+    def partners(self, key: JoinKey, time_ms: int) -> Sequence[Partner]:
+        """Return the partners of an event whose time is within ``covered``."""
+        known = self._tables[hash(key) % _TABLES].get(key)
+        if known is None:
+            return ()
+        size_ms = self._size_ms
+        if isinstance(known, Partner):
+            return (known,) if -size_ms <= time_ms - known.time_ms <= size_ms else ()
+        first = bisect_left(known, time_ms - size_ms, key=_time_ms)
+        return known[first : bisect_right(known, time_ms + size_ms, first, key=_time_ms)]
 
-    def key_parts(self, side: int, number: int) -> list[Any]:
-        """Return the field values that make up an event's key."""
-        return key_parts(self._keys[self.sides[side].keys[number]])
+    def holds(self, block: Block) -> bool:
+        """Return whether a block is in memory."""
+        return block in self._loaded
 
-    def feed(self, side: int, key: JoinKey, time_ms: int, position: Position, body: bytes) -> bool:
-        """Add an event whose projected JSON is ``body``. Return false if the event is late."""
-        own, other = self.sides[side], self.sides[1 - side]
-        partition_ms = self._partition_times[side].get(position[0], time_ms)
-        if time_ms >= partition_ms:
-            self._partition_times[side][position[0]] = time_ms
-            if own.newest_ms is None or time_ms > own.newest_ms:
-                own.newest_ms = time_ms
-        elif other.newest_ms is not None and time_ms < min(self.watermark_ms, partition_ms - self._lateness_ms) - self._size_ms:
-            self.late[side] += 1
-            return False
-        table = self._key_numbers[hash(key) % _TABLES]
-        number = table.get(key)
-        if number is None:
-            number = table[key] = self._key_count
-            self._key_count += 1
-            self._keys.append(key)
-            self.memory_bytes += _KEY_BYTES + (held_bytes(key) if type(key) is not tuple else sum(map(held_bytes, key)))
-        event = own.append(number, time_ms, position, body)
-        self.matched[side].append(0)
-        self.memory_bytes += _EVENT_BYTES + len(body)
-        partners = other.near(number, time_ms, self._size_ms)
-        if partners is not None:
-            self._newest, self.unpaired = (side, event), partners
-            self.pair_pending()
-        return True
+    def move_to(self, time_ms: int) -> list[Block]:
+        """Keep the blocks that an event at this time needs, and return those of them that are not in memory."""
+        needed = self.index.overlapping(time_ms - self._size_ms, time_ms + self._size_ms)
+        self._needed, self._time_ms = set(needed), time_ms
+        missing = []
+        for block in needed:
+            if block in self._loaded:
+                self._loaded.move_to_end(block)
+            else:
+                missing.append(block)
+        return missing
 
-    def pair_pending(self) -> None:
-        """Pair the newest event with the next ``PARTNERS_PER_CALL`` of its partners."""
-        partners = self.unpaired
-        if partners is None:
-            return
-        side, event = self._newest
-        some, self.unpaired = partners, None
-        if len(partners) > PARTNERS_PER_CALL:
-            some, self.unpaired = partners[:PARTNERS_PER_CALL], partners[PARTNERS_PER_CALL:]
-        if self._once:
-            own = self.sides[side]
-            some = self._in_order(side, own.times[event], own.offsets[event], some)
-        if some:
-            self._pair(side, event, some)
+    def add(self, block: Block, keys: Sequence[JoinKey], events: Sequence[Partner]) -> None:
+        """Add some of a block's events."""
+        tables = self._tables
+        for key, event in zip(keys, events, strict=True):
+            table = tables[hash(key) % _TABLES]
+            known = table.setdefault(key, event)
+            if known is event:
+                continue
+            if isinstance(known, Partner):
+                table[key] = sorted((known, event))
+            elif event.time_ms > known[-1].time_ms:
+                known.append(event)
+            else:
+                insort(known, event)
+        size = _EVENT_BYTES * len(events) + sum([len(event.body) for event in events]) + sum(map(key_bytes, keys))
+        loaded = self._loaded.setdefault(block, _LoadedBlock([]))
+        loaded.batches.append((tuple(keys), tuple(events)))
+        loaded.memory_bytes += size
+        self.memory_bytes += size
 
-    def _in_order(self, side: int, time_ms: int, offset: int, partners: array[int]) -> array[int]:
-        """Return only the partners for which the left record's ``(time, offset)`` is not after the right record's."""
-        other = self.sides[1 - side]
-        position = (time_ms, offset)
-        if side == LEFT:
-            return array("I", [one for one in partners if (other.times[one], other.offsets[one]) >= position])
-        return array("I", [one for one in partners if (other.times[one], other.offsets[one]) <= position])
+    def evict(self, spare_bytes: int) -> Iterator[None]:
+        """Free the blocks that are not needed, except for ``spare_bytes`` of them, yielding where the caller may pause."""
+        needed_bytes = sum([self._loaded[block].memory_bytes for block in self._needed if block in self._loaded])
+        while self.memory_bytes - needed_bytes > spare_bytes:
+            _, loaded = self._loaded.popitem(last=False)  # the needed blocks come last
+            self.memory_bytes -= loaded.memory_bytes
+            for keys, events in loaded.batches:
+                self._remove(keys, events)
+                yield
 
-    def _pair(self, side: int, number: int, partners: array[int]) -> None:
-        self.pairs += len(partners)
-        self.memory_bytes += _PAIR_BYTES * len(partners)
-        self.matched[side][number] = 1
-        matched = self.matched[1 - side]
-        for one in partners:
-            matched[one] = 1
-        driving = self.sides[self.driver]
-        if side == self.driver:
-            driving.pair(number, partners)
-        else:
-            driving.pair_each(partners, number)
+    def _remove(self, keys: Sequence[JoinKey], events: Sequence[Partner]) -> None:
+        tables = self._tables
+        for key, event in zip(keys, events, strict=True):
+            table = tables[hash(key) % _TABLES]
+            known = table[key]
+            if isinstance(known, Partner) or len(known) == 1:
+                del table[key]
+            else:
+                del known[bisect_left(known, event)]
 
-    def partners(self, number: int) -> Sequence[int]:
-        """Return the indexes of the events that match event ``number`` of the side ``driver``."""
-        return self.sides[self.driver].partners(number)
-
-    def unmatched(self, side: int) -> Iterator[int]:
-        """Yield a side's unmatched events in arrival order."""
-        matched = self.matched[side]
-        event = matched.find(0)
-        while event >= 0:
-            yield event
-            event = matched.find(0, event + 1)
+    def update_covered(self) -> None:
+        """Extend ``covered`` from the time of the last ``move_to`` up to the nearest blocks that are not in memory."""
+        blocks, latest_ms = self.index.blocks, self.index.latest_ms
+        after = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)
+        missing_before_ms, missing_after_ms = -math.inf, math.inf
+        for at in range(after, len(blocks)):
+            if blocks[at] not in self._loaded:
+                missing_after_ms = blocks[at].min_ms
+                break
+        for at in reversed(range(after)):
+            if latest_ms[at] <= missing_before_ms:
+                break
+            if blocks[at] not in self._loaded:
+                missing_before_ms = max(missing_before_ms, blocks[at].max_ms)
+        self.covered = (missing_before_ms + self._size_ms + 1, missing_after_ms - self._size_ms - 1)
 
     def release(self) -> Iterator[None]:
         """Free all events incrementally, because freeing 100,000 objects at once would block the event loop."""
-        for column in chain((self._keys,), *(side.columns() for side in self.sides)):
-            while column.chunks:
-                column.chunks.pop()
-                yield
-        for table in self._key_numbers:
+        for table in self._tables:
             while table:
-                for _ in range(min(_FREED_AT_ONCE, len(table))):
+                for _ in range(min(PARTNERS_PER_CALL, len(table))):
                     table.popitem()
                 yield
+        while self._loaded:
+            self._loaded.popitem()
+            yield
+
+
+def key_bytes(key: JoinKey) -> int:
+    """Estimate the memory that a key needs beyond that of a short value."""
+    if type(key) is tuple:
+        return sum([_EVENT_BYTES // 4 + held_bytes(part) for part in key])
+    return held_bytes(key)

@@ -6,6 +6,7 @@ import pytest
 
 from ayder.client import AsyncClient, Client, Incomplete, Invalid
 from ayder.client.queries import time_limit_s
+from ayder.client.retry_policy import json_of
 from ayder.client.testing import Node
 from ayder.streams.spec import MAX_PAGE_MS, MAX_SCAN_MS
 
@@ -29,3 +30,16 @@ async def test_queries(ayder: Client, ayder_node: Node, caplog: pytest.LogCaptur
 def test_the_client_waits_as_long_as_the_node_allows() -> None:
     assert time_limit_s(GROUPS) == time_limit_s({"query": "sales"}) == MAX_SCAN_MS / 1000
     assert time_limit_s({**GROUPS, "source": {"topic": "sales", "offset": 0, "partition": 0}}) == MAX_PAGE_MS / 1000
+
+
+def test_missing_input_is_never_plain_success(
+    ayder: Client, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    ayder.api("POST", "/broker/topics/visits/produce-ndjson", '{"n":1}\n{"n":1}\ntext\n')
+    join = {"left": {"topic": "visits"}, "right": {"topic": "visits"}, "on": {"left_key": "n", "right_key": "n"}}
+    assert ayder.join({**join, "emit": {"max_rows": 1}})["truncated"]
+    assert "continue from next_offsets" in caplog.text and "could not read 1 record" in caplog.text
+    monkeypatch.setattr("ayder.client.queries.json_of", lambda reply: {**json_of(reply), "deleted": 5})
+    for ask in (lambda: ayder.query("visits select count"), lambda: ayder.join(join)):
+        with pytest.raises(Incomplete, match="retention deleted"):
+            ask()

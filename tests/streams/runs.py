@@ -10,12 +10,15 @@ from typing import Any
 import attrs
 import trio
 
-from ayder.schemas.decoding import Decode, JsonCodec
+from ayder.schemas.decoding import Codec, Decode, JsonCodec
 from ayder.streams.join_machine import JoinMachine
+from ayder.streams.join_scan import JoinScan
+from ayder.streams.machine import MEMORY_BYTES
 from ayder.streams.merge import Budget, Chunk, Cursor, Merge
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.scheduler import QueryScheduler, drain, execute
 from ayder.streams.spec import read_join, read_query
+from ayder.streams.windowed_join import TimeIndex
 
 __all__ = ["Log", "joined", "queried", "rows_of"]
 
@@ -60,19 +63,21 @@ async def queried(
 
 
 async def joined(
-    body: dict[str, Any], left: Mapping[int, Log], right: Mapping[int, Log], starts: Mapping[tuple[int, int], int] | None = None
-) -> tuple[JoinMachine, list[Any]]:
-    """Run a join and return the operator and its rows."""
-    source = {"topic": "t", "partitions": "all", "limit": 100_000}
-    request = read_join({"left": source, "right": source, **body})
-    run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
+    body: dict[str, Any],
+    left: Mapping[int, Log],
+    right: Mapping[int, Log],
+    starts: Sequence[Mapping[int, int]] = ({}, {}),
+    *,
+    codec: Codec | None = None,
+    memory_limit: int = MEMORY_BYTES,
+) -> tuple[JoinScan, list[Any]]:
+    """Run one page of a join from these offsets of each side, and return the scan and its rows."""
+    request = read_join({"left": {"topic": "t"}, "right": {"topic": "t"}, **body})
+    run = JoinMachine(request, codec or JsonCodec(Decode()), codec or JsonCodec(Decode()))
     cursors = []
-    for side, logs in enumerate((left, right)):
-        budget = Budget(100_000)
-        cursors += [log.cursor(side, number, (starts or {}).get((side, number), 0), budget) for number, log in logs.items()]
-    begins = {(one.source, one.partition): one.next_offset for one in cursors}
-    turns = QueryScheduler()
-    await execute(run, Merge(cursors), turns, FAR)
-    await drain(run.emit(), turns)
-    await drain(run.find_next(begins, {(one.source, one.partition): one.next_offset for one in cursors}), turns)
-    return run, rows_of(run.rows.all())
+    for side, (logs, source) in enumerate(((left, request.left), (right, request.right))):
+        budget = Budget(source.limit or 10**9)
+        cursors.append([log.cursor(side, number, starts[side].get(number, 0), budget) for number, log in logs.items()])
+    scan = JoinScan(run, (cursors[0], cursors[1]), (TimeIndex(), TimeIndex()), QueryScheduler(), FAR, memory_limit)
+    await scan.run()
+    return scan, rows_of(run.rows.all())

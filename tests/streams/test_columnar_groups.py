@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import gc
+import json
 from random import Random
 from typing import Any
 
@@ -79,5 +80,26 @@ def test_few_objects_are_created_for_the_top_groups() -> None:
 def test_the_keys_are_hidden_from_the_garbage_collector_and_freed_incrementally() -> None:
     table = ColumnarGroups(Aggregate(group_by=["k"]))
     table.add([{"k": f"k{n}"} for n in range(2000)], [0] * 2000, print)
-    assert not gc.is_tracked(table._rows)
-    assert len(list(table.release())) > 3 and not table._rows
+    assert not gc.is_tracked(table._tables[None, None])
+    assert len(list(table.release())) > 3 and not table._tables
+
+
+@pytest.mark.parametrize("window", [{"size_ms": 3_600_000}, {"size_ms": 1000}, {"type": "day", "time_zone": "Asia/Kolkata"}])
+@pytest.mark.parametrize("odd_times", [(), ("2026-03-01 10:00:00", "2026-03-01T23:59:60Z", "soon", None, 1777593600)])
+@pytest.mark.parametrize("op", ["sum", "first"])
+def test_windows_equal_those_of_one_record_at_a_time(window: Any, odd_times: Any, op: str) -> None:
+    random = Random(3)
+    times = [f"2026-03-01T{n // 25 + 8:02}:00:0{n % 3}.9999996{random.choice(['Z', '+00:00'])}" for n in range(300)]
+    for odd_time in odd_times:
+        times[random.randrange(300)] = odd_time
+    values = [json.dumps({"k": random.randrange(4), "v": n, "at": at}).encode() for n, at in enumerate(times)]
+    aggregate = {"group_by": ["k"], "measures": [{"op": op, "field": "v"}]}
+    results = []
+    for source in ({"topic": "t"}, {"topic": "t", "partition": 0}):  # only a whole topic is processed in batches
+        request = read_query({"source": source, "window": {**window, "time_field": "at"}, "aggregate": aggregate})
+        run = QueryMachine(request, JsonCodec(Decode()))
+        for first in range(0, 300, 10):
+            assert run.feed(Batch(0, 0, first, values[first : first + 10], [0] * 10)) == 10
+        list(run.render_groups())
+        results.append((run.aggregates.all(), run.missing_time.known, run.in_early_1970))
+    assert results[0] == results[1]

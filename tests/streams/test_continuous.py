@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import json
+import math
 from collections import Counter
 from collections.abc import Callable, Sequence
 from typing import Any
 
 import pytest
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,11 +21,11 @@ from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream
 from ayder.streams.continuous.steps import ContinuousMachine, Effects
 from ayder.streams.continuous.watermark import CombinedWatermark, PartitionRead
-from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import WINDOWS_AT_ONCE, QueryMachine
-from ayder.streams.spec import JoinRequest, QueryRequest, read_join, read_query
+from ayder.streams.spec import QueryRequest, read_query
 from ayder.streams.state_codec import pack, unpack
+from tests.streams import runs
 from tests.support.drawn import drawn
 
 CODEC = JsonCodec(Decode())
@@ -180,7 +182,7 @@ def test_join_rows_match_a_batch_join_and_are_emitted_once(
     everything = [*events, *END]
     live(world, everything, steps)
     found = [row for row in world.rows if not row["key"].startswith("end")]
-    assert canonical(found) == canonical(joined(read_join(body), everything))
+    assert canonical(found) == canonical(joined(body, everything))
     assert len(world.state) <= 4
 
 
@@ -227,17 +229,21 @@ def test_a_record_with_many_partners_is_paired_over_several_steps(
                 world.do(effects)
             world.machine.advance_clock(0, [])
     found = [row for row in world.rows if not row["key"].startswith("end")]
-    assert canonical(found) == canonical(joined(read_join(body), everything))
+    assert canonical(found) == canonical(joined(body, everything))
 
 
-def joined(request: JoinRequest, events: Sequence[Event]) -> list[Any]:
-    run = JoinMachine(request, CODEC, CODEC)
-    for at, (side, value) in enumerate(events):
-        run.feed(Batch(side, 0, at, [json.dumps(value).encode()], [0]))
-    for _ in run.emit():
-        pass
-    found = json.loads(b"[" + b"".join(run.rows.all()) + b"]")
-    return [row for row in found if not row["key"].startswith("end")]
+def joined(body: dict[str, Any], events: Sequence[Event]) -> list[Any]:
+    """Return the rows of a one-off join of the events that are not late."""
+    window, newest, logs = body["window"], [-math.inf, -math.inf], ([], [])
+    for offset, (side, value) in enumerate(events):
+        is_event = value.get("k") is not None and isinstance(value.get("at"), int)
+        is_kept = is_event and value["at"] >= min(newest) - window.get("allowed_lateness_ms", 0) - window["size_ms"]
+        if is_kept:
+            newest[side] = max(newest[side], value["at"])
+        for number, log in enumerate(logs):
+            log.append((offset, value if is_kept and number == side else {}))
+    _, rows = trio.run(runs.joined, body, {0: runs.Log(logs[0])}, {0: runs.Log(logs[1])})
+    return [row for row in rows if not row["key"].startswith("end")]
 
 
 values = st.recursive(

@@ -74,7 +74,7 @@ def test_the_stored_format_does_not_change(monkeypatch):
     """Without chunks and with rules 2, it is the format of release 0.2.0."""
     monkeypatch.setattr(group_state, "_MAX_INLINE_VALUES", 1)
     events = [(0, value) for value in visits([7])]
-    old, new = world_of(QUERY | {"rules": 2}, StateLimits(allows_chunks=False)), world_of(QUERY)
+    old, new = world_of(QUERY | {"rules": 2}, StateLimits(allows_chunks=False)), world_of(QUERY | {"rules": 3})
     old.step(events, lost=False)
     new.step(events, lost=False)
     assert {number: unpack(state) for number, state in old.state.items()} == {
@@ -87,6 +87,9 @@ def test_the_stored_format_does_not_change(monkeypatch):
         (1 << 62) + 1: b"\x92\xa1t\x93\x01\x01\x92\xa1t\x91\x07",
     }
     assert unpack(new.facts) == ((1, 1, 0, 0, 0, 0, 0), (b"\x90", 0, None), (1, 1))
+    newest = world_of(QUERY)
+    newest.step(events, lost=False)
+    assert newest.state == new.state and unpack(newest.facts)[0] == (1, 1, 0, 0, 0, 0, 0, 0)
 
 
 async def failure_of(client, name):

@@ -79,7 +79,9 @@ def sessions(records: list[Any], gap: int, lateness: int | None) -> tuple[list[G
         done += ended
         open_ones = [each for each in open_ones if each not in ended]
         touched = [each for each in open_ones if each[0] == key and min(each[1])[0] - gap < at < max(each[1])[0] + gap]
-        if not touched and mark.closed(at + gap):
+        overlaps_closed = any(each[0] == key and at < max(each[1])[0] + gap for each in done)
+        precedes_open = all(at < min(each[1])[0] for each in open_ones if each[0] == key)
+        if overlaps_closed or (mark.closed(at + gap) and (precedes_open or not touched)):
             late += 1
         else:
             merged = [(at, arrival, one["v"]), *(record for each in touched for record in each[1])]

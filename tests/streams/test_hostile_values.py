@@ -22,11 +22,11 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import read_stream
-from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.spec import read_join, read_query
+from ayder.streams.spec import read_query
 from ayder.streams.state_codec import pack, unpack
+from tests.streams.runs import Log, joined
 
 DIGITS = "9" * 4300
 VALUES = [
@@ -98,16 +98,15 @@ def test_a_filter_accepts_any_value_on_either_side(codec: Any, text: str) -> Non
 
 @pytest.mark.parametrize(("codec", "text"), codecs())
 @pytest.mark.parametrize("keys", [["v"], ["v", "v"]])
-def test_a_join_accepts_any_value_as_key_and_time(codec: Any, text: str, keys: list[str]) -> None:
+async def test_a_join_accepts_any_value_as_key_and_time(codec: Any, text: str, keys: list[str]) -> None:
     on = {"left_keys": keys, "right_keys": keys}
     emit = {"left_fields": ["v"], "max_rows": 1000}
     for window in ({}, {"left_time_field": "v", "right_time_field": "v"}):
         body = {"left": SOURCE, "right": SOURCE, "on": on, "emit": emit, "window": window, "join": {"type": "full"}}
-        run = JoinMachine(read_join(body), codec, codec)
-        assert run.feed(batch(0, text)) == run.feed(batch(1, text)) == 3
-        for _ in run.emit():
-            pass
-        checked(run.rows.all())
+        log = {0: Log([(0, value) for value in batch(0, text).values])}
+        scan, _ = await joined(body, log, log, codec=codec)
+        assert [side.consumed for side in scan.machine.sides] == [3, 3]
+        checked(scan.machine.rows.all())
 
 
 @pytest.mark.parametrize(("codec", "text"), codecs())

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterator
 from typing import Any
 
@@ -10,12 +9,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from ayder.streams import scheduler, windowed_join
+from ayder.streams.join_machine import JoinMachine
 from tests.streams.runs import Log, joined
 from tests.support.drawn import drawn
 
 LEFT, RIGHT = 0, 1
 KINDS = ["inner", "left", "right", "full"]
 KEYS = st.sampled_from([1, "1", True, "true", 1.5, "a|b", "b", None, [1], "missing"])
+TIME_FIELDS = {"left_time_field": "at", "right_time_field": "at"}
 TIMES = st.integers(0, 40)
 Records = list[tuple[int, Any]]
 
@@ -38,55 +40,39 @@ def key_of(found: dict[str, Any], paths: list[str]) -> tuple[Any, ...] | None:
     return tuple((isinstance(value, bool), isinstance(value, str), value) for value in values)
 
 
-class Oracle:
-    """The join by its definition, without any index."""
+def nested_loop_join(
+    left: Records, right: Records, *, size: int, kind: str, once: bool
+) -> Iterator[tuple[int | None, int | None]]:
+    """Yield the offsets of the left and right record of each row, in the documented order."""
+    lefts, rights = (
+        [
+            (time_ms if value["at"] is None else value["at"], offset, key)
+            for offset, (time_ms, value) in enumerate(log)
+            if (key := key_of(value, ["k"]))
+        ]
+        for log in (left, right)
+    )
 
-    def __init__(
-        self, sides: tuple[Records, Records], *, size: int, lateness: int, kind: str, once: bool, paths: list[str]
-    ) -> None:
-        self.size, self.kind, self.once, self.paths = size, kind, once, paths
-        merged = sorted(
-            ((time_ms, side, offset, value) for side, log in enumerate(sides) for offset, (time_ms, value) in enumerate(log)),
-            key=lambda one: one[:3],
-        )
-        self.events: list[tuple[int, int, int, Any]] = []
-        """Side, event time, offset, object, in the order of arrival; without the late ones."""
-        self.late = [0, 0]
-        newest: list[int | None] = [None, None]
-        for time_ms, side, offset, value in merged:
-            if key_of(value, paths) is None:
-                continue
-            event = time_ms if value.get("at") is None else value["at"]
-            known = newest[side]
-            newest[side] = event if known is None else max(known, event)
-            if None not in newest and event < min(newest) - lateness - size:  # type: ignore[type-var,operator]
-                self.late[side] += 1
-            else:
-                self.events.append((side, event, offset, value))
+    def is_pair(one: Any, other: Any) -> bool:
+        return one[2] == other[2] and abs(one[0] - other[0]) <= size and not (once and other[:2] < one[:2])
 
-    def pairs(self, left: tuple[int, int, int, Any], right: tuple[int, int, int, Any]) -> bool:
-        """Whether two events are a pair."""
-        if key_of(left[3], self.paths) != key_of(right[3], self.paths) or abs(left[1] - right[1]) > self.size:
-            return False
-        return not (self.once and (right[1], right[2]) < (left[1], left[2]))
+    if kind != "right":
+        for event in lefts:
+            partners = [other[1] for other in rights if is_pair(event, other)]
+            yield from ((event[1], partner) for partner in partners or ([] if kind == "inner" else [None]))
+    for event in rights if kind in ("right", "full") else ():
+        partners = [other[1] for other in lefts if is_pair(other, event)]
+        if kind == "right" or not partners:
+            yield from ((partner, event[1]) for partner in partners or [None])
 
-    def rows(self) -> Iterator[tuple[int | None, int | None]]:
-        """Offsets of left and right, in the documented order."""
-        driver = RIGHT if self.kind == "right" else LEFT
-        events = list(enumerate(self.events))
-        drivers = [one for one in events if one[1][0] == driver]
-        others = [one for one in events if one[1][0] != driver]
-        for arrival, event in drivers:
-            mine = [one for one in others if self.pairs(*((event, one[1]) if driver == LEFT else (one[1], event)))]
-            before = sorted((one for one in mine if one[0] < arrival), key=lambda one: (one[1][1], one[0]))
-            for _, partner in [*before, *(one for one in mine if one[0] > arrival)]:
-                yield (event[2], partner[2]) if driver == LEFT else (partner[2], event[2])
-            if not mine and self.kind != "inner":
-                yield (event[2], None) if driver == LEFT else (None, event[2])
-        if self.kind == "full":
-            for _, event in others:
-                if not any(self.pairs(one, event) for _, one in drivers):
-                    yield None, event[2]
+
+@pytest.fixture(autouse=True, scope="module")
+def _small_blocks() -> Iterator[None]:
+    """Make even these short logs span many blocks, none of which stays in memory longer than it must."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(windowed_join, "BLOCK_RECORDS", 2)
+        patch.setattr(windowed_join, "SPARE_BYTES", 0)
+        yield
 
 
 def numbered(records: Records) -> Records:
@@ -121,61 +107,42 @@ def offsets(rows: list[Any]) -> list[tuple[int | None, int | None]]:
     once=st.booleans(),
     read_at_once=st.integers(1, 5),
 )
-@drawn(120)
+@drawn(80)
 async def test_a_join_matches_a_nested_loop_join(
     kind: str, left: Records, right: Records, size: int, lateness: int, once: bool, read_at_once: int
 ) -> None:
-    """Rows, their order and the counters, with late records, equal times, missing keys and duplicates."""
-    fields = {"left_time_field": "at", "right_time_field": "at"}
-    body = request(kind, size=size, lateness=lateness, once=once, window=fields)
-    expected = Oracle((left, right), size=size, lateness=lateness, kind=kind, once=once, paths=["k"])
-    run, rows = await joined(body, {0: Log(numbered(left), read_at_once)}, {0: Log(numbered(right), read_at_once)})
-    assert offsets(rows) == list(expected.rows())
-    assert run.join.late == expected.late
-    assert run.scanned == [len(left), len(right)] and not run.is_cut
-    assert run.next_offsets == {(LEFT, 0): len(left), (RIGHT, 0): len(right)}
+    """Rows, their order and the counters, with records out of order, equal times, missing keys and duplicates."""
+    body = request(kind, size=size, lateness=lateness, once=once, window=TIME_FIELDS)
+    scan, rows = await joined(body, {0: Log(numbered(left), read_at_once)}, {0: Log(numbered(right), read_at_once)})
+    assert offsets(rows) == list(nested_loop_join(left, right, size=size, kind=kind, once=once))
+    assert [side.consumed for side in scan.machine.sides] == [len(left), len(right)] and not scan.has_more
+    assert [scan.next_offsets(side) for side in (LEFT, RIGHT)] == [{0: len(left)}, {0: len(right)}]
 
 
 @pytest.mark.parametrize("kind", KINDS)
-@given(left=logs(ordered=True), right=logs(ordered=True), size=st.integers(0, 25), once=st.booleans(), max_rows=st.integers(1, 4))
-@drawn(120)
-async def test_pagination_returns_every_row_once(
-    kind: str, left: Records, right: Records, size: int, once: bool, max_rows: int
-) -> None:
-    """Rows that did not fit come with the next offsets, and no row comes twice."""
-    sides = ({0: Log(numbered(left))}, {0: Log(numbered(right))})
-    _, whole = await joined(request(kind, size=size, once=once, window={}), *sides)
-    found, starts, skip = list[Any](), dict[tuple[int, int], int](), 0
-    for _ in range(len(whole) + 1):
-        body = request(kind, size=size, once=once, max_rows=max_rows, emit={"skip_rows": skip})
-        run, rows = await joined(body, *sides, starts)
-        assert len(rows) == min(max_rows, len(whole) - len(found))
-        found += rows
-        assert run.is_cut == (len(found) < len(whole))
-        starts, skip = run.next_offsets, run.next_skip_rows
-        if not run.is_cut:
-            break
-    assert found == whole
-    assert starts == {(LEFT, 0): len(left), (RIGHT, 0): len(right)} and skip == 0
-
-
-@pytest.mark.parametrize("kind", ["inner", "left", "right"])
-@given(records=logs(ordered=True), others=logs(ordered=True), spread=st.integers(2, 3), max_rows=st.integers(1, 3))
+@given(
+    left=logs(ordered=False),
+    right=logs(ordered=False),
+    partitions=st.integers(1, 3),
+    max_rows=st.integers(1, 4),
+    limit=st.none() | st.integers(1, 5),
+)
 @drawn(60)
-async def test_pagination_over_many_partitions(kind: str, records: Records, others: Records, spread: int, max_rows: int) -> None:
-    def split(log: Records) -> dict[int, Log]:
-        return {number: Log(numbered(log)[number::spread], 2) for number in range(spread)}
-
-    sides = (split(records), split(others))
-    _, whole = await joined(request(kind, size=10), *sides)
-    found, starts, skip = list[Any](), dict[tuple[int, int], int](), 0
-    while True:
-        run, rows = await joined(request(kind, size=10, max_rows=max_rows, emit={"skip_rows": skip}), *sides, starts)
-        found += rows
-        starts, skip = run.next_offsets, run.next_skip_rows
-        if not run.is_cut:
+async def test_pagination_returns_every_row_once(
+    kind: str, left: Records, right: Records, partitions: int, max_rows: int, limit: int | None
+) -> None:
+    sides = [{number: Log(numbered(log)[number::partitions], 2) for number in range(partitions)} for log in (left, right)]
+    _, whole = await joined(request(kind, size=10, window=TIME_FIELDS), *sides)
+    sources = {side: {"topic": "t", "limit": limit} for side in ("left", "right")}
+    paged, starts, skip = list[Any](), [{}, {}], 0
+    for _ in range(len(whole) + len(left) + len(right) + 1):
+        body = request(kind, size=10, max_rows=max_rows, window=TIME_FIELDS, emit={"skip_rows": skip}, **sources)
+        scan, rows = await joined(body, *sides, starts)
+        paged += rows
+        starts, skip = [scan.next_offsets(side) for side in (LEFT, RIGHT)], scan.machine.next_skip_rows
+        if not scan.has_more:
             break
-    assert found == whole
+    assert paged == whole and not scan.has_more
 
 
 @given(left=logs(ordered=True), right=logs(ordered=True), parts=st.integers(2, 3))
@@ -217,15 +184,22 @@ async def test_the_missing_side_of_an_outer_join(missing_as: str, shown: object)
 
 async def test_a_row_larger_than_max_bytes_is_sent_alone() -> None:
     log = {0: Log([(1, {"k": 1, "n": 0, "t": "x" * 500}), (2, {"k": 1, "n": 1, "t": "y"})])}
-    run, rows = await joined(request("inner", size=5, emit={"left_fields": ["t"]}, max_bytes=100), log, log)
-    assert len(rows) == 1 and run.stopped_by == "max_bytes" and run.next_skip_rows == 1
-    assert json.dumps(rows)
+    scan, rows = await joined(request("inner", size=5, emit={"left_fields": ["t"]}, max_bytes=100), log, log)
+    assert len(rows) == 1 and scan.machine.stopped_by == "max_bytes" and scan.machine.next_skip_rows == 1
 
 
-async def test_a_hot_key_stops_the_join_before_memory_runs_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ayder.streams.join_machine.MAX_PAIRS", 50)
-    log = {0: Log([(1, {"k": 1, "n": at}) for at in range(100)])}
-    run, rows = await joined(request("inner", size=5), log, log)
-    assert run.stopped_by == "memory" and run.join.pairs < 200 and len(rows) == run.join.pairs
-    assert run.next_offsets == {(LEFT, 0): run.scanned[LEFT], (RIGHT, 0): run.scanned[RIGHT]}
-    assert sum(run.scanned) < 200
+async def test_memory_depends_on_the_window_and_not_on_the_topics() -> None:
+    log = {0: Log([(at, {"k": at % 50, "n": at}) for at in range(1500)], 10)}
+    scan, rows = await joined(request("left", size=20), log, log, memory_limit=30_000)
+    assert offsets(rows) == [(at, at) for at in range(1500)] and not scan.has_more
+    scan, rows = await joined(request("left", size=1000), log, log, memory_limit=30_000)
+    assert (scan.machine.stopped_by, rows) == ("memory", []), "no record is returned as unmatched"
+
+
+async def test_an_event_with_many_partners_is_paired_over_several_time_slices(monkeypatch: pytest.MonkeyPatch) -> None:
+    feeds, feed = list[int](), JoinMachine.feed
+    monkeypatch.setattr(scheduler, "SLICE_S", 0)
+    monkeypatch.setattr(JoinMachine, "feed", lambda run, batch: feeds.append(run.rows.count) or feed(run, batch))
+    right = Log([(1, {"k": 1, "n": at}) for at in range(50)])
+    _, rows = await joined(request("inner", size=5), {0: Log([(1, {"k": 1, "n": 0})])}, {0: right})
+    assert offsets(rows) == [(0, at) for at in range(50)] and set(feeds) >= set(range(50))

@@ -55,8 +55,7 @@ async def test_aggregating_up_to_the_default_limit_warns() -> None:
             assert "warnings" not in await answer(client, **body)
         sides = {"left": SOURCE, "right": SOURCE | {"limit": 1}}
         join = sides | {"on": {"left_key": "amount", "right_key": "amount"}, "emit": {"max_rows": 1000}}
-        (said,) = (await client.post("/broker/join", join))["warnings"]
-        assert said.startswith("left.limit: only the first 500 records were joined")
+        assert "warnings" not in await client.post("/broker/join", join), "a join has no default limit"
 
 
 async def test_filtering_on_an_absent_field_warns() -> None:
@@ -116,7 +115,7 @@ async def test_a_dry_run_warns_of_seconds() -> None:
         sides = {"left": SOURCE, "right": SOURCE, "on": {"left_key": "at", "right_key": "at"}, "into": {"topic": "out"}}
         body = {**sides, "window": {"left_time_field": "at", "right_time_field": "at", "right_time_unit": "s"}}
         reply = (await client.call("PUT", "/streams/s?dry_run=1", body, ok=200)).json()
-        assert ['"left_time_unit":"s"' in one for one in reply["warnings"]] == [True]
+        assert ['"left_time_unit":"s"' in one for one in reply["warnings"]] == [True, False], "it also explains the lack of pairs"
 
 
 async def test_a_join_warns_about_both_sides() -> None:

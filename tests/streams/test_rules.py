@@ -33,7 +33,7 @@ async def test_a_record_without_the_key_field_has_no_row_in_the_table() -> None:
         await put(client, "s", LATEST)
         status = await until_read(client, "s")
         assert {key: row["n"] for key, row in (await table(client, "latest")).items()} == {"all": 1, "null": 3, '""': 5}
-        assert (status["without_key"], status["rows_out"], status["rules"]) == (3, 6, 3)
+        assert (status["without_key"], status["rows_out"], status["rules"]) == (3, 6, 4)
         assert sorted(row["n"] for row in await records(client, "out")) == [1, 2, 3, 4, 5, 6]
 
 
@@ -94,7 +94,7 @@ async def test_a_query_uses_the_old_rules_while_an_older_member_may_run_it(monke
             monkeypatch.setattr(type(client.node), "peer_status", lambda _node, older=older: {"n2": older})
             levels = {"n2": version - 2 if version else None}
             monkeypatch.setattr(client.node.levels, "_member_levels", lambda levels=levels: levels)
-            assert ("warnings" in await put(client, f"s{version}", LATEST)) == (rules < 3)
+            assert f"uses rules {rules}" in (await put(client, f"s{version}", LATEST))["warnings"][0]
             assert client.node.broker.state.level == (2 if rules == 3 else 0)
             stored = json.loads(client.node.broker.state.streams.by_name[f"s{version}"].spec)
             assert stored.get("rules", 1) == rules and ("rules" in stored) == (rules > 1)
@@ -107,3 +107,25 @@ async def test_the_definition_is_shown_as_it_was_sent() -> None:
         shown = (await client.get("/streams/s"))["definition"]
         assert shown == LATEST
         assert (await put(client, "s", shown))["created"] is False
+
+
+async def test_rules_4_wait_for_feature_level_3_unless_they_are_asked_for(monkeypatch: pytest.MonkeyPatch) -> None:
+    levels = {"n2": 2}
+    async with running(**BELOW_LEVEL_3) as client:
+        await produce(client, "t", {"user": "a"})
+        monkeypatch.setattr(client.node.levels, "_member_levels", lambda: levels)
+        assert (await put(client, "s", {**LATEST, "rules": 4}, ok=400))["nodes"] == ["n2"]
+        levels["n2"] = 3
+        await put(client, "s", LATEST)
+        assert ((await client.get("/streams/s"))["rules"], client.node.broker.state.level) == (3, 2)
+        await put(client, "asked", {**LATEST, "rules": 4})
+        assert client.node.broker.state.level == 3
+        assert (await put(client, "s", LATEST))["created"] is False
+
+
+@pytest.mark.parametrize(("rules", "expected"), [(2, ["250.00"]), (3, ["9.50", "250.00"]), (4, ["250.00"])])
+async def test_strings_in_number_syntax_are_ordered_by_the_rules(rules: int, expected: list[str]) -> None:
+    body = {**LATEST, "filter": {"field": "amount", "op": "gt", "value": "100"}, "rules": rules}
+    async with running() as client:
+        await produce(client, "t", {"amount": "9.50"}, {"amount": "250.00"})
+        assert [row["value"]["amount"] for row in (await put(client, "s", body, query="?dry_run=1"))["rows"]] == expected

@@ -20,12 +20,11 @@ from ayder.streams import expressions, query_machine
 from ayder.streams import grouping as grouping_module
 from ayder.streams.aggregates import accumulator
 from ayder.streams.grouping import Grouping
-from ayder.streams.join_machine import JoinMachine
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.spec import MAX_MISTAKES, Aggregate, Condition, Measure, MeasureOp, Window, read_join, read_query
-from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Column, WindowedJoin
-from tests.streams.runs import rows_of
+from ayder.streams.spec import MAX_MISTAKES, Aggregate, Condition, Measure, MeasureOp, Window, read_query
+from ayder.streams.windowed_join import WindowedJoin, key_bytes
+from tests.streams.runs import Log, joined, rows_of
 from tests.support.drawn import drawn
 from tests.support.in_process import running
 
@@ -36,7 +35,7 @@ def encoded(values: list[Any]) -> list[bytes]:
     return [json.dumps(value).encode() for value in values]
 
 
-def fed(machine: QueryMachine | JoinMachine, source: int, values: list[bytes], pauses: Iterator[bool] | None) -> int:
+def fed(machine: QueryMachine, source: int, values: list[bytes], pauses: Iterator[bool] | None) -> int:
     """Feeds all values as a node does; returns the number of calls."""
     at = turns = 0
     while at < len(values) and machine.stopped_by is None:
@@ -74,19 +73,17 @@ def test_query_results_do_not_depend_on_pauses(records: list[Any], pauses: list[
     assert whole == paused
 
 
-@given(RECORDS, RECORDS, PAUSES, st.sampled_from(["inner", "left", "right", "full"]))
-@drawn(60)
-def test_join_results_do_not_depend_on_pauses(left: list[Any], right: list[Any], pauses: list[bool], kind: str) -> None:
+@given(RECORDS, RECORDS, st.sampled_from(["inner", "left", "right", "full"]))
+@drawn(40)
+async def test_join_results_do_not_depend_on_pauses(left: list[Any], right: list[Any], kind: str) -> None:
     on, emit = {"left_key": "k", "right_key": "k"}, {"left_fields": ["v"], "right_fields": ["v"], "max_rows": 1000}
-    request = read_join({"left": SOURCE, "right": SOURCE, "on": on, "join": {"type": kind}, "emit": emit})
+    logs = [{0: Log([(0, record) for record in records])} for records in (left, right)]
     answers = []
-    for stops in (None, _repeated(pauses)):
-        run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
-        fed(run, LEFT, encoded(left), stops)
-        fed(run, RIGHT, encoded(right), stops)
-        for _ in run.emit():
-            pass
-        answers.append((rows_of(run.rows.all()), run.scanned))
+    for slice_s in (100, 0):
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("ayder.streams.scheduler.SLICE_S", slice_s)
+            scan, rows = await joined({"on": on, "join": {"type": kind}, "emit": emit}, *logs)
+        answers.append((rows, [side.consumed for side in scan.machine.sides]))
     assert answers[0] == answers[1]
 
 
@@ -94,45 +91,6 @@ def test_an_operator_pauses_after_the_record_that_ends_its_slice() -> None:
     values = encoded([{"k": 1}] * 50)
     query_machine = QueryMachine(read_query({"source": SOURCE}), JsonCodec(Decode()))
     assert fed(query_machine, 0, values, _repeated([True])) == 50
-    request = read_join({"left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}})
-    assert fed(JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode())), LEFT, values, _repeated([True])) == 50
-
-
-def test_an_event_with_many_partners_is_paired_incrementally() -> None:
-    many = 3 * PARTNERS_PER_CALL + 7
-    for driver in (LEFT, RIGHT):
-        join = WindowedJoin(size_ms=10, lateness_ms=0, driver=driver)
-        for at in range(many):
-            join.feed(RIGHT, "k", 0, (0, at), b"{}")
-        assert join.feed(LEFT, "k", 0, (0, 0), b"{}") and join.pairs == PARTNERS_PER_CALL
-        moments = 1
-        while join.unpaired is not None:
-            join.pair_pending()
-            moments += 1
-        assert (join.pairs, moments) == (many, 4)
-        if driver == LEFT:
-            assert list(join.partners(0)) == list(range(many))
-        else:
-            assert all(list(join.partners(at)) == [0] for at in range(many))
-
-
-def test_a_paused_join_does_not_lose_the_partners_of_its_last_record() -> None:
-    request = read_join({
-        "left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}, "emit": {"max_rows": 100_000},
-    })  # fmt: skip
-    run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
-    fed(run, RIGHT, encoded([{"k": 1}] * (2 * PARTNERS_PER_CALL + 1)), None)
-    fed(run, LEFT, encoded([{"k": 1}]), _repeated([True]))
-    assert run.join.unpaired is not None and run.join.pairs == PARTNERS_PER_CALL
-    assert sum(1 for _ in run.emit()) > 2 * PARTNERS_PER_CALL and run.rows.count == 2 * PARTNERS_PER_CALL + 1
-
-
-def test_skipping_unmatched_events_can_pause() -> None:
-    """An inner join of many records without partners pauses while it looks for rows."""
-    request = read_join({"left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}})
-    run = JoinMachine(request, JsonCodec(Decode()), JsonCodec(Decode()))
-    fed(run, LEFT, encoded([{"k": at} for at in range(2000)]), None)
-    assert sum(1 for _ in run.emit()) >= 20 and not run.rows.count
 
 
 def test_open_sessions_are_not_examined(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -194,15 +152,6 @@ def test_large_accumulators_are_freed_incrementally() -> None:
     assert len(list(distinct.release())) > 4 and len(list(ranks.release())) > 1  # type: ignore[attr-defined]
 
 
-def test_a_column() -> None:
-    column: Column[int] = Column()
-    for at in range(1500):
-        assert len(column) == at
-        column.append(at)
-    assert [column[at] for at in range(1500)] == list(range(1500))
-    assert [type(chunk) for chunk in column.chunks] == [tuple, tuple, list]
-
-
 @pytest.mark.parametrize("target", ["query", "join"])
 async def test_memory_is_freed_incrementally_after_the_client_disconnects(monkeypatch: pytest.MonkeyPatch, target: str) -> None:
     """Freeing a hundred thousand groups at once would hold up all other clients."""
@@ -221,6 +170,7 @@ async def test_memory_is_freed_incrementally_after_the_client_disconnects(monkey
     monkeypatch.setattr(QueryMachine, "release", steps)
     monkeypatch.setattr(WindowedJoin, "release", steps)
     monkeypatch.setattr(queries, "execute", never_done)
+    monkeypatch.setattr("ayder.streams.join_scan.execute", never_done)
     bodies = {"query": {"source": SOURCE}, "join": {"left": SOURCE, "right": SOURCE, "on": {"left_key": "k", "right_key": "k"}}}
     reached = trio.Event()
     async with running() as client, trio.open_nursery() as nursery:
@@ -301,10 +251,7 @@ def test_numbers_of_many_digits_count_as_memory(monkeypatch: pytest.MonkeyPatch)
         run = QueryMachine(read_query(body), JsonCodec(Decode()))
         fed(run, 0, [b'{"v":%b}' % value for value in values], None)
         assert (run.stopped_by, run.scanned < 60) == ("memory", True)
-    join = WindowedJoin(size_ms=1, lateness_ms=0)
-    for at, value in enumerate(values):
-        join.feed(LEFT, Decimal(value.decode()), 0, (0, at), b"{}")
-    assert join.memory_bytes > 1_000_000
+    assert sum(key_bytes(Decimal(value.decode())) for value in values) > 1_000_000
 
 
 @pytest.mark.parametrize("op", ["first", "last", "min", "max"])

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from typing import Any
 
 from tests.schemas.orders import PROTO, V1, V2
@@ -67,3 +68,25 @@ async def test_only_a_new_continuous_query_takes_the_schema() -> None:
         assert [(await put(client, "s", COPY))["created"] for _ in range(2)] == [True, False]
         assert (await until_read(client, "s"))["definition"]["source"]["decode"]["version"] == 1
         assert await records(client, "out") == [{"id": 1, "item": "tea"}]
+
+
+async def test_queries_and_the_export_read_json_with_a_schema_alike() -> None:
+    fields = [{"name": "city", "type": ["null", "string"]}, {"name": "currency", "type": "string", "default": "EUR"}]
+    async with running() as client:
+        await send(client, "pay", b'{"city":"Rome","older":true}')
+        number = await binary(client, "other", V1)
+        await send(client, "pay", b"\0" + number.to_bytes(4, "big") + AVRO_TEA)
+        assert (await ask(client, "pay"))["rows"] == await exported(client), "without a schema"
+        await register(client, "sale", json.dumps({"type": "record", "name": "Sale", "fields": fields}))
+        await client.call("PUT", "/broker/topics/pay/schema", {"name": "sale"}, ok=200)
+        await send(client, "pay", b'{"city":{"string":"Oslo"}}')
+        expected = [{"city": "Rome", "older": True}, {"id": 1, "item": "tea"}, {"city": "Oslo", "currency": "EUR"}]
+        assert (await ask(client, "pay"))["rows"] == await exported(client) == expected
+        await put(client, "s", COPY)
+        await until_read(client, "s")
+        assert await records(client, "out") == expected
+
+
+async def exported(client: Client) -> list[Any]:
+    response = await client.call("GET", "/broker/topics/pay/export", ok=200)
+    return [json.loads(line) for line in response.body.splitlines()]

@@ -74,7 +74,7 @@ function resultView(response, milliseconds) {
   const summary = `${plural(rows.length + aggregates.length, "row")} from ${plural(read, "record")} in ${count(milliseconds)} ms`;
   return [
     h("h2", {}, "Result"),
-    truncated ? notice("failed", "alert", "Incomplete result", incomplete) : null,
+    truncated || response.incomplete ? notice("failed", "alert", "Incomplete result", incomplete) : null,
     ...warnings.map((warning) => notice("forbidden", "status", "Warning", warning)),
     h("p.quiet", {}, summary, "."),
     isLarge ? notice("forbidden", "status", `First ${count(MAX_SHOWN_ROWS)} rows only`, "`ayder query` prints all.") : null,
@@ -129,8 +129,11 @@ function continuous(text, result) {
     const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
     const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
     const response = await call("PUT", ["streams", name.value], { body, query: { dry_run: dry.checked ? 1 : null } });
-    if (dry.checked) result.replaceChildren(h("h2", {}, "Dry run output"), valueView(JSON.stringify(response)));
-    else {
+    if (dry.checked) {
+      const warnings = (response.warnings ?? []).map((warning) => notice("forbidden", "status", "Warning", warning));
+      result.replaceChildren(h("h2", {}, "Dry run output"), ...warnings, valueView(JSON.stringify(response)));
+    } else {
+      for (const warning of response.warnings ?? []) notify(warning);
       notify(response.created ? `${name.value} was started.` : `${name.value} already exists.`);
       location.hash = `#/streams/${encodeURIComponent(name.value)}`;
     }

@@ -101,6 +101,7 @@ function progress(info) {
     info.state === "failed" && h("div.notice.failed", {}, h("strong", {}, "Query failed: "), info.reason),
     info.dropping &&
       h("div.notice.forbidden", {}, h("strong", {}, "Query is dropping records: "), "they are missing from its results."),
+    ...(info.warnings ?? []).map((warning) => h("div.notice.forbidden", {}, h("strong", {}, "Warning: "), warning)),
     info.waits_for && h("div.notice.forbidden", {}, h("strong", {}, "Query is waiting: "), info.waits_for),
   ];
 }

@@ -132,7 +132,7 @@ _BOUNDS_EXTRAS: Final = {
     "as_of_index": integer("With `consistency=local`"), "explain": described("With `explain`", {"type": "object"}),
     "warnings": described("Human-readable notes about data that was skipped or may have been misinterpreted", array(text())),
     "deleted": integer("Number of records that were deleted before the query or join had read them", minimum=1),
-    "incomplete": text("Which limit cut an aggregate or a one-line query short, and how to get the complete result"),
+    "incomplete": text("Why the result lacks input, such as a limit or retention, and how to get the complete result"),
 }  # fmt: skip
 _STREAM_ROW: Final = fields({"key": text(), "value": {"type": "object"}})
 _STREAM_STATE: Final = text(choices=("running", "paused", "failed"))
@@ -397,6 +397,9 @@ RESPONSES: Final[dict[str, Schema]] = {
         },
         "dropping": boolean("Whether the stream dropped records in the last 10 minutes"),
         "rules": integer("Version of the rules for interpreting records", minimum=1), "definition": {"type": "object"},
+    }, {
+        "without_number": integer("Values that numeric measures have skipped since the stream was created", minimum=1),
+        "warnings": described("Notes on the records read since the stream last started; leader only", array(text())),
     }),
     "StreamChanged": fields({**OK, "stream": text()}, {
         "state": _STREAM_STATE, "changed": _CHANGED, "deleted": boolean(),

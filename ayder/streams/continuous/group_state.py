@@ -5,11 +5,15 @@ collected enough new values, the values move from the group's entry into *chunks
 chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that were
 merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
 
+From version 4 of the rules, a closed session leaves an entry with a count of 0 for as long as a record could otherwise start a
+session that overlaps it.
+
 Releases before 0.3.0 cannot read chunks, so chunks need feature level 2. Without them, the format is that of those releases.
 """
 
 from __future__ import annotations
 
+import heapq
 from array import array
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
@@ -25,8 +29,6 @@ from ayder.streams.grouping import Group, Grouping
 from ayder.streams.measured_values import finite_or_none, number_of
 from ayder.streams.spec import Measure
 from ayder.streams.state_codec import pack, unpack
-
-__all__ = ["FIRST_CHUNK", "GroupState", "GroupTooLarge", "chunked_accumulator_factory", "owners_of"]
 
 FIRST_CHUNK: Final = 1 << 62
 """Number of the first chunk. Chunks sort after all groups, so their owners are known when they are loaded."""
@@ -164,6 +166,9 @@ class GroupState:
         """Estimated memory of each stored group without its chunks, by group number."""
         self._chunks: dict[int, _Chunks] = {}
         """By group number, for the groups that have chunks."""
+        self._empty_measures = tuple([accumulator_factory(measure)().dump() for measure in measures])
+        self._session_ends: list[tuple[int, int]] = []
+        """Heap of ``(end, group number)`` for the entries of closed sessions."""
         self._loaded_owners: dict[int, Group] = {}
         self._next_chunk = FIRST_CHUNK
         self.garbage = array("Q")
@@ -228,6 +233,21 @@ class GroupState:
             self.memory_bytes -= chunks.memory_bytes
             self.garbage += chunks.numbers
 
+    def save_session_end(self, session: Group, changes: dict[int, bytes | None]) -> None:
+        """Write the entry of a closed session, which has the format of a group so that erasure finds it."""
+        assert session.end_ms is not None
+        changes[session.number] = pack(
+            (session.values, session.start_ms, session.end_ms, session.last_ms, 0, self._empty_measures)
+        )
+        heapq.heappush(self._session_ends, (session.end_ms, session.number))
+
+    def expire_session_ends(self, until_ms: int, at_most: int, changes: dict[int, bytes | None]) -> None:
+        """Delete some of the entries of sessions that ended at or before ``until_ms``."""
+        for _ in range(at_most):
+            if not self._session_ends or self._session_ends[0][0] > until_ms:
+                break
+            changes[heapq.heappop(self._session_ends)[1]] = None
+
     def collect_garbage(self, at_most: int, changes: dict[int, bytes | None]) -> None:
         """Delete some of the chunks that belong to no group."""
         changes.update(dict.fromkeys(self.garbage[-at_most:]))
@@ -238,6 +258,11 @@ class GroupState:
         entry = unpack(state)
         if number >= FIRST_CHUNK:
             self._load_chunk(number, entry, state)
+            return None
+        values, _, end_ms, _, count, *_ = entry
+        if not count:
+            self._grouping.restore_session_end(values, end_ms)
+            heapq.heappush(self._session_ends, (end_ms, number))
             return None
         group = self._grouping.restore(number, entry[:_GROUP_FIELDS])
         self._resize(number, state)

@@ -1,10 +1,10 @@
 """The continuous join operator, which emits each matching pair of records exactly once.
 
-Matching follows ``streams/windowed_join.py``: keys are equal, event times are at most ``size_ms`` apart, and a record more
-than ``size_ms`` older than the watermark is late. An event is buffered until the watermark passes its time by twice
-``size_ms``, after which no on-time record can match it; an outer join then emits it if it is unmatched. The rows are the same
-as those of ``/broker/join``, but in the order in which pairs are found. If an event has more partners than fit in a step,
-later steps continue with them, even on another node, and no new record is consumed until they are done.
+Two records match if their keys are equal and their event times are at most ``size_ms`` apart. A record more than ``size_ms``
+older than the watermark is late. An event is buffered until the watermark passes its time by twice ``size_ms``, after which no
+on-time record can match it; an outer join then emits it if it is unmatched. Unless records are late, the rows are those of
+``/broker/join``, in the order in which pairs are found. If an event has more partners than fit in a step, later steps continue
+with them, even on another node, and no new record is consumed until they are done.
 
 The state includes each record's key so that erasure can find it. Release 0.1.0, which can take over a query during an
 upgrade, expects exactly six fields and uses the offset only for ordering, so the key is stored as the offset's fractional
@@ -24,7 +24,6 @@ from typing import Any, Final
 import attrs
 
 from ayder.schemas.decoding import Codec
-from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.spec import StreamJoin, table_of
 from ayder.streams.continuous.steps import (
     MAX_STEP_CHANGES,
@@ -34,17 +33,15 @@ from ayder.streams.continuous.steps import (
     StateLimits,
     StepRows,
     key_of,
+    row_timestamp,
     table_key_of,
 )
 from ayder.streams.continuous.watermark import PartitionRead, input_watermark
-from ayder.streams.event_time import EARLY_1970, time_of
-from ayder.streams.expressions import projection
-from ayder.streams.json_rows import encode_or_null, join_key_fields, join_row, stored_text_of
-from ayder.streams.machine import ERASED, Batch
+from ayder.streams.join_side import Event, JoinSide
+from ayder.streams.json_rows import join_key_fields, join_row, stored_text_of
+from ayder.streams.machine import Batch
 from ayder.streams.state_codec import pack, unpack
-from ayder.streams.windowed_join import LEFT, JoinKey, join_key, key_parts
-
-__all__ = ["ContinuousJoin", "keys_of_event"]
+from ayder.streams.windowed_join import LEFT, RIGHT, JoinKey, key_parts
 
 _EVENT_BYTES: Final = 700
 _DIGITS: Final = tuple([f"{byte:03}" for byte in range(256)])
@@ -104,17 +101,13 @@ class ContinuousJoin:
         self.stopped_by: str | None = None
         self.counters = Counters()
         self.max_changes = MAX_STEP_CHANGES
-        self.in_early_1970 = 0
+        self.late = self.pairs = 0
+        """Numbers of late records and of pairs since the operator was built."""
         kind, window, emit = spec.join.type, spec.window, spec.emit
         self._once = spec.once
         self.codecs: Sequence[Codec] = (left, right)
         rules = self._rules = spec.rules
-        self._keys = (join_key(spec.on.left, rules), join_key(spec.on.right, rules))
-        self._times = (
-            time_of(window.left_time_field, window.left_time_unit, rules, window.time_zone),
-            time_of(window.right_time_field, window.right_time_unit, rules, window.time_zone),
-        )
-        self._projections = tuple(projection(paths, rules) if paths else None for paths in (emit.left_fields, emit.right_fields))
+        self.sides = (JoinSide(spec, LEFT, left, rules), JoinSide(spec, RIGHT, right, rules))
         self._missing = b"null" if emit.missing_as == "null" else b"{}"
         self._outer = (kind in ("left", "full"), kind in ("right", "full"))
         """For each side, whether unmatched events are emitted."""
@@ -155,11 +148,10 @@ class ContinuousJoin:
         return self._rows.is_full(self.max_changes) or max(len(self._changed), len(self._dropped)) >= self.max_changes
 
     def feed(self, batch: Batch) -> int:
-        side, counters = batch.source, self.counters
-        decode = self.codecs[side].decode
-        find_key, event_time, project = self._keys[side], self._times[side], self._projections[side]
+        side, counters = self.sides[batch.source], self.counters
         taken, slice_ended = 0, batch.slice_ended
-        for index, value in enumerate(batch.values):
+        keys, times = [], []
+        for index in range(len(batch.values)):
             if taken and slice_ended():
                 break
             self._pair_newest(slice_ended)
@@ -169,27 +161,19 @@ class ContinuousJoin:
             if self._unpaired:
                 break
             taken += 1
-            if value is ERASED:
-                continue
-            try:
-                found = decode(value)
-            except Undecodable:
-                found = None
-            if type(found) is not dict:
-                counters.undecodable += 1
-                continue
-            key, time_ms = find_key(found), event_time(found, batch.times[index])
-            if key is None:
-                counters.without_key += 1
-            elif time_ms is None:
-                counters.without_time += 1
-            else:
-                if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
-                    self.in_early_1970 += 1
-                body = b"{}" if project is None else encode_or_null(project(found))
+            event = side.event_at(batch, index)
+            if isinstance(event, Event):
+                keys.append(event.key)
+                times.append(event.time_ms)
                 record_key = b"" if batch.keys is None else batch.keys[index]
-                event = _Event(self._created + 1, side, key, time_ms, batch.first_offset + index, body, record_key)
-                self._take(event, batch.partition)
+                offset, body = batch.first_offset + index, side.body_of(event.record)
+                self._take(
+                    _Event(self._created + 1, batch.source, event.key, event.time_ms, offset, body, record_key), batch.partition
+                )
+            elif event is not None:
+                side.count_skipped(batch, event)
+                counters.count_skipped(event.cause)
+        side.count_events(keys, times)
         counters.records_in += taken
         self._drop_expired()
         return taken
@@ -198,6 +182,7 @@ class ContinuousJoin:
         watermark_ms = self.watermark.value
         if watermark_ms is not None and event.time_ms < watermark_ms - self._size_ms:
             self.counters.late += 1
+            self.late += 1
             return
         self.watermark.observe(event.side, partition, event.time_ms)
         self._created, self._newest = event.number, event
@@ -234,6 +219,7 @@ class ContinuousJoin:
         while unpaired and event is not None and not self._is_full():
             partner = unpaired.pop()
             self._paired += 1
+            self.pairs += 1
             left, right = (event, partner) if event.side == LEFT else (partner, event)
             self._emit(event.key, left, right)
             for one in (event, partner):
@@ -272,7 +258,8 @@ class ContinuousJoin:
             self._missing,
         )
         row_key = key_of([stored_text_of(part, self._rules) for part in parts]).encode()
-        self._rows.add(OutRow(row_key, row, table_key=table_key_of(row_key, self._rules)))
+        timestamp_ms = row_timestamp(max(event.time_ms for event in (left, right) if event is not None), self._rules)
+        self._rows.add(OutRow(row_key, row, table_key=table_key_of(row_key, self._rules), timestamp_ms=timestamp_ms))
 
     # -- steps ------------------------------------------------------------------------------------------------------
     @property

@@ -16,7 +16,6 @@ from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import whole_topic
-from ayder.schemas.codecs import build_codec
 from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
@@ -25,6 +24,7 @@ from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
 from ayder.streams.read_options import read_options
 from ayder.streams.rules import FIRST
 from ayder.streams.spec import Source
+from ayder.streams.topic_schemas import source_codec
 
 __all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of", "stored_inputs"]
 
@@ -48,9 +48,9 @@ async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas, limits
     """Build an operator with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
     if isinstance(spec, StreamQuery):
-        return ContinuousQuery(spec, await build_codec(spec.source.decode, "source.decode", schemas, options), limits)
-    left = await build_codec(spec.left.decode, "left.decode", schemas, options)
-    return ContinuousJoin(spec, left, await build_codec(spec.right.decode, "right.decode", schemas, options), limits)
+        return ContinuousQuery(spec, await source_codec(spec.source.decode, "source.decode", schemas, options), limits)
+    left = await source_codec(spec.left.decode, "left.decode", schemas, options)
+    return ContinuousJoin(spec, left, await source_codec(spec.right.decode, "right.decode", schemas, options), limits)
 
 
 @attrs.define(slots=True, eq=False)

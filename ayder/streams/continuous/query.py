@@ -13,7 +13,7 @@ the step that emits them, and a step exceeds ``max_changes`` changes of each kin
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from typing import Any, Final
 
 from ayder.formats.lenient_json import readable
@@ -30,21 +30,21 @@ from ayder.streams.continuous.steps import (
     StepRows,
     StepTooLarge,
     key_of,
+    row_timestamp,
     table_key_of,
     truncate_key,
 )
 from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.elements import elements_of
-from ayder.streams.event_time import EARLY_1970, time_of
 from ayder.streams.expressions import MISSING, getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
-from ayder.streams.rules import FIRST, THIRD
-
-__all__ = ["ContinuousQuery"]
+from ayder.streams.query_tally import QueryTally
+from ayder.streams.rules import FIRST, FOURTH, THIRD
+from ayder.streams.unseen_fields import UnseenFields
 
 _GROWTH_PER_CHANGE: Final = 4096
 """A step ends when the groups have grown by this many bytes of memory for each change that it may contain."""
@@ -54,20 +54,21 @@ _NULL: Final = "null"
 """A string value that would look the same as JSON null in a row key, and is therefore quoted in table keys."""
 
 
-class ContinuousQuery:
+class ContinuousQuery(QueryTally):
     """The operator of a continuous query. It holds the open groups and the changes that have not been committed yet."""
 
     def __init__(self, spec: StreamQuery, codec: Codec, limits: StateLimits | None = None) -> None:
+        super().__init__(spec, codec, spec.rules, reads_all=True)
         self.stopped_by: str | None = None
         self.counters = Counters()
         self.max_changes = MAX_STEP_CHANGES
-        self.in_early_1970 = 0
         window = spec.window
         self.codecs: Sequence[Codec] = (codec,)
         self._is_json = spec.source.decode.is_plain_json
         self._accepts = predicate(spec.conditions, spec.rules, None if window is None else window.time_zone)
         fields = spec.transform.left_fields
         self._project = projection(fields, spec.rules) if fields else None
+        self.unseen_in_rows = UnseenFields(fields if fields and not is_grouped(spec) else ())
         self._key_getters = [getter(path, spec.rules) for path in key_paths(spec)]
         self._rules = spec.rules
         self._group_names = field_names(spec.aggregate.group_by, spec.rules)
@@ -75,14 +76,13 @@ class ContinuousQuery:
         self._is_grouped = is_grouped(spec)
         self.takes_keys = spec.rules >= THIRD and not self._is_grouped and not self._key_getters
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=chunked_accumulator_factory)
+        self._grouping.on_no_number = self._leave_out
         self._limits = limits or StateLimits()
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._elements = elements_of(spec.aggregate, window, spec.rules)
-        self._time_of = None
-        if window is not None and window.time_field is not None:
-            self._time_of = time_of(window.time_field, window.time_unit, spec.rules, window.time_zone)
         self._windowed = window is not None and window.type != "all"
         self._has_sessions = window is not None and window.type == "session"
+        self._session_gap_ms = None if window is None else window.gap_ms
         lateness_ms = 0 if window is None else window.allowed_lateness_ms or 0
         self.watermark = input_watermark(spec.rules, 1, lateness_ms, spec.idle_ms)
         self._last_end_ms: int | None = None
@@ -123,22 +123,25 @@ class ContinuousQuery:
             taken += 1
             if value is ERASED:
                 continue
-            found: Any = None
-            grouped: Iterable[Any] = ()
             try:
-                found = decode(value)
-                fits = type(found) is dict and (accepts is None or accepts(found))
-                grouped = (found,) if elements is None or not fits else elements(found)
-            except Undecodable:
-                found, fits = None, False
-            if type(found) is not dict:
+                record = decode(value)
+                if type(record) is not dict:
+                    raise Undecodable("not an object")
+                self._note_object(record)
+                if accepts is not None and not accepts(record):
+                    continue
+                grouped = (record,) if elements is None else elements(record)
+            except Undecodable as error:
+                self.decoder.refuse(batch, index, str(error))
                 counters.undecodable += 1
-            elif fits:
-                if not self._is_grouped:
-                    self._emit(batch, index, found)
-                else:
-                    for one in grouped:
-                        self._group(one, batch.partition, batch.times[index])
+                continue
+            self.matched += 1
+            if self._is_grouped:
+                self._place = (batch.partition, batch.first_offset + index)
+                for element in grouped:
+                    self._group(element, batch.partition, batch.times[index])
+            else:
+                self._emit(batch, index, record)
         counters.records_in += taken
         if self._windowed:
             self._take_closed()
@@ -157,6 +160,8 @@ class ContinuousQuery:
         )
 
     def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
+        if self.unseen_in_rows.paths:
+            self.unseen_in_rows.observe((found,))
         if self._project is None and self._is_json:
             value = batch.values[index] if self._rules == FIRST else readable(batch.values[index])
         else:
@@ -171,21 +176,26 @@ class ContinuousQuery:
                 self.counters.without_key += 1
             else:
                 table_key = table_key_of(key, self._rules)
-        self._rows.add(OutRow(key, value, batch.partition, table_key, self.takes_keys))
+        self._rows.add(
+            OutRow(key, value, batch.partition, table_key, self.takes_keys, row_timestamp(batch.times[index], self._rules))
+        )
 
     def _group(self, found: dict[str, Any], partition: int, timestamp_ms: int) -> None:
-        time_ms = timestamp_ms if self._time_of is None else self._time_of(found, timestamp_ms)
+        time_ms = self._event_time(found, timestamp_ms)
         if time_ms is None:
             self.counters.without_time += 1
             return
-        if time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
-            self.in_early_1970 += 1
         if not self._windowed:
             self._grouping.feed(found, time_ms, None)
         else:
             if not self._grouping.feed(found, time_ms, self.watermark.value):
                 self.counters.late += 1
+                self.late += 1
             self.watermark.observe(0, partition, time_ms)
+
+    def _leave_out(self, field: str, value: Any) -> None:
+        super()._leave_out(field, value)
+        self.counters.without_number += 1
 
     def _take_closed(self) -> None:
         """Move a limited number of closed groups from the grouping to ``_closed``."""
@@ -228,6 +238,8 @@ class ContinuousQuery:
         if grouping.changed and not self._closed:  # closed groups are about to free their memory
             self._check_limits()
         grouping.changed.clear()
+        if self._session_gap_ms is not None and self.watermark.value is not None:
+            state.expire_session_ends(self.watermark.value - self._session_gap_ms, self.max_changes, effects.state)
         state.collect_garbage(self.max_changes, effects.state)
         if self._windowed:
             self._take_closed()  # keeps ``has_effects`` true until all closed windows are emitted
@@ -247,6 +259,8 @@ class ContinuousQuery:
             row_bytes += self._show(group, effects, final=True)
             self._table_keys.pop(group.number, None)
             self._state.delete(group.number, effects.state)
+            if self._has_sessions and self._rules >= FOURTH:
+                self._state.save_session_end(group, effects.state)
             if row_bytes > MEMORY_BYTES:
                 break
 
@@ -270,7 +284,9 @@ class ContinuousQuery:
             return 0
         row = group_row(self._group_names, self._measure_names, group)
         if final and self._to_topic:
-            effects.rows.append(OutRow(key_of(self._key_parts(group)).encode(), row))
+            # Windows close in the order of their ends, so their last millisecond keeps the output in time order.
+            timestamp_ms = None if group.end_ms is None else row_timestamp(group.end_ms - 1, self._rules)
+            effects.rows.append(OutRow(key_of(self._key_parts(group)).encode(), row, timestamp_ms=timestamp_ms))
         if self._to_table:
             key = self._table_key(group)
             before = self._table_keys.get(group.number)

@@ -1,11 +1,33 @@
 """The task that runs one continuous query on the leader: read records, compute a step, commit it, repeat.
 
-A step is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
-and table, the changed operator state, and the next source offsets. The task's memory is disposable: whenever a step is
-rejected or its outcome is unknown, a new task resumes from the replicated state.
+A *step* is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
+and table, the changed operator state, and the next source offsets.
 
-Invariants: at most one step is in flight; steps are computed from committed records only; the operator bounds memory and step
-size; an error ends this task with ``StreamFailed`` (permanent) or ``StreamInterrupted`` (restart) and never stops the node.
+The task is in one of these states:
+
+* *Erasing*: it removes erased keys from the stored state. The task of a paused or failed query then ends; otherwise it goes on
+  to *loading*.
+* *Loading*: it builds the operator and restores the state of the last applied step. Next is *reading*.
+* *Reading*: it feeds records to the operator until the step is full or ``STEP_S`` has passed. If an offset or the state has
+  changed, it goes on to *committing*, and otherwise to *waiting*.
+* *Waiting*: it returns to *reading* when an input grows, or after a short time, because the clock alone can close windows.
+* *Committing*: it proposes the step, and returns to *reading* once that is applied. While the disk or the KV store is full, it
+  proposes the same step again. If the step does not fit in a log entry, or a group needs a newer storage format, it returns
+  to *loading* with smaller steps or a higher feature level.
+
+Any state can end the task with an exception, which the supervisor handles:
+
+* ``StreamInterrupted``: a step was rejected or its outcome is unknown, or an erasure or a skip changed the replicated state. A
+  new task starts after a backoff.
+* ``StreamFailed``: the query cannot continue until a user acts. It is marked as failed.
+
+Invariants:
+
+* The task's memory is disposable. The replicated state alone determines where a query continues.
+* At most one step is in flight, and it is applied only if its number follows that of the last one. A step of a former leader
+  therefore never duplicates output.
+* Steps are computed from committed records only.
+* The operator bounds its memory and the size of a step, and no error in a query stops the node.
 """
 
 from __future__ import annotations
@@ -49,15 +71,13 @@ from ayder.streams.continuous.steps import (
     StepTooLarge,
     truncate_key,
 )
+from ayder.streams.continuous.stream_warnings import silent_partitions, stream_warnings
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.feature_gates import STREAMS_LEVEL
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import PartitionReader
-from ayder.streams.query_warnings import silent_partitions
 from ayder.streams.scheduler import drain, execute, node_scheduler
 from ayder.streams.state_codec import pack, unpack
-
-__all__ = ["SKIP_LOST", "StreamFailed", "StreamInterrupted", "StreamRunner", "read_round"]
 
 logger = logging.getLogger("ayder.stream_runner")
 
@@ -157,6 +177,10 @@ class StreamRunner:
         if self.trouble or self._machine is None:
             return self.trouble
         return silent_partitions(decode_spec(self.stream.spec), self._machine)
+
+    def warnings(self) -> list[str]:
+        """Return the warnings about the records that this task has read."""
+        return [] if self._machine is None else stream_warnings(decode_spec(self.stream.spec), self._machine)
 
     async def run(self) -> None:
         """Run the query until cancelled, or raise ``StreamFailed`` or ``StreamInterrupted``.
@@ -383,5 +407,5 @@ def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
     for row in rows:
         key = truncate_key(row.key, MAX_RECORD_KEY_BYTES) if row.key and not row.has_record_key else row.key
         partition = partition_for_key(key, count) if key else row.source_partition % count
-        by_partition.setdefault(partition, []).append(Record(row.value, key))
+        by_partition.setdefault(partition, []).append(Record(row.value, key, timestamp_ms=row.timestamp_ms))
     return [(RUN, encode_records(topic.topic_id, number, records)) for number, records in by_partition.items()]

@@ -6,15 +6,16 @@ Validation gives the same guarantees as in ``streams/spec.py``.
 
 from __future__ import annotations
 
-from typing import Annotated, Any, Literal
+from typing import Annotated, Any
 
 from msgspec import Meta, Struct
 
 from ayder.schemas.decoding import Name
 from ayder.schemas.errors import Mistake
-from ayder.streams.rules import THIRD
+from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import (
     MAX_DURATION_MS,
+    MAX_PAGE_MS,
     JoinRequest,
     Path,
     QueryRequest,
@@ -52,15 +53,16 @@ class StreamQuery(QueryRequest, frozen=True, forbid_unknown_fields=True, kw_only
 
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Literal[1, 2, 3] = THIRD
+    rules: Rules = NEWEST
 
 
 class StreamJoin(JoinRequest, frozen=True, forbid_unknown_fields=True, kw_only=True):
     """``PUT /streams/{name}``: a continuous join."""
 
+    max_ms: Annotated[int, Meta(ge=1, le=MAX_PAGE_MS)] = 10_000
     into: Into
     idle_ms: Annotated[int, Meta(ge=0, le=MAX_DURATION_MS)] = DEFAULT_IDLE_MS
-    rules: Literal[1, 2, 3] = THIRD
+    rules: Rules = NEWEST
 
 
 def read_stream(body: Any) -> StreamQuery | StreamJoin:

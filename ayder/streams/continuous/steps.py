@@ -17,12 +17,7 @@ import attrs
 from ayder.schemas.decoding import Codec
 from ayder.streams.continuous.watermark import InputWatermark, PartitionRead
 from ayder.streams.machine import MEMORY_BYTES, Batch
-from ayder.streams.rules import FIRST, THIRD, Rules
-
-__all__ = [
-    "MAX_RECORD_KEY_BYTES", "MAX_STEP_BYTES", "MAX_STEP_CHANGES", "ContinuousMachine", "Counters", "Effects", "OutRow",
-    "StateLimits", "StepRows", "StepTooLarge", "key_of", "table_key_of", "truncate_key",
-]  # fmt: skip
+from ayder.streams.rules import FIRST, FOURTH, THIRD, Rules
 
 MAX_STEP_CHANGES: Final = 250
 """Maximum number of rows, and of state changes, in one step (an atomic update of a continuous query).
@@ -39,6 +34,7 @@ _WHOLE_TABLE: Final = b"all"
 _EMPTY_TEXT: Final = b'""'
 """Table key of a row whose key field is an empty string."""
 _DIGEST_BYTES: Final = 16
+_MAX_TIMESTAMP_MS: Final = (1 << 53) - 1
 
 
 class StepTooLarge(Exception):
@@ -74,6 +70,8 @@ class OutRow(NamedTuple):
     """The row's key in the table, or ``None`` if it is written only to the topic."""
     has_record_key: bool = False
     """Whether ``key`` is the input record's key. It is then never shortened, because erasure would not find it."""
+    timestamp_ms: int | None = None
+    """The output record's timestamp, or ``None`` for the time at which it is written."""
 
 
 @attrs.define(slots=True)
@@ -104,6 +102,8 @@ class Counters:
     without_key: int = 0
     dropped_at_ms: int = 0
     """Wall-clock time at which a record was last dropped, or 0 if unknown."""
+    without_number: int = 0
+    """Number of values that numeric measures skipped. Their records still count in their groups."""
     _dated: int = attrs.field(init=False, eq=False)
     """Value of ``dropped`` at ``dropped_at_ms``."""
 
@@ -115,14 +115,20 @@ class Counters:
         """Number of records that were left out of the output for any reason but the filter."""
         return self.undecodable + self.late + self.without_time + self.without_key
 
+    def count_skipped(self, cause: str) -> None:
+        """Add one to the counter with this name."""
+        setattr(self, cause, getattr(self, cause) + 1)
+
     def date_drops(self, now_ms: int) -> None:
         """Set ``dropped_at_ms`` if records were dropped since the last call."""
         if self.dropped > self._dated:
             self._dated, self.dropped_at_ms = self.dropped, now_ms
 
     def dump(self, rules: Rules) -> tuple[int, ...]:
-        """Return the constructor's arguments. Older releases, which may run a query with older rules, expect exactly six."""
+        """Return the constructor's arguments. Older releases, which may run a query with older rules, expect fewer."""
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
+        if rules >= FOURTH:
+            return (*counts, self.dropped_at_ms, self.without_number)
         return (*counts, self.dropped_at_ms) if rules >= THIRD else counts
 
 
@@ -167,51 +173,48 @@ class ContinuousMachine(Protocol):
     """Maximum number of rows, and of state changes, in a step. The runner lowers it if a step does not fit in a log entry."""
     takes_keys: bool
     """Whether batches must include record keys."""
-    in_early_1970: int
-    """Number of event times that fell in early 1970, which suggests that the time field is not in milliseconds."""
+    late: int
+    """Number of late records since the operator was built."""
 
     def feed(self, batch: Batch) -> int:
         """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
-        ...
 
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
         """Advance the wall clock after a round of reading, which ``reads`` describes for each input partition."""
-        ...
 
     @property
     def has_effects(self) -> bool:
         """Whether ``take`` would return any changes."""
-        ...
 
     @property
     def waits_for_time(self) -> bool:
         """Whether the passing of wall-clock time alone can cause changes."""
-        ...
 
     @property
     def watermark_ms(self) -> int | None:
         """The current watermark, or ``None`` if there is none yet."""
-        ...
 
     def take(self) -> Effects:
         """Return the changes since the last call. May raise ``StepTooLarge``."""
-        ...
 
     def step_metadata(self) -> Any:
         """Return the counters and watermark to store with the last ``take``, using only types that ``state_codec`` can encode."""
-        ...
 
     def load(self, number: int, state: bytes) -> None:
         """Restore one entry of the saved state. Call this for each of them, in the order of their numbers, before ``resume``."""
-        ...
 
     def resume(self, metadata: Any) -> None:
         """Restore the counters and watermark from the ``step_metadata`` of the last committed step."""
-        ...
 
     def release(self) -> Iterator[None]:
         """Free the state incrementally, yielding where the caller may pause. The operator must not be used afterwards."""
-        ...
+
+
+def row_timestamp(event_time_ms: int, rules: Rules) -> int | None:
+    """Return the timestamp of an output record with this event time, or ``None`` if it gets the time at which it is written."""
+    if rules < FOURTH:
+        return None
+    return min(max(event_time_ms, 0), _MAX_TIMESTAMP_MS)
 
 
 def key_of(parts: Sequence[str]) -> str:

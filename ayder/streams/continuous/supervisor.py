@@ -125,6 +125,11 @@ class StreamSupervisor:
         task = self._tasks.get(stream.incarnation)
         return self._interruption(stream) if task is None else task.runner.waits_for
 
+    def warnings(self, stream: Stream) -> list[str]:
+        """Return the warnings about the records that a query has read since its task started on this node."""
+        task = self._tasks.get(stream.incarnation)
+        return [] if task is None else task.runner.warnings()
+
     def _interruption(self, stream: Stream) -> str:
         pause = self._pauses.get(stream.incarnation)
         return "" if pause is None else pause.reason

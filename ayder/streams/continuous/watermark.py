@@ -48,30 +48,24 @@ class InputWatermark(Protocol):
     @property
     def value(self) -> int | None:
         """The watermark, or ``None`` until every input has had a record or is idle."""
-        ...
 
     def track(self, partitions: Iterable[SourcePartition]) -> None:
         """Set the input partitions, before any of their records is observed."""
-        ...
 
     def observe(self, source: int, partition: int, time_ms: int) -> None:
         """Update the watermark with a record's event time."""
-        ...
 
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead], horizon_ms: int | None) -> None:
         """Advance the wall clock. ``horizon_ms`` is the watermark at which all pending rows are due, if there are any."""
-        ...
 
     def silent_partitions(self) -> Sequence[SourcePartition]:
         """Return the partitions that held back the watermark in the last round because they get no records."""
 
     def dump(self) -> Any:
         """Return the state as a tuple that ``state_codec`` can encode. Its third element is ``value``."""
-        ...
 
     def load(self, state: Any) -> None:
         """Restore a state returned by ``dump``."""
-        ...
 
 
 def input_watermark(rules: Rules, sources: int, lateness_ms: int, idle_ms: int) -> InputWatermark:

@@ -35,7 +35,11 @@ _EXPRESSION: Final = re.compile(r"\s(where|group|order|having|as|limit|[-*/%])\s
 """Arithmetic or a SQL clause, which would otherwise become part of a field name."""
 ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MAX_RECORDS: Final = 100_000
-"""Maximum number of records that a join reads from each topic, which is also the maximum number of result rows."""
+"""Maximum number of rows in a response, and of records per topic in the dry run of a continuous join.
+
+The limits are part of the stored definitions of continuous joins, so they must not change. A one-off join removes those of its
+sources.
+"""
 _MAX_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"
 

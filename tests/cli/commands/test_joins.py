@@ -75,3 +75,13 @@ def test_rows_are_keyed_by_topic(cli: Cli) -> None:
     assert cli("stream", "try", "named", join).code == 2, "it would remember all records"
     named = cli("stream", "try", "named", join.replace(" select", " within 1h select").replace("left ", ""))
     assert [row["right"] for row in named.documents] == [{"name": "Ann"}]
+
+
+@pytest.mark.usefixtures("node")
+def test_all_pages_are_printed_and_skipped_records_are_reported(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("ayder.cli.commands.data.query.MAX_ROWS", 2)
+    cli("produce", "placed", *(f'{{"id":{n}}}' for n in range(5)))
+    cli("produce", "shipped", "text", *(f'{{"id":{n}}}' for n in reversed(range(5))))
+    printed = cli("query", "-q", "placed left join shipped on id = id select shipped.id")
+    assert sorted(row["shipped"]["id"] for row in printed.documents) == [0, 1, 2, 3, 4]
+    assert printed.code == 0 and "1 record skipped" in printed.err

@@ -28,10 +28,6 @@ def test_an_incomplete_aggregate_is_a_failure(cli: Cli, monkeypatch: pytest.Monk
     monkeypatch.setattr(ParsedQuery, "sorted_body", lambda parsed: {**parsed.body, "max_bytes": 1000})
     said = cli("query", "cut group by user", "-q")
     assert (said.code, said.out) == (1, b"") and "max_bytes" in said.err and "ayder sql" in said.err
-    monkeypatch.setattr("ayder.streams.one_line.join._MAX_RECORDS", 10)
-    cli("produce", "cut-too", stdin=RECORDS)
-    said = cli("query", "cut join cut-too on user = user select cut.billed", "-q")
-    assert said.code == 1 and "incomplete" in said.err
 
 
 @pytest.mark.usefixtures("node")
@@ -66,3 +62,9 @@ def test_a_node_of_release_0_2_0(cli: Cli, tmp_path: Path, monkeypatch: pytest.M
         assert cli("query", f"old {TOP}").lines[1].split() == ["u999", "1", "999"]
         assert cli("query", "old select count").lines[1].split() == ["1000"]
         assert cli("query", "old where user = u7 select billed").lines == ['{"billed":7}']
+        node.call("POST", "/broker/topics/older/produce-ndjson", RECORDS)
+        join = "old left join older on user = user select older.billed limit 3"
+        assert len(cli("query", join).lines) == 3
+        monkeypatch.setattr("ayder.cli.commands.data.query.MAX_RECORDS", 10)
+        said = cli("query", join, "-q")
+        assert said.code == 1 and "too old" in said.err

@@ -59,3 +59,7 @@ def test_queries_keep_their_rules_and_state(tmp_path):
         assert levels(cluster, ["n3"]) == {2} and create(cluster, "after") == 3
         cluster.hand_lead("n1", 30)
         count_up_to(cluster, 31_000, "before", "during", "after")
+        cluster.insist("POST", "/admin/feature-level/raise")
+        assert create(cluster, "newest") == 4 and create(cluster, "after") == 3
+        cluster.hand_lead("n2", 30)
+        count_up_to(cluster, 32_000, "before", "after", "newest")

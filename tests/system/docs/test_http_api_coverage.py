@@ -23,7 +23,7 @@ from tests.system.docs.pages import DOCS, FIRST, SUBJECTS, examples, text_of
 
 FIRST_PAGE = text_of(FIRST)
 PAGES = {name: text_of(name) for name in SUBJECTS}
-PAYLOADS = text_of("guides/stream-processing.md").partition("\n## Payloads\n")[2].partition("\n## ")[0]
+PAYLOADS = text_of("reference/stream-rules.md").partition("\n## Payloads\n")[2].partition("\n## ")[0]
 """The section on ``decode``, which the query endpoints refer to."""
 
 

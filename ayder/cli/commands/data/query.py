@@ -23,19 +23,18 @@ from zoneinfo import ZoneInfo
 import msgspec
 
 from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
-from ayder.cli.output.progress import say
+from ayder.cli.output.progress import records_text, say
 from ayder.cli.parsing.files import read_request
 from ayder.cli.remote.listing import print_table
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Invalid, OutcomeUnknown
-from ayder.client.queries import time_limit_s
+from ayder.client.queries import incomplete_message, time_limit_s
 from ayder.streams.one_line.join import is_join, parse_join
-from ayder.streams.one_line.limits import limit_reached
 from ayder.streams.one_line.query import ParsedQuery, parse_with_words
 from ayder.streams.ordering import sort_key
-from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS
+from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS, MAX_SCAN_MS
 
 __all__ = ["add_arguments", "run", "translate"]
 
@@ -108,9 +107,10 @@ def _from_file(node: Node, body: Any, options: Options) -> None:
     is_pair = isinstance(body, dict) and "left" in body
     response = _ask(node, options, body, "join" if is_pair else "query")
     _show(response, options, {} if is_pair else body)
-    if "incomplete" in response or body.get("aggregate") or (body.get("window") and not is_pair):
-        _require_complete(response)
-    elif response["truncated"] and not options.quiet:
+    _require_complete(body, response)
+    if response["truncated"] and not is_pair and (body.get("aggregate") or body.get("window")):  # from an older node
+        raise CommandExit(REFUSED, f"the result is incomplete, because the query reached its {response['stopped_by']}")
+    if response["truncated"]:
         say(f"there are more records; the request stopped at its {response['stopped_by']}")
 
 
@@ -123,7 +123,7 @@ def _aggregate(node: Node, parsed: ParsedQuery, options: Options) -> None:
         response = None
     if response is None or response["stopped_by"] == "limit":
         response = _aggregate_on_older_node(node, parsed, options)
-    _require_complete(response)
+    _require_complete(parsed.body, response)
     _show(response, options, parsed.body)
 
 
@@ -141,21 +141,51 @@ def _aggregate_on_older_node(node: Node, parsed: ParsedQuery, options: Options) 
 
 
 def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
-    body = {**parsed.body, "max_ms": MAX_PAGE_MS}
-    body["emit"]["max_rows"] = min(parsed.limit or MAX_ROWS, MAX_ROWS)
-    response = _ask(node, options, body, "join")
-    response["rows"] = response["rows"][: parsed.limit]
+    """Print all rows of a join, sending further requests until its rows or the row limit are exhausted."""
+    sources = {side: {"topic": parsed.body[side]["topic"], "partitions": "all"} for side in ("left", "right")}
+    body, remaining = {**parsed.body, **sources, "max_ms": MAX_SCAN_MS}, parsed.limit
+    while remaining is None or remaining > 0:
+        body["emit"]["max_rows"] = min(remaining or MAX_ROWS, MAX_ROWS)
+        try:
+            response = _ask(node, options, body, "join")
+        except Invalid as error:
+            if _invalid_paths(error) != {"max_ms"}:
+                raise
+            _join_on_older_node(node, body, remaining, options)
+            return
+        _show_pairs(response, options, body)
+        remaining = None if remaining is None else remaining - len(response["rows"])
+        _require_complete(body, response)
+        if not response["truncated"]:
+            return
+        for side in ("left", "right"):
+            body[side]["offsets"] = response["next_offsets"][side]
+        body["emit"]["skip_rows"] = response["next_skip_rows"]
+
+
+def _join_on_older_node(node: Node, body: dict[str, Any], limit: int | None, options: Options) -> None:
+    """Join on a node of release 0.3.0 or earlier, which reads at most 100,000 records of each topic."""
+    sources = {side: {**body[side], "limit": MAX_RECORDS} for side in ("left", "right")}
+    response = _ask(node, options, {**body, **sources, "max_ms": MAX_PAGE_MS}, "join")
+    _show_pairs(response, options, body)
+    _require_complete(body, response)
+    has_read_all = all(response["stats"][f"{side}_consumed"] < MAX_RECORDS for side in sources)
+    has_all_rows = response["stopped_by"] == "max_rows" and len(response["rows"]) == limit
+    if response["truncated"] and not (has_read_all and has_all_rows):
+        message = "the result is incomplete: this node is too old to join whole topics; upgrade it, or use `ayder sql`"
+        raise CommandExit(REFUSED, message)
+
+
+def _show_pairs(response: dict[str, Any], options: Options, body: dict[str, Any]) -> None:
     if options.output == "text":
         topics = [(side, body[side]["topic"]) for side in ("left", "right") if body["emit"][f"{side}_fields"]]
         response["rows"] = [{topic: row[side] for side, topic in topics} for row in response["rows"]]
     _show(response, options, {})
-    if len(response["rows"]) != parsed.limit:
-        _require_complete(response, "join")
 
 
-def _require_complete(response: dict[str, Any], what: str = "query") -> None:
-    if response["truncated"]:
-        raise CommandExit(REFUSED, response.get("incomplete") or limit_reached(what, response["stopped_by"]))
+def _require_complete(body: Any, response: dict[str, Any]) -> None:
+    if (message := incomplete_message(body, response)) is not None:
+        raise CommandExit(REFUSED, message)
 
 
 def _ask(node: Node, options: Options, body: Any, endpoint: str = "query", **parameters: int) -> Any:
@@ -190,6 +220,7 @@ def _all_rows(node: Node, parsed: ParsedQuery, options: Options) -> None:
         body["transform"] = {**body.get("transform", {}), "emit_rows": min(MAX_ROWS, left or MAX_ROWS)}
         response = _ask(node, options, body)
         _show(response, options, body)
+        _require_complete(body, response)
         left = None if left is None else left - len(response["rows"])
         if not response["truncated"]:
             return
@@ -210,9 +241,15 @@ def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> N
 
 
 def _warn(response: dict[str, Any], options: Options) -> None:
+    """Print a response's warnings. With ``--quiet``, still say if records were left out of the result."""
     if not options.quiet:
         for warning in response.get("warnings", []):
             say(warning)
+        return
+    stats = response.get("stats", {})
+    skipped = sum(count for name, count in stats.items() if name.endswith(("undecodable", "late", "without_key", "without_time")))
+    if skipped:
+        say(f"{records_text(skipped)} skipped; omit --quiet to see why")
 
 
 def _format_time(time_ms: int, zone: tzinfo) -> str:

@@ -43,23 +43,31 @@ def _show(options: Options) -> int:
     because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
     print(f"{options.name}: {response['state']}{printable(because)}, {records_text(response['lag'])} to process")
     dropped = [f"{amount(response[name])} {text}" for name, text in _DROPPED.items() if response[name] or name == "late"]
+    if "without_number" in response:
+        dropped.append(f"{amount(response['without_number'])} values skipped by numeric measures")
     print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
+    _warn(response)
     return DONE
 
 
 def _put(options: Options) -> int:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
     report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
+    _warn(response)
+    return DONE
+
+
+def _warn(response: Any) -> None:
     for warning in response.get("warnings", ()):
         say(warning)
-    return DONE
 
 
 def _try(options: Options) -> int:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
     rows = response["rows"] or response.get("table", [])
     print_json([response] if options.output == "json" else [row["value"] for row in rows])
+    _warn(response)
     if not rows:
         say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
     if response["truncated"]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Iterator
+from contextlib import suppress
 from decimal import Decimal
 from functools import partial
 from typing import Any, Final
@@ -22,7 +23,7 @@ from ayder.http.handlers.streams.spec_body import decode_body, read_spec, requir
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
-from ayder.model.commands import DeleteStream, PutStream, SetStreamState
+from ayder.model.commands import LEVEL_3, DeleteStream, PutStream, SetStreamState
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.fence import FAILED, PAUSED, RUNNING
 from ayder.model.records import check_name
@@ -32,19 +33,20 @@ from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE, c
 from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of, stored_inputs
 from ayder.streams.continuous.runner import STEP_RECORDS, STEP_S, read_round
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
-from ayder.streams.continuous.steps import StepTooLarge
+from ayder.streams.continuous.steps import ContinuousMachine, StepTooLarge
+from ayder.streams.continuous.stream_warnings import silent_partitions, stream_warnings
 from ayder.streams.continuous.watermark import PartitionRead
-from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, gated_features
-from ayder.streams.query_warnings import stream_warnings
-from ayder.streams.rules import FIRST, SECOND, THIRD
+from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, features_of_level_3, gated_features
+from ayder.streams.rules import FIRST, FOURTH, NEWEST, SECOND, THIRD, Rules
 from ayder.streams.scheduler import node_scheduler
 from ayder.streams.spec import Source
-from ayder.streams.topic_schemas import implied_decodes
+from ayder.streams.topic_schemas import implied_decode
 
 __all__ = ["ROUTES"]
 
 MAX_STREAMS: Final = 64
 DRY_RECORDS: Final = 10_000
+_SAMPLE_RECORDS: Final = 1_000
 DRY_ROWS: Final = 1_000
 DRY_BYTES: Final = 1 << 20
 _canonical = msgspec.json.Encoder(decimal_format="number", order="sorted").encode
@@ -113,27 +115,65 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     query.require_value("dry_run", "use dry_run=1 to test the query, or omit the parameter to create it")
     is_dry_run, body = query.flag("dry_run"), decode_body(request)
     existing = None if is_dry_run else context.broker.state.streams.by_name.get(name)
-    if _use_topic_schemas(context, spec, body, existing):
-        spec = read_stream(body)
-    return Work(lambda: _dry_run(context, spec) if is_dry_run else _create(context, name, spec, body))
+    rules, warnings = _choose_rules(context, body, existing)
+    _use_topic_schemas(context, spec, body, existing, rules)
+    spec = read_stream({**body, "rules": rules})
+    return Work(lambda: _dry_run(context, spec) if is_dry_run else _create(context, name, spec, body, warnings))
+
+
+def _choose_rules(context: Context, body: dict[str, Any], existing: Stream | None) -> tuple[Rules, list[str]]:
+    """Return the version of the rules by which a query interprets records, and the warnings about that choice.
+
+    If the query already exists, its version is used, so that the two definitions match. A new query gets the newest version
+    that every member supports, because any of them could become the leader. Version 4 waits for feature level 3 unless it is
+    asked for, so that creating a query does not end the period in which an upgrade can be rolled back.
+    """
+    if "rules" in body:
+        return body["rules"], []
+    if existing is not None:
+        return _decode(existing.spec).get("rules", FIRST), []
+    oldest, older = _members_without_rules(context), context.node.levels.members_below(STREAMS_LEVEL)
+    if oldest or older:
+        rules: Rules = FIRST if oldest else SECOND
+        warning = (
+            f"the query uses rules {rules}, which have no per-partition watermarks, because {', '.join(older or oldest)} may "
+            "run an older release; recreate it after the upgrade"
+        )
+        return rules, [warning]
+    if context.broker.state.level < LEVEL_3:
+        warning = (
+            "the query uses rules 3, under which its output does not keep its event time and strings in number syntax are "
+            'ordered as text, because the feature level is below 3; recreate it after the upgrade, or set "rules":4'
+        )
+        return THIRD, [warning]
+    return NEWEST, []
+
+
+def _members_without_rules(context: Context) -> list[str]:
+    return [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
 
 
 def _named_sources(spec: StreamQuery | StreamJoin) -> Iterator[tuple[str, Source]]:
     return zip(("source",) if isinstance(spec, StreamQuery) else ("left", "right"), sources_of(spec), strict=True)
 
 
-def _use_topic_schemas(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any], existing: Stream | None) -> bool:
-    """Set ``decode`` in the sources that rely on their topic's schema, and return whether there are any.
+def _use_topic_schemas(
+    context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any], existing: Stream | None, rules: Rules
+) -> None:
+    """Set ``decode`` in the sources that rely on their topic's schema.
 
     If the query already exists with a source that reads plain JSON, that source is left alone, so that the definitions match.
     """
-    stored, is_changed = {} if existing is None else _decode(existing.spec), False
+    stored = {} if existing is None else _decode(existing.spec)
     for name, source in _named_sources(spec):
-        implied = implied_decodes(source, context.broker.topic(source.topic).schema, context.schemas)
-        if implied and (name not in stored or "decode" in stored[name]):
-            body[name]["decode"] = {field: value for field, value in msgspec.structs.asdict(implied[0]).items() if value}
-            is_changed = True
-    return is_changed
+        decode = implied_decode(source, context.broker.topic(source.topic).schema, context.schemas)
+        if decode is None or (name in stored and "decode" not in stored[name]):
+            continue
+        if rules < FOURTH:
+            if (decode.encoding, decode.framing) == ("json", "none"):
+                continue
+            decode = msgspec.structs.replace(decode, fallback=False)
+        body[name]["decode"] = {field: value for field, value in msgspec.structs.asdict(decode).items() if value}
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
@@ -152,48 +192,42 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
             body[name]["decode"]["version"] = found.version
 
 
-def _pin_rules(context: Context, name: str, body: dict[str, Any]) -> list[str]:
-    """Set the definition's ``rules`` field, the version of the rules by which the query interprets records.
-
-    If the query already exists, its version is used, so that the two definitions match. A new query gets the newest version
-    that every member supports, because any of them could become the leader, and features that a member lacks are rejected.
-    Returns the warnings for the response.
-    """
-    oldest = [member for member, peer in context.node.peer_status().items() if 0 < peer.newest_version < _VERSION_WITH_RULES]
-    older = context.node.levels.members_below(STREAMS_LEVEL)
-    for members, features in ((oldest, set(gated_features(body))), (older, set(features_of_level_2(body)))):
+def _require_features(context: Context, body: dict[str, Any]) -> None:
+    """Raise ``AyderError`` (not_supported) if a definition uses a feature that a member lacks."""
+    levels = context.node.levels
+    for members, features in (
+        (_members_without_rules(context), set(gated_features(body))),
+        (levels.members_below(STREAMS_LEVEL), set(features_of_level_2(body))),
+        (levels.members_below(LEVEL_3), set(features_of_level_3(body))),
+    ):
         if members and features:
             raise AyderError(
                 ErrorCode.NOT_SUPPORTED,
                 f"upgrade {', '.join(members)} to this release before using {', '.join(sorted(features))} in a continuous query",
                 nodes=members,
             )
-    rules, existing, warnings = body.pop("rules", None), context.broker.state.streams.by_name.get(name), []
-    if rules is None and existing is not None:
-        rules = _decode(existing.spec).get("rules", FIRST)
-    elif rules is None and (oldest or older):
-        rules = FIRST if oldest else SECOND
-        warnings.append(
-            f"the query uses rules {rules}, which have no per-partition watermarks, because {', '.join(older or oldest)} may "
-            "run an older release; recreate it after the upgrade"
-        )
-    if rules != FIRST:
-        body["rules"] = rules or THIRD
-    return warnings
 
 
-async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> Response:
+async def _create(
+    context: Context, name: str, spec: StreamQuery | StreamJoin, body: dict[str, Any], warnings: list[str]
+) -> Response:
     broker = context.broker
     with spec_errors():
-        await build_machine(spec, context.schemas)
+        machine = await build_machine(spec, context.schemas)
     _pin_sources(context, spec, body)
-    warnings = _pin_rules(context, name, body)
+    body.pop("rules", None)
+    if spec.rules != FIRST:  # release 0.1.0 rejects the field
+        body["rules"] = spec.rules
+    _require_features(context, body)
     inputs_of(broker, spec)
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
     _require_creatable(context, name, text)  # before the output topic is created, so that a rejected request changes nothing
-    if any(features_of_level_2(body)):
+    warnings = [*warnings, *await _sample_warnings(context, spec, machine)]
+    if any(features_of_level_3(body)):
+        await context.node.levels.raise_to(LEVEL_3)
+    elif any(features_of_level_2(body)):
         await context.streams.raise_level()
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
@@ -204,6 +238,19 @@ async def _create(context: Context, name: str, spec: StreamQuery | StreamJoin, b
     context.streams.poke()
     response = {"ok": True, "stream": name, "created": result.changed}
     return Response(200, _encode(response | ({"warnings": warnings} if warnings else {})))
+
+
+async def _sample_warnings(context: Context, spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
+    """Return the warnings about the records of a new query's first step."""
+    inputs, clock_ms = inputs_of(context.broker, spec), context.streams.now_ms()
+    with suppress(AyderError, StepTooLarge):  # the running query reports these
+        await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=_SAMPLE_RECORDS, seconds=STEP_S)
+    return _trial_warnings(spec, machine)
+
+
+def _trial_warnings(spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
+    silent = "" if spec.idle_ms else silent_partitions(spec, machine)
+    return [*stream_warnings(spec, machine), *filter(None, [silent])]
 
 
 def _require_creatable(context: Context, name: str, text: bytes) -> None:
@@ -267,7 +314,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
             "late": counters.late,
             "watermark_ms": machine.watermark_ms,
         }
-        | ({"warnings": found} if (found := stream_warnings(spec, machine)) else {})
+        | ({"warnings": warnings} if (warnings := _trial_warnings(spec, machine)) else {})
     )
     shown = b",".join(rows[:max_rows])
     keys = b",".join([_encode_row(key, row) for key, row in list(table.items())[:max_rows]])
@@ -355,6 +402,8 @@ def _status(context: Context, stream: Stream) -> Response:
                 "rules": rules,
                 "definition": definition,
             }
+            | ({"without_number": counters.without_number} if counters.without_number else {})
+            | ({"warnings": warnings} if (warnings := context.streams.warnings(stream)) else {})
         ),
     )
 

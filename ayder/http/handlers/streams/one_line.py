@@ -74,7 +74,8 @@ class OneLineQuery:
         rows = MAX_ROWS if self.limit is None else min(self.limit, MAX_ROWS)
         with spec_errors():
             if "left" in body:
-                return read_join({**body, "emit": {**body["emit"], "max_rows": rows}, "max_ms": min(request.max_ms, MAX_PAGE_MS)})
+                sources = {side: {"topic": body[side]["topic"]} for side in ("left", "right")}
+                return read_join({**body, **sources, "emit": {**body["emit"], "max_rows": rows}})
             if "aggregate" in body:
                 return read_query(body)
             body["transform"] = {**body.get("transform", {}), "emit_rows": rows}

@@ -6,7 +6,8 @@ linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+import hashlib
+from collections.abc import Hashable, Iterable, Mapping, Sequence
 from typing import Any, Final
 
 import attrs
@@ -25,18 +26,19 @@ from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec, Decode, ReadOptions
 from ayder.schemas.registry import SchemaRegistry
+from ayder.streams.completeness import completeness, join_shortfall, query_shortfall
 from ayder.streams.join_machine import JoinMachine
+from ayder.streams.join_scan import JoinScan
 from ayder.streams.json_rows import encode
-from ayder.streams.machine import SourceDecoder
+from ayder.streams.machine import MEMORY_BYTES, SCAN_MEMORY_BYTES
 from ayder.streams.merge import Budget, Cursor, Merge
-from ayder.streams.one_line.limits import limit_reached
 from ayder.streams.partition_reader import PartitionReader, merge_of
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.query_warnings import incomplete_result, join_warnings, query_warnings
+from ayder.streams.query_warnings import join_warnings, query_warnings
 from ayder.streams.read_options import read_options
-from ayder.streams.scheduler import QueryScheduler, drain, execute, node_scheduler
+from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute, node_scheduler
 from ayder.streams.spec import (
-    MAX_PAGE_MS,
+    DEFAULT_DECODE,
     MAX_RECORDS,
     MAX_SCAN_MS,
     JoinRequest,
@@ -47,16 +49,13 @@ from ayder.streams.spec import (
     read_query,
     typed,
 )
-from ayder.streams.topic_schemas import implied_decodes, source_codec
+from ayder.streams.topic_schemas import implied_decode, schemaless_codec, source_codec
 from ayder.streams.windowed_join import LEFT, RIGHT
 
 __all__ = ["ROUTES"]
 
 DEFAULT_QUERY_RECORDS: Final = 200
-DEFAULT_JOIN_RECORDS: Final = 500
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
-_CLEANUP_S: Final = 10.0
-"""Maximum time, in seconds, spent freeing a query's state. About 0.1 s is enough unless many queries finish at once."""
 _ALL_RECORDS: Final = 1 << 63
 _SCAN_SCALE: Final = 4
 """Factor by which a long scan enlarges its reads and batches."""
@@ -105,7 +104,7 @@ def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> A
             if is_dry_run:
                 return Response(200, encode({"ok": True, "request": text.body, "limit": text.limit, "warnings": text.warnings}))
             if isinstance(resolved, JoinRequest):
-                return await _run_join(context.schemas, resolved, (opened[LEFT], opened[RIGHT]), as_of, text)
+                return await _run_join(context, resolved, (opened[LEFT], opened[RIGHT]), as_of, text)
             return await _run_query(context.schemas, resolved, opened[0], as_of, text)
 
         return Work(run)
@@ -120,11 +119,11 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
 
     def read() -> Work:
         sides = (
-            _ResolvedSource.open(context, request, spec.left, LEFT, DEFAULT_JOIN_RECORDS),
-            _ResolvedSource.open(context, request, spec.right, RIGHT, DEFAULT_JOIN_RECORDS),
+            _ResolvedSource.open(context, request, spec.left, LEFT, _ALL_RECORDS),
+            _ResolvedSource.open(context, request, spec.right, RIGHT, _ALL_RECORDS),
         )
         as_of = _as_of(context, request)
-        return Work(lambda: _run_join(context.schemas, spec, sides, as_of))
+        return Work(lambda: _run_join(context, spec, sides, as_of))
 
     return read_with_consistency(context, Query(request.query), read)
 
@@ -144,8 +143,10 @@ class _ResolvedSource:
     starts: dict[int, int]
     skipped: dict[int, int]
     """The log start offset of each partition in which retention has deleted records that the group had not yet read."""
-    implied: list[Decode]
-    """The ways to decode with the topic's schema, if the source uses it."""
+    decode: Decode
+    """The source's ``decode``, or the one that it gets from its topic's schema."""
+    identity: tuple[int, str]
+    """The topic's id and, for a rocket topic, its epoch. Offsets refer to the same records only while these stay the same."""
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
@@ -176,17 +177,26 @@ class _ResolvedSource:
             )
             for number, partition in partitions.items()
         )  # fmt: skip
-        return cls(source, cursors, starts, skipped, implied_decodes(source, topic.schema, context.schemas))
+        decode = implied_decode(source, topic.schema, context.schemas) or source.decode
+        epoch = context.rocket.partition(topic, 0).epoch if topic.storage == ROCKET else ""
+        return cls(source, cursors, starts, skipped, decode, (topic.topic_id, epoch))
 
     async def codec(self, schemas: SchemaRegistry, name: str, options: ReadOptions) -> Codec:
         """Build the codec for the source, which is in the request field ``name``. Raise ``AyderError`` (invalid_request)."""
         with spec_errors():
-            return await source_codec(self.source, self.implied, f"{name}.decode", schemas, options)
+            if self.decode is DEFAULT_DECODE:
+                return await schemaless_codec(f"{name}.decode", schemas, options)
+            return await source_codec(self.decode, f"{name}.decode", schemas, options)
 
     @property
     def has_more(self) -> bool:
         """Whether the source has unread records."""
         return any(cursor.has_more for cursor in self.cursors)
+
+    @property
+    def deleted(self) -> int:
+        """The number of records that retention deleted during the request, before they were read."""
+        return sum(cursor.deleted_count for cursor in self.cursors)
 
     @property
     def records(self) -> int:
@@ -268,7 +278,7 @@ async def _run_query(
             await drain(run.render_groups(), scheduler)
             groups = run.groups
         finally:
-            with trio.move_on_after(_CLEANUP_S, shield=True):  # even if the client has disconnected
+            with trio.move_on_after(CLEANUP_S, shield=True):  # even if the client has disconnected
                 await drain(run.release(), scheduler)
     offsets = {cursor.partition: cursor.next_offset for cursor in opened.cursors}
     stats = {
@@ -278,11 +288,10 @@ async def _run_query(
     }  # fmt: skip
     tail: dict[str, Any] = {"source": {**opened.response_fields(offsets), "consumed": run.scanned}, "stats": stats}
     has_more = opened.has_more and run.rows.count != row_limit
-    tail |= _bounds(has_more, run.stopped_by) | as_of
-    warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more)]
-    if has_more and (spec.is_grouped or text):
-        tail["incomplete"] = incomplete_result(spec, run, opened.records)
-    tail |= _deleted({"source": opened}, warnings)
+    deleted = {"source": opened.deleted}
+    shortfall = query_shortfall(spec, run, opened.records) if spec.is_grouped or text else None
+    tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=shortfall, deleted=deleted) | as_of
+    warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more), *_about_deleted(deleted)]
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
@@ -295,75 +304,76 @@ async def _run_query(
 
 
 async def _run_join(
-    schemas: SchemaRegistry,
+    context: Context,
     spec: JoinRequest,
     sides: tuple[_ResolvedSource, _ResolvedSource],
     as_of: dict[str, Any],
     text: OneLineQuery | None = None,
 ) -> Response:
-    options = read_options(spec)
-    run = JoinMachine(
-        spec, await sides[LEFT].codec(schemas, "left", options), await sides[RIGHT].codec(schemas, "right", options)
-    )
+    options, row_limit = read_options(spec), None if text is None else text.limit
+    left, right = sides
+    codecs = await left.codec(context.schemas, "left", options), await right.codec(context.schemas, "right", options)
+    run = JoinMachine(spec, *codecs, row_limit=row_limit)
+    is_long = left.records + right.records > MAX_RECORDS
+    memory_limit = SCAN_MEMORY_BYTES if is_long else MEMORY_BYTES
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
-    cursors = [cursor for side in sides for cursor in side.cursors]
-    async with scheduler.admitted(deadline):
-        try:
-            await execute(run, await merge_of(cursors), scheduler, deadline, [decoder.codec for decoder in run.decoders])
-            await drain(run.emit(), scheduler)
-            starts = {(side, number): offset for side, opened in enumerate(sides) for number, offset in opened.starts.items()}
-            ends = {(cursor.source, cursor.partition): cursor.next_offset for cursor in cursors}
-            await drain(run.find_next(starts, ends), scheduler)
-            stats = _join_stats(spec, run)
-            warnings = join_warnings(spec, run, has_more=(sides[LEFT].has_more, sides[RIGHT].has_more))
-        finally:
-            with trio.move_on_after(_CLEANUP_S, shield=True):
-                await drain(run.join.release(), scheduler)
-    following = [{number: at for (one, number), at in run.next_offsets.items() if one == side} for side in (LEFT, RIGHT)]
+    async with scheduler.admitted(deadline, is_long=is_long):
+        indexes = context.unfinished_joins.take(_page_key(spec, sides, (left.starts, right.starts), spec.emit.skip_rows))
+        scan = JoinScan(run, (left.cursors, right.cursors), indexes, scheduler, deadline, memory_limit)
+        await scan.run()
+    shortfall = join_shortfall(spec, run.stopped_by, memory_limit)
+    if text is None and run.stopped_by == "memory" and not run.has_progress:  # the next page would be the same
+        raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, shortfall)
+    offsets = (scan.next_offsets(LEFT), scan.next_offsets(RIGHT))
+    next_skip_rows = run.next_skip_rows if scan.has_more else 0
+    if scan.has_more and text is None:
+        context.unfinished_joins.keep(_page_key(spec, sides, offsets, next_skip_rows), indexes)
     tail: dict[str, Any] = {
-        "next_offsets": {"left": sides[LEFT].next_offsets(following[LEFT]), "right": sides[RIGHT].next_offsets(following[RIGHT])},
-        "next_skip_rows": run.next_skip_rows,
-        "stats": stats,
+        "next_offsets": {"left": left.next_offsets(offsets[LEFT]), "right": right.next_offsets(offsets[RIGHT])},
+        "next_skip_rows": next_skip_rows,
+        "stats": _join_stats(spec, run),
     }
-    more = run.is_cut or any(side.has_more for side in sides)
-    more = more and (text is None or run.rows.count != text.limit)
-    tail |= _bounds(more, run.stopped_by) | as_of
-    if more and text:
-        tail["incomplete"] = limit_reached("join", tail["stopped_by"])
-    tail |= _deleted({"left": sides[LEFT], "right": sides[RIGHT]}, warnings)
-    if warnings:
+    deleted = {"left": left.deleted, "right": right.deleted}
+    has_more = scan.has_more and run.rows.count != row_limit
+    is_paged = text is None and run.stopped_by != "memory"
+    tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=None if is_paged else shortfall, deleted=deleted)
+    tail |= as_of
+    if warnings := [*join_warnings(spec, run.sides, run.pairs), *_about_deleted(deleted)]:
         tail["warnings"] = warnings
     if spec.explain:
         tail["explain"] = {}
-        for name, side in (("left", LEFT), ("right", RIGHT)):
-            tail["explain"][f"{name}_undecodable"] = run.decoders[side].omitted.known
-            tail["explain"][f"{name}_without_key"] = run.missing_key[side].known
-            tail["explain"][f"{name}_without_time"] = run.missing_time[side].known
+        for side in run.sides:
+            tail["explain"][f"{side.name}_undecodable"] = side.decoder.omitted.known
+            tail["explain"][f"{side.name}_without_key"] = side.missing_key.known
+            tail["explain"][f"{side.name}_without_time"] = side.missing_time.known
     return _response([b'{"ok":true,"rows":[', *run.rows.all(), b"],", encode(tail)[1:]])
 
 
+def _page_key(
+    spec: JoinRequest, sides: Sequence[_ResolvedSource], offsets: Sequence[Mapping[int, int]], skip_rows: int
+) -> Hashable:
+    """Return a key for a page of a join, which covers everything that the join's indexes depend on."""
+    sources = [(side.identity, side.decode, sorted(starts.items())) for side, starts in zip(sides, offsets, strict=True)]
+    fields = (spec.emit.left_fields, spec.emit.right_fields)  # they can affect the names of Protobuf fields
+    return hashlib.blake2b(encode((sources, spec.on, spec.window, spec.join, fields, skip_rows))).digest()
+
+
 def _join_stats(spec: JoinRequest, run: JoinMachine) -> dict[str, Any]:
-    sides: list[tuple[str, int, SourceDecoder]] = [("left", LEFT, run.decoders[LEFT]), ("right", RIGHT, run.decoders[RIGHT])]
     stats: dict[str, Any] = {}
-    for name, side, decoder in sides:
+    for side, unmatched in zip(run.sides, run.unmatched, strict=True):
+        name = side.name
         stats |= {
-            f"{name}_scanned": len(run.join.sides[side]), f"{name}_consumed": run.scanned[side],
-            f"{name}_undecodable": decoder.undecodable, f"{name}_without_key": run.missing_key[side].count,
-            f"{name}_without_time": run.missing_time[side].count, f"{name}_late": run.join.late[side],
-            f"outer_{name}": run.unmatched[side],
+            f"{name}_scanned": side.events, f"{name}_consumed": side.consumed, f"{name}_undecodable": side.decoder.undecodable,
+            f"{name}_without_key": side.missing_key.count, f"{name}_without_time": side.missing_time.count, f"{name}_late": 0,
+            f"outer_{name}": unmatched,
         }  # fmt: skip
-    return {**stats, "rows": run.rows.count, "watermark_ms": run.join.watermark_ms, "dedupe_once": spec.once}
+    return {**stats, "rows": run.rows.count, "watermark_ms": run.watermark_ms, "dedupe_once": spec.once}
 
 
-def _deleted(sources: Mapping[str, _ResolvedSource], warnings: list[str]) -> dict[str, int]:
-    """Return the ``deleted`` field if retention overtook the scan, and add a warning for each source that lost records."""
-    counts = {name: sum(cursor.deleted_count for cursor in opened.cursors) for name, opened in sources.items()}
-    warnings += [f"{name}: retention deleted {n} records before the query had read them" for name, n in counts.items() if n]
-    return {"deleted": sum(counts.values())} if any(counts.values()) else {}
-
-
-def _bounds(more: bool, stopped_by: str | None) -> dict[str, Any]:
-    return {"truncated": more, "stopped_by": (stopped_by or "limit") if more else None}
+def _about_deleted(deleted: Mapping[str, int]) -> list[str]:
+    return [
+        f"{name}: retention deleted {count} records before the query had read them" for name, count in deleted.items() if count
+    ]
 
 
 def _response(pieces: list[bytes]) -> Response:
@@ -396,6 +406,6 @@ ROUTES = (
         _CONSUME,
         summary="Join two sources by key within a time window",
         read_only=True,
-        time_limit_ms=MAX_PAGE_MS + _RESPONSE_MS,
+        time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
     ),
 )

@@ -1,0 +1,69 @@
+"""Decides whether the result of a one-off query or join is complete, and says so in the response.
+
+``truncated`` means that there is another page. ``incomplete`` is a message, and is present whenever the result is not what
+the caller asked for: a limit stopped a request that cannot be paged, or retention deleted input. The client, the CLI and the
+console show that message and do not decide for themselves.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from ayder.streams.query_machine import QueryMachine
+from ayder.streams.spec import MAX_ROWS, MAX_SCAN_MS, JoinRequest, QueryRequest
+
+
+def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | None, deleted: Mapping[str, int]) -> dict[str, Any]:
+    """Return the response fields that describe completeness.
+
+    ``shortfall`` describes the limit that stopped the request, or is ``None`` if the caller is reading in pages. ``deleted``
+    has, for each source, the number of records that retention deleted before they were read.
+    """
+    fields: dict[str, Any] = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
+    reasons = [shortfall] if has_more and shortfall else []
+    if total := sum(deleted.values()):
+        fields["deleted"] = total
+        reasons.append(f"retention deleted {total:,} records before they were read; repeat the request to cover the rest")
+    if reasons:
+        fields["incomplete"] = f"the result is incomplete: {'. Also, '.join(reasons)}"
+    return fields
+
+
+def query_shortfall(request: QueryRequest, run: QueryMachine, records: int) -> str:
+    """Say which limit ended a query before it had read all ``records``, and how to get the complete result."""
+    limit, advice = {
+        "limit": ("source.limit", "name only the topic in source to cover all of it"),
+        "emit_rows": (
+            f"the limit of {request.transform.emit_rows:,} rows (emit_rows)",
+            "omit transform.emit_rows" if request.is_grouped else "add a filter or a limit",
+        ),
+        "max_bytes": (
+            f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
+            "raise max_bytes, add a filter or a limit",
+        ),
+        "max_ms": (
+            f"the time limit of {request.max_ms:,} ms (max_ms)",
+            "raise max_ms" if request.max_ms < MAX_SCAN_MS else "create a continuous query",
+        ),
+        "memory": (
+            f"the memory limit of {run.memory_limit >> 20} MiB",
+            "add a filter, use approximate measures such as approx_distinct and approx_p95",
+        ),
+    }[run.stopped_by or "limit"]
+    return f"the query reached {limit} after {run.scanned:,} of {records:,} records; {advice}, or use `ayder sql`"
+
+
+def join_shortfall(request: JoinRequest, stopped_by: str | None, memory_limit: int) -> str:
+    """Say which limit ended a join, and how to get the complete result."""
+    if stopped_by == "memory":
+        side = "left" if request.join.type == "right" else "right"
+        return (
+            f"the records within one window exceed the join's memory limit of {memory_limit >> 20} MiB; use a smaller window, "
+            f"select fewer fields, put the smaller topic on the {side}, or use `ayder sql`"
+        )
+    limit = {
+        "max_bytes": f"the response size limit of {request.max_bytes:,} bytes (max_bytes)",
+        "max_ms": f"the time limit of {request.max_ms:,} ms (max_ms)",
+    }.get(stopped_by or "", f"the limit of {MAX_ROWS:,} rows")
+    return f"the join reached {limit}; `ayder query` prints all rows, and POST /broker/join returns them in pages"

@@ -1,0 +1,43 @@
+"""The warnings of a continuous query: those of a one-off query (``query_warnings.py``), and what it is waiting for."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from ayder.streams.continuous.join import ContinuousJoin
+from ayder.streams.continuous.query import ContinuousQuery
+from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
+from ayder.streams.continuous.steps import ContinuousMachine
+from ayder.streams.query_warnings import input_warnings, join_warnings
+
+_MAX_PARTITIONS: Final = 20
+
+
+def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> list[str]:
+    """Return the warnings about the records that a continuous query has read since its operator was built."""
+    if isinstance(spec, StreamQuery):
+        assert isinstance(run, ContinuousQuery)
+        warnings = list(input_warnings(spec, run, has_all_rows=True))
+    else:
+        assert isinstance(run, ContinuousJoin)
+        warnings = join_warnings(spec, run.sides, run.pairs)
+    if run.late:
+        warnings.append(f"window.allowed_lateness_ms: {run.late} late records were dropped; raise it to include such records")
+    return warnings
+
+
+def silent_partitions(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> str:
+    """Say which partitions keep a continuous query's windows open by getting no records, or return an empty string."""
+    silent = run.watermark.silent_partitions()
+    if not silent or not run.waits_for_time:
+        return ""
+    places = []
+    for index, source in enumerate(sources_of(spec)):
+        numbers = [str(partition) for of_source, partition in silent if of_source == index]
+        if numbers:
+            shown = ", ".join(numbers[:_MAX_PARTITIONS]) + (", …" if len(numbers) > _MAX_PARTITIONS else "")
+            places.append(f"{'partition' if len(numbers) == 1 else 'partitions'} {shown} of {source.topic}")
+    waiting = f"windows stay open until records arrive in {' and '.join(places)}"
+    if spec.idle_ms:
+        return f"{waiting}, or until idle_ms ({spec.idle_ms:,}) has passed"
+    return f"{waiting}; recreate the query with an idle_ms above 0, or list only the partitions that are in use"

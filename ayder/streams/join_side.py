@@ -1,0 +1,174 @@
+"""Decodes the records of one side of a join into events, and counts those that cannot be joined.
+
+One-off and continuous joins share this, so that they skip the same records and give the same warnings.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, Final, Literal, NamedTuple
+
+from ayder.schemas.decoding import Codec
+from ayder.schemas.errors import Undecodable
+from ayder.streams.batch_decoder import BatchDecoder
+from ayder.streams.event_time import count_early_1970, time_of
+from ayder.streams.expressions import column_getter, getter, projection
+from ayder.streams.group_keys import group_key
+from ayder.streams.json_rows import encode_or_null
+from ayder.streams.machine import ERASED, Batch, SourceDecoder
+from ayder.streams.omissions import Omissions
+from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.spec import JoinRequest
+from ayder.streams.timestamps import TimeColumn
+from ayder.streams.windowed_join import LEFT, JoinKey, join_key, key_bytes
+
+_SAMPLED_KEYS: Final = 10_000
+_MAX_SAMPLED_KEY_BYTES: Final = 500
+_MAX_BATCHED_FIELDS: Final = 24
+"""Maximum number of selected fields with which a whole batch is processed without pausing."""
+
+
+class Event(NamedTuple):
+    """A decoded record that has a join key and an event time."""
+
+    key: JoinKey
+    time_ms: int
+    record: dict[str, Any]
+
+
+class Skipped(NamedTuple):
+    """A record that cannot be joined."""
+
+    at: int
+    """Index in the batch."""
+    cause: Literal["undecodable", "without_key", "without_time"]
+    detail: Any
+    """The codec's message if the record is undecodable, otherwise the record."""
+
+
+class Events(NamedTuple):
+    """The events among the first ``records_read`` records of a batch, in columns."""
+
+    records_read: int
+    indexes: Sequence[int]
+    """Each event's index in the batch."""
+    keys: list[JoinKey]
+    times: list[int]
+    records: list[dict[str, Any]]
+    skipped: list[Skipped]
+
+
+class JoinSide:
+    """One side of a join. Decoding counts nothing, because a record may be decoded twice or be left for the next page."""
+
+    def __init__(self, request: JoinRequest, side: int, codec: Codec, rules: Rules = NEWEST) -> None:
+        window, emit = request.window, request.emit
+        if side == LEFT:
+            self.name, self._key_paths, fields = "left", request.on.left, emit.left_fields
+            self.time_field, self.time_unit = window.left_time_field, window.left_time_unit
+        else:
+            self.name, self._key_paths, fields = "right", request.on.right, emit.right_fields
+            self.time_field, self.time_unit = window.right_time_field, window.right_time_unit
+        self.decoder = SourceDecoder(codec, explain=request.explain)
+        self.missing_key = Omissions(explain=request.explain)
+        self.missing_time = Omissions(explain=request.explain)
+        self.consumed = 0
+        """Number of records read."""
+        self.events = 0
+        self.in_early_1970 = 0
+        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
+        self.newest_ms: int | None = None
+        self.first_keys: list[JoinKey] = []
+        """The keys of the first events, which help to explain a join without pairs."""
+        self._key_of = join_key(self._key_paths, rules)
+        self._key_column = column_getter(self._key_paths[0], rules) if len(self._key_paths) == 1 else None
+        self._time_of = time_of(self.time_field, self.time_unit, rules, window.time_zone)
+        self._time_values = None if self.time_field is None else column_getter(self.time_field, rules)
+        self._project = projection(fields, rules) if fields else None
+        paths = [*self._key_paths, *(fields or ()), *filter(None, [self.time_field])]
+        can_batch = self.decoder.is_json and len(paths) <= _MAX_BATCHED_FIELDS
+        self._batch_decoder = BatchDecoder(codec, paths) if can_batch else None
+
+    def body_of(self, record: dict[str, Any]) -> bytes:
+        """Return a record's selected fields as JSON."""
+        return b"{}" if self._project is None else encode_or_null(self._project(record))
+
+    def event_at(self, batch: Batch, index: int) -> Event | Skipped | None:
+        """Decode one record of a batch. Return ``None`` if it has been erased."""
+        value = batch.values[index]
+        if value is ERASED:
+            return None
+        try:
+            record = self.decoder.codec.decode(value)
+        except Undecodable as error:
+            return Skipped(index, "undecodable", str(error))
+        if type(record) is not dict:
+            return Skipped(index, "undecodable", "not an object")
+        key = self._key_of(record)
+        if key is None:
+            return Skipped(index, "without_key", record)
+        time_ms = self._time_of(record, batch.times[index])
+        if time_ms is None:
+            return Skipped(index, "without_time", record)
+        return Event(key, time_ms, record)
+
+    def read(self, batch: Batch) -> Events:
+        """Decode a batch, or as much of it as fits in the time slice."""
+        if (events := self._read_at_once(batch)) is not None:
+            return events
+        indexes, keys, times, records, skipped = [], [], [], [], []
+        for index in range(len(batch.values)):
+            event = self.event_at(batch, index)
+            if isinstance(event, Event):
+                indexes.append(index)
+                keys.append(event.key)
+                times.append(event.time_ms)
+                records.append(event.record)
+            elif event is not None:
+                skipped.append(event)
+            if batch.slice_ended():
+                break
+        return Events(index + 1, indexes, keys, times, records, skipped)
+
+    def _read_at_once(self, batch: Batch) -> Events | None:
+        """Decode a batch of plain JSON column by column. Return ``None`` unless every record is an event."""
+        records = None if self._batch_decoder is None else self._batch_decoder.decode(batch.values)
+        if records is None:
+            return None
+        keys = None if self._key_column is None else self._key_column(records)
+        if keys is None or not set(map(type, keys)) <= {str, int}:
+            keys = list(map(self._key_of, records))
+            if None in keys:
+                return None
+        times: list[Any] = batch.times
+        if self._time_values is not None:
+            column = TimeColumn.parse(self._time_values(records), self.time_unit)
+            times = list(map(self._time_of, records, times)) if column is None else column.milliseconds()
+            if column is None and None in times:
+                return None
+        return Events(len(records), range(len(records)), keys, times, records, [])
+
+    def count_events(self, keys: Sequence[JoinKey], times: Sequence[int]) -> None:
+        """Count events with these keys and times."""
+        if not times:
+            return
+        self.events += len(times)
+        self.in_early_1970 += count_early_1970(times)
+        self.newest_ms = max(times) if self.newest_ms is None else max(self.newest_ms, *times)
+        if len(self.first_keys) < _SAMPLED_KEYS:
+            self.first_keys += [key for key in keys if key_bytes(key) <= _MAX_SAMPLED_KEY_BYTES]
+
+    def count_skipped(self, batch: Batch, skipped: Skipped) -> None:
+        """Count a record that cannot be joined. The first unusable field is given as the reason."""
+        if skipped.cause == "undecodable":
+            self.decoder.refuse(batch, skipped.at, skipped.detail)
+            return
+        omitted, paths = self.missing_key, self._key_paths
+        if skipped.cause == "without_time":
+            omitted, paths = self.missing_time, [self.time_field or ""]
+        if not omitted.wants_example:
+            omitted.count += 1
+            return
+        values = [(path, getter(path)(skipped.detail)) for path in paths]
+        path, value = next((pair for pair in values if group_key(pair[1]) is None), values[0])
+        omitted.add_value(batch.partition, batch.first_offset + skipped.at, path, value)

@@ -1,0 +1,72 @@
+"""What a query notices about its input. One-off and continuous queries share this, so that they give the same warnings."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from ayder.schemas.decoding import Codec
+from ayder.streams.aggregates import TAKE_NUMBERS
+from ayder.streams.event_time import time_of
+from ayder.streams.expressions import getter
+from ayder.streams.machine import SourceDecoder
+from ayder.streams.omissions import Omissions
+from ayder.streams.read_options import paths_of
+from ayder.streams.rules import NEWEST, Rules
+from ayder.streams.spec import QueryRequest
+from ayder.streams.timestamps import EARLY_1970
+from ayder.streams.unseen_fields import UnseenFields
+from ayder.streams.windowed_join import Position
+
+
+class QueryTally:
+    """The base class of the query operators. It counts skipped records and values, and tracks fields that never have a value."""
+
+    def __init__(self, request: QueryRequest, codec: Codec, rules: Rules = NEWEST, *, reads_all: bool) -> None:
+        """Create an empty tally. Unless the query ``reads_all`` records, the fields of its filter are not tracked."""
+        aggregate, window = request.aggregate, request.window
+        self.decoder = SourceDecoder(codec, explain=request.explain)
+        self.matched = self.late = 0
+        self.first_object: dict[str, Any] | None = None
+        self.missing_time = Omissions(explain=request.explain)
+        """Records without an event time."""
+        self.in_early_1970 = 0
+        """Number of event times that fell in early 1970, and so were probably not milliseconds."""
+        self.without_number = {
+            measure.field: Omissions(explain=request.explain)
+            for measure in aggregate.measures
+            if measure.field is not None and measure.op in TAKE_NUMBERS
+        }
+        """Records skipped by numeric measures, by field."""
+        self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if reads_all else ())
+        self.unseen_in_groups = UnseenFields(paths_of(aggregate))
+        self.unseen_in_rows = UnseenFields(())
+        self._place: Position = (0, 0)
+        """The record that is being grouped."""
+        self._time_field = None if window is None else window.time_field
+        self._time_of = None
+        if window is not None and window.time_field is not None:
+            self._time_of = time_of(window.time_field, window.time_unit, rules, window.time_zone)
+
+    def _note_object(self, record: dict[str, Any]) -> None:
+        """Note a decoded record before it is filtered."""
+        if self.first_object is None:
+            self.first_object = record
+        if self.unseen_in_filter.paths:
+            self.unseen_in_filter.observe((record,))
+
+    def _event_time(self, record: dict[str, Any], timestamp_ms: int) -> int | None:
+        """Note the record at ``_place``, which is about to be grouped, and return its event time if it has one."""
+        if self.unseen_in_groups.paths:
+            self.unseen_in_groups.observe((record,))
+        if self._time_of is None:
+            return timestamp_ms
+        time_ms = self._time_of(record, timestamp_ms)
+        if time_ms is None:
+            assert self._time_field is not None
+            self.missing_time.add_value(*self._place, self._time_field, getter(self._time_field)(record))
+        elif time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
+            self.in_early_1970 += 1
+        return time_ms
+
+    def _leave_out(self, field: str, value: Any) -> None:
+        self.without_number[field].add_value(*self._place, field, value)
