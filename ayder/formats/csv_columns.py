@@ -34,6 +34,7 @@ _WORD_START: Final = re.compile(r"(?<=[a-z])(?=[A-Z])")
 _SERIAL: Final = re.compile(r"([1-6][0-9]{4})(?:[.,][0-9]+)?")
 """A spreadsheet's number for a day from 1927 to 2091, with the time of day as a fraction."""
 _SERIAL_ZERO: Final = date(1899, 12, 30)
+_WITH_UNIT: Final = re.compile(r"-?[$€£¥] ?-?[0-9.,]{1,30}|-?[0-9.,]{1,30}\s?[$€£¥%]")
 _MAX_QUOTED_CHARACTERS: Final = 40
 
 NumberReader = Callable[[str], str | None]
@@ -104,6 +105,8 @@ class Column:
             yield f"{column}: {self._marker!r} is taken for a missing value and becomes null"
         elif has_numbers and not self._has_codes and (text := self._text(number)):
             yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
+        elif _WITH_UNIT.fullmatch(text := self._text(number)):
+            yield f"{column} has amounts such as {text!r}, which stay text; remove the unit to get numbers"
         if self._may_be_dates and self._serial:
             day = _SERIAL_ZERO + timedelta(int(self._serial[:5]))
             yield f"{column} seems to hold spreadsheet dates ({self._serial} is {day}), which stay numbers; format it as dates"

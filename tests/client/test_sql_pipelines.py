@@ -55,7 +55,8 @@ def pipe(ayder, monkeypatch):
     return Pipe(ayder)
 
 
-def test_keys_and_times_carry_over_unless_they_are_set(pipe):
+def test_keys_and_times_carry_over_unless_they_are_set(pipe, monkeypatch):
+    monkeypatch.setattr(pipeline, "_MAX_ROWS", 3)  # the rows need two transactions
     pipe.send(Message({"n": 1, "l": [1, 2, 3]}, b"\xff", timestamp_ms=5), Message({"n": 2, "l": [4]}, timestamp_ms=7), {"n": 3})
     assert pipe.run("select n * ? as n, unnest(l) as item from SRC; -- end", 10) == (3, 4, 0)
     expected = [(b"\xff", 5, {"n": 10, "item": item}) for item in (1, 2, 3)] + [(b"", 7, {"n": 20, "item": 4})]
@@ -266,7 +267,7 @@ async def test_async_client_and_plain_text(pipe, ayder_node):
         assert await client.sql_into(query, into=pipe.into.name, group="g", follow=False) == (1, 2, 0)
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 def test_output_is_split_to_fit_the_limits_of_a_node():
     with running_node(topics__max_batch_records=20) as node, Client(node.url) as client:
         pipe = Pipe(client)

@@ -36,6 +36,7 @@ def test_numbers_among_text_get_a_warning():
     values, warning = read("mass", ["9", "NA", "12 kg"])
     assert values == [9, "NA", "12 kg"]
     assert "'12 kg'" in warning
+    assert "'$9.50'" in read("price", ["$9.50", "$100"])[1]
 
 
 @pytest.mark.parametrize(

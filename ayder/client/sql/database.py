@@ -163,13 +163,14 @@ class Database:
         return False
 
     def topic_named(self, table: str, query: str) -> Plan[str | None]:
-        """Return the topic that a table name stands for, whether or not it exists, or ``None`` for a file or a local table."""
+        """Return the topic that a table name stands for, or ``None`` for a file or a local table."""
         if table.lower() in self._topics:
             return self._topics[table.lower()].name
         try:
             yield from self.run(partial(self.connection.sql, f"FROM {quoted(table)}"))
         except Invalid as error:
-            if not _MISSING_TABLE.search(error.message):
+            missing = _MISSING_TABLE.search(error.message)
+            if not missing or (missing[2] and not (yield from self._exists(table))):  # the latter is a missing file
                 raise
             return (yield from self._topic_called(table, query))
         return None
@@ -179,15 +180,21 @@ class Database:
         spellings = {name, *(word for word in words(query) if word.lower() == name.lower())}
         found = []
         for spelling in sorted(spellings):
-            with suppress(NotFound, Forbidden):
-                yield from self._policy.execute(Call("GET", f"/broker/topics/{path_segment(spelling)}", json_of, changes=False))
-                found.append(spelling)
+            if (yield from self._exists(spelling)):
+                found.append(spelling)  # noqa: PERF401 - a comprehension cannot yield
         if not found:
             with suppress(Forbidden):
                 found = [one for one in (yield from self._topic_names()) if one.lower() == name.lower()]
         if len(found) > 1:
             raise Invalid(f"SQL cannot tell the topics {' and '.join(found)} apart: it ignores case", code="invalid_sql")
         return found[0] if found else name
+
+    def _exists(self, topic: str) -> Plan[bool]:
+        try:
+            yield from self._policy.execute(Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False))
+        except (NotFound, Forbidden):
+            return False
+        return True
 
     def _topic_names(self) -> Plan[list[str]]:
         found: list[str] = []

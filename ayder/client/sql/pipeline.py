@@ -35,6 +35,7 @@ from ayder.client.sql.pipeline_options import PipelineOptions, PipelineTotals
 from ayder.client.sql.pipeline_source import Batch, Overtaken, Source
 from ayder.client.sql.pipeline_statement import Rows, Statement
 from ayder.client.sql.pipeline_types import ColumnTypes, Fields, Misfit, with_declared
+from ayder.client.sql.value_types import sql_type
 
 NAMESPACE: Final = "ayder.sql"
 """The KV namespace that holds the column types of each group and source."""
@@ -112,8 +113,10 @@ class Pipeline:
 
     # -- resuming -------------------------------------------------------------------------------------------------
     def _resume(self) -> Plan[None]:
+        yield from self._load_types()  # first, so that their version cannot be newer than the position
         yield from self._source.open(follow=self._options.follow)
-        yield from self._load_types()
+        if not self._source.committed:  # a group that was deleted, or whose topic was, starts afresh
+            self._stored = {}
         fields = self._types.fields | self._stored | self._source.declared_fields
         self._types = ColumnTypes(fields, self._statement.needed)
         has_types = self._is_bound or self._source.has_schema
@@ -133,13 +136,10 @@ class Pipeline:
         try:
             entry = yield from self._policy.execute(get_call(f"/kv/{NAMESPACE}", self._types_key))
         except Forbidden:
-            if not self._source.has_schema:
-                logger.warning("without the scope kv:%s, column types are inferred again at each start", NAMESPACE)
+            logger.warning("without the scope kv:%s, column types are determined again at each start", NAMESPACE)
             self._stored_version = None
             return
-        self._stored, self._stored_version = {}, entry.cas if entry else 0
-        if entry and self._source.committed:  # a group that was deleted, or whose topic was, starts afresh
-            self._stored = json.loads(entry.value)
+        self._stored, self._stored_version = (json.loads(entry.value), entry.cas) if entry else ({}, 0)
 
     def _learn(self, batch: Batch) -> bool:
         """Widen the types to fit a batch, and return whether it has any values to learn from."""
@@ -152,9 +152,11 @@ class Pipeline:
         try:
             yield from self._statement.bind(self._types)
         except Invalid as error:
-            message = error.message.partition("\n\nLINE")[0]  # that line would show the generated query
-            if "not found" in message or "does not have a column" in message:
-                message += "\nIf the source has no record with this field yet, declare the field's type."
+            # DuckDB's further lines show the generated query, or suggest only fields that the statement already names.
+            message = error.message.partition("\n")[0]
+            known = ", ".join(f"{name} {sql_type(kind)}" for name, kind in self._types.fields.items()) or "none"
+            message += f"\nThe source's fields that the statement uses are: {known}"
+            message += "\nIf a type is wrong, or no record has a field yet, declare the field's type."
             raise Invalid(message, code=error.code) from None
         self._is_bound = True
 

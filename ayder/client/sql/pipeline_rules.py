@@ -95,8 +95,6 @@ class Rules:
                     if not self._streams(branch, scope):
                         raise self._rejection("`union all` with rows that do not come from the source")
                     self.check(branch, scope)
-            case "CTE_NODE":
-                self.check(node["child"], scope)
             case "JOIN":
                 self._check_join(node, scope)
             case "SUBQUERY":

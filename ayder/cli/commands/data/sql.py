@@ -115,7 +115,7 @@ def _run_pipeline(client: Client, query: str, options: Options, progress: Progre
     def note(new_totals: PipelineTotals) -> None:
         nonlocal totals
         progress.add(new_totals.records - totals.records, 0)
-        if new_totals.dead_letters and not totals.dead_letters:
+        if new_totals.dead_letters and not (totals.dead_letters or options.quiet):
             progress.clear()
             say(f"a record did not fit and went to {options.dead_letter}, where its sql-error header gives the reason")
         totals = new_totals
