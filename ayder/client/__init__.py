@@ -20,6 +20,7 @@ from ayder.client.queries import Incomplete
 from ayder.client.queue_admin import JobInfo
 from ayder.client.queues import Job, Queue, Worker
 from ayder.client.records import Message, Record
+from ayder.client.schedules import Schedule
 from ayder.client.sql.pipeline_options import PipelineTotals
 from ayder.client.topics import Receipt, Topic
 from ayder.client.transactions import Transaction
@@ -54,6 +55,7 @@ __all__ = [
     "Record",
     "Refused",
     "Reply",
+    "Schedule",
     "Topic",
     "Transaction",
     "Unavailable",

@@ -22,6 +22,7 @@ from ayder.client.queries import run_query
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.schedules import Schedule
 from ayder.client.session import Session
 from ayder.client.sql.methods import SqlMethods
 from ayder.client.topics import Topic
@@ -81,11 +82,16 @@ class _Client(SqlMethods[W]):
         """Return the names of all consumer groups."""
         return self._names("group")
 
-    def _names(self, kind: str) -> Plan[list[str]]:
+    @call
+    def schedules(self) -> Plan[list[str]]:
+        """Return the names of all schedules."""
+        return self._names("schedule", "")
+
+    def _names(self, kind: str, prefix: str = "/broker") -> Plan[list[str]]:
         names: list[str] = []
         after = None
         while True:
-            listed = Call("GET", f"/broker/{kind}s", json_of, {"limit": 1000, "after": after}, changes=False)
+            listed = Call("GET", f"{prefix}/{kind}s", json_of, {"limit": 1000, "after": after}, changes=False)
             page = yield from self._session.policy.execute(listed)
             names += [one[kind] for one in page[f"{kind}s"]]
             after = page["next_after"]
@@ -107,6 +113,10 @@ class _Client(SqlMethods[W]):
     def queue(self, topic: str, group: str) -> Queue[W]:
         """Return a handle for the work queue in which the workers of ``group`` share ``topic``. No request is sent."""
         return Queue(self._session, topic, group)
+
+    def schedule(self, name: str) -> Schedule[W]:
+        """Return a handle for the schedule ``name``. No request is sent, and the schedule need not exist."""
+        return Schedule(self._session, name)
 
     def transaction(self, *, idempotency_key: str | None = None, timeout: float | None = None) -> Transaction[W]:
         """Return a ``Transaction``, which applies its operations atomically at the end of a ``with`` block.

@@ -48,6 +48,7 @@ if TYPE_CHECKING:
     from ayder.node.metrics import Metrics
     from ayder.node.traffic_history import TrafficHistory
     from ayder.raft.peers.network import PeerStatus
+    from ayder.schedules.registry import Schedules
     from ayder.schemas.registry import SchemaRegistry
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
@@ -138,6 +139,7 @@ class Context:
     schemas: SchemaRegistry
     schema_check: SchemaCheck
     streams: StreamSupervisor
+    schedules: Schedules
     cleaner: LogCleaner
     backups: Backups
     authenticator: Authenticator

@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ayder.http.context import Context
-from ayder.http.handlers import erase, schemas, tickets, topics, transactions, webhooks
+from ayder.http.handlers import erase, schedules, schemas, tickets, topics, transactions, webhooks
 from ayder.http.handlers.admin import checkup, cluster, console, membership, operations
 from ayder.http.handlers.consume import commit, export, groups
 from ayder.http.handlers.consume import partition as consume_partition
@@ -55,6 +55,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *queues.ROUTES,
         *queue_settings.ROUTES,
         *queue_jobs.ROUTES,
+        *schedules.ROUTES,
         *webhooks.ROUTES,
         *sqs.ROUTES,
         *queries.ROUTES,

@@ -92,7 +92,7 @@ class ServedNode:
             config=config, broker=broker, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
             group_lag=GroupLag(broker, node.rocket), cleaner=node.cleaner,
             claims=DurabilityClaims(survives_restart=broker.store.survives_restart),
-            kv=node.kv, watchers=Watchers(broker, node.kv), streams=node.streams,
+            kv=node.kv, watchers=Watchers(broker, node.kv), streams=node.streams, schedules=node.schedules,
             schemas=node.schemas, schema_check=SchemaCheck(node.schemas),
             backups=node.backups,
             authenticator=authenticator, prefix_warnings=exposed,

@@ -146,7 +146,7 @@ class KvApi:
         try:
             current = store.version_at(stored, store.log_time_ms)
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
         if not current:
             return encode_put(self._prefix(namespace), b"", expected, 0)
         return encode_put(stored, b"", expected, 0) if current > expected else body
@@ -208,7 +208,7 @@ class KvApi:
             window_ms = self._log.config.topics.idempotency_window_ms
             return not is_remembered(self._store, identity, window_ms, self._store.log_time_ms)
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
 
     def check_capacity(self, size_bytes: int = 0) -> None:
         """Raise ``AyderError`` (storage_full, kv_full or overloaded) if the store cannot accept a put of this size.
@@ -259,16 +259,16 @@ class KvApi:
                 return KvFound(key, entry.value, entry.version, self._left_ms(entry))
             expired = self._store.has_expired(stored)
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
         self._require_reliable(stored)
         raise AyderError(ErrorCode.KEY_NOT_FOUND, "there is no such key", **({"expired": True} if expired else {}))
 
     def _require_reliable(self, stored: bytes) -> None:
         """Raise ``AyderError`` if the store is damaged and might give a wrong answer for this key."""
         if self._store.damage and not self._store.is_certain(stored):
-            raise self._unreadable(KvDamaged(self._store.damage))
+            raise self.unreadable(KvDamaged(self._store.damage))
 
-    def _unreadable(self, damage: KvDamaged) -> AyderError:
+    def unreadable(self, damage: KvDamaged) -> AyderError:
         """Trigger a repair of the store and return the error for the client. Another node may have an intact copy."""
         self._store.report(damage)
         if not self._log.driver.ready:
@@ -285,7 +285,7 @@ class KvApi:
         try:
             page = self._store.page(space + prefix, space + after if after else b"", limit, max_bytes)
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
         next_after = None if page.next_after is None else page.next_after[len(space) :]
         return KvListing([self._found(entry, len(space)) for entry in page.entries], next_after, page.revision)
 
@@ -300,7 +300,7 @@ class KvApi:
                     names.append(name)
                 first = prefix_end(namespace_prefix(name))
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
         return tuple(names)
 
     def changes(
@@ -311,7 +311,7 @@ class KvApi:
         try:
             found, reached = self._store.changes_since(since, space + prefix, limit, max_bytes)
         except KvDamaged as damage:
-            raise self._unreadable(damage) from damage
+            raise self.unreadable(damage) from damage
         changes = [
             KvChange(
                 revision=one.revision,

@@ -147,6 +147,9 @@ GAUGES: Final[dict[str, str]] = {
     "ayder_streams_dropping": "Continuous queries that dropped records in the last 10 minutes",
     "ayder_streams_failed": "Continuous queries that have failed and need operator action",
     "ayder_streams_running": "Continuous queries running on this node; they run only on the leader",
+    "ayder_schedules": "Schedules (leader only)",
+    "ayder_schedules_failing": "Schedules that are due and cannot fire (leader only)",
+    "ayder_schedule_lateness_seconds": "Seconds for which the most overdue schedule has been due (leader only)",
     "ayder_kv_keys": "Keys in the KV store, including expired keys that have not been removed yet",
     "ayder_kv_ttl_keys": "KV keys that have a TTL",
     "ayder_kv_live_bytes": "Total size of KV keys and values",
@@ -199,6 +202,9 @@ COUNTERS: Final[dict[str, str]] = {
     "ayder_raft_snapshots_failed": "Aborted snapshot transfers to this node; the next attempt resumes them",
     "ayder_raft_snapshots_sent_bytes": "Bytes of snapshots sent",
     "ayder_raft_snapshots_received_bytes": "Bytes of snapshots received",
+    "ayder_schedule_occurrences": "Records that this process produced for schedules",
+    "ayder_schedule_missed": "Occurrences of schedules that were skipped because they were too late",
+    "ayder_schedule_failures": "Failed attempts to fire a schedule",
     "ayder_schema_mismatches": "Produce requests rejected because a value did not match the topic's schema",
     "ayder_scrub_bytes": "Bytes verified by the scrubber",
     "ayder_scrub_damages": "Corrupt files found by the scrubber",
@@ -277,8 +283,8 @@ class Metrics:
             del self._out[topic_id]
 
     def supply(self, name: str, read: Callable[[], float]) -> None:
-        """Register the function that gives the value of a gauge in ``GAUGES`` at each scrape."""
-        assert name in GAUGES, name
+        """Register the function that gives the value of a metric in ``GAUGES`` or ``COUNTERS`` at each scrape."""
+        assert name in GAUGES or name in COUNTERS, name
         self._suppliers[name] = read
 
     def supply_series(self, name: str, read: Callable[[], Series]) -> None:
@@ -293,7 +299,8 @@ class Metrics:
         sample.block_bytes = self._block_bytes.copy()
         sample.series = {name: read() for name, read in self._series_suppliers.items()}
         for name, read in self._suppliers.items():
-            sample.gauges[name] = read()
+            values = sample.gauges if name in GAUGES else sample.counters
+            values[name] = read()
         return sample
 
     def render(self, sample: Sample) -> bytes:

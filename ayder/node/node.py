@@ -57,7 +57,9 @@ from ayder.raft.driver import Driver
 from ayder.raft.messages import SnapshotMeta
 from ayder.raft.peers.network import PeerNetwork, PeerStatus
 from ayder.runtime.clocks import wall_clock_ms
+from ayder.schedules.registry import Schedules
 from ayder.schemas.registry import SchemaRegistry
+from ayder.schemas.value_check import SchemaCheck
 from ayder.storage.capabilities import serves_member
 from ayder.storage.clock_file import load_clock
 from ayder.storage.peers_file import load_upgrade
@@ -85,6 +87,7 @@ class Node:
     kv_expiry: ExpiryLoop
     rocket: RocketTopics
     streams: StreamSupervisor
+    schedules: Schedules
     metrics: Metrics
     traffic: TrafficRecorder
     directory: MemberDirectory
@@ -125,6 +128,7 @@ class Node:
             Task("kv_expiry", Policy.RESTART, self.kv_expiry.run),
             Task("erasure", Policy.RESTART, self.eraser.run),
             Task("continuous_queries", Policy.RESTART, self.streams.run),
+            Task("schedules", Policy.RESTART, self.schedules.scheduler.run),
             Task("traffic_history", Policy.RESTART, self.traffic.run),
         ]
         if self.broker.store.survives_restart:
@@ -179,6 +183,7 @@ class Node:
         for part in (self.kv, self.streams, self.schemas, self.clocks):
             part.supply_gauges(supply)
         self.idempotency.supply_gauges(supply, self.rocket.partitions)
+        self.schedules.scheduler.supply_metrics(supply)
         supply("ayder_background_tasks_failing", lambda: len(self.supervisor.failing()))
         self.metrics.supply_series(
             "ayder_background_failures", lambda: {(task,): count for task, count in self.supervisor.totals().items()}
@@ -359,6 +364,7 @@ def _assemble(
         level_raiser=LevelRaiser(broker, levels, releases),
         idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
         streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit(), supervisor),
+        schedules=Schedules(broker, kv, levels, SchemaCheck(schemas), clocks.timestamp_ms, supervisor),
         idle_groups=IdleGroups(broker, rocket, supervisor),
         kv=kv,
         fetcher=fetcher,
@@ -397,6 +403,8 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
     node.warning_sources.append(node.streams.health.warnings)
     node.warning_sources.append(node.queues.monitor.warnings)
+    node.warning_sources.append(node.schedules.scheduler.warnings)
+    node.driver.answerable_listeners.append(node.schedules.scheduler.wake)
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)) is not None:
         node.archive, cleaner.eligibility.archived_index = archive, archive.reach

@@ -72,6 +72,8 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
     async def run() -> Response:
         deleted = {context.kv.stored_key(*one): await _delete(context, *one) for one in stored}
+        if keys:
+            deleted |= await context.schedules.delete_for_erasure(topic_ids, keys)
         downstream = partial(_with_downstream_topics, context)
         erasure = await context.node.eraser.begin(keys, topic_ids, deleted=deleted, with_downstream=downstream)
         return json_response(_erasure_status(context, erasure))

@@ -17,6 +17,7 @@ from ayder.http.errors import STATUS
 from ayder.http.openapi.json_schema import Schema, reference
 from ayder.http.openapi.operations import OPERATIONS, OperationSpec
 from ayder.http.openapi.response_schemas import RESPONSES
+from ayder.http.openapi.schedule_schemas import SCHEDULE_RESPONSES
 from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
 from ayder.http.router import Body, Route
 from ayder.model.errors import ErrorCode
@@ -54,7 +55,7 @@ def document(routes: Iterable[Route]) -> Schema:
         "info": {"title": "ayder", "version": __version__, "description": "An HTTP-native durable event log and message bus."},
         "paths": paths,
         "components": {
-            "schemas": {**components, **RESPONSES, **WEBHOOK_RESPONSES},
+            "schemas": {**components, **RESPONSES, **SCHEDULE_RESPONSES, **WEBHOOK_RESPONSES},
             "securitySchemes": {"token": {"type": "http", "scheme": "bearer"}},
         },
     }

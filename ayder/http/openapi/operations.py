@@ -8,7 +8,7 @@ import attrs
 
 from ayder.broker.queues.job_list import STATES as JOB_STATES
 from ayder.formats.csv_numbers import DECIMALS
-from ayder.http.handlers import erase, tickets, topics, transactions
+from ayder.http.handlers import erase, schedules, tickets, topics, transactions
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
@@ -322,6 +322,18 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/broker/join"): OperationSpec(
         reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
     ),
+    ("PUT", "/schedules/{name}"): OperationSpec(
+        reply="SchedulePut", body=schedules.ScheduleBody,
+        errors=(
+            *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
+            _E.SCHEMA_NOT_FOUND, _E.KV_FULL,
+        ),
+    ),
+    ("GET", "/schedules"): OperationSpec(reply="ScheduleList", parameters=(*_PAGING, _CONSISTENCY), errors=(_E.NO_QUORUM,)),
+    ("GET", "/schedules/{name}"): OperationSpec(
+        reply="Schedule", parameters=(_CONSISTENCY,), errors=(_E.SCHEDULE_NOT_FOUND, _E.NO_QUORUM)
+    ),
+    ("DELETE", "/schedules/{name}"): OperationSpec(reply="ScheduleDeleted", errors=(*_WRITE_ERRORS, _E.SCHEDULE_NOT_FOUND)),
     ("PUT", "/streams/{name}"): OperationSpec(
         reply="StreamPut", body=(StreamQuery, StreamJoin),
         parameters=(query("dry_run", text("1: preview the output without changing anything", choices=("0", "1"))),),

@@ -71,6 +71,10 @@ spec:
           expr: ayder_webhook_failing > 0
           for: 5m
           annotations: {summary: "the webhook of {{ $labels.group }} on {{ $labels.topic }} cannot deliver; run ayder webhook ls"}
+        - alert: AyderScheduleFailing
+          expr: max by (cluster, namespace, job) (ayder_schedules_failing > 0 or ayder_schedule_lateness_seconds > 60)
+          for: 2m
+          annotations: {summary: "a schedule cannot fire; run ayder schedule ls"}
         - alert: AyderQueueProblem
           expr: ayder_queues_full > 0 or ayder_queues_stuck > 0 or ayder_queues_misconfigured > 0
           for: 5m

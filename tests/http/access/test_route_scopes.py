@@ -44,13 +44,14 @@ BODIES = {
     "POST /broker/queue/{topic}/{group}/discard": {"all": True},
     "POST /broker/query": {"source": {"topic": "t"}},
     "POST /broker/join": {"left": {"topic": "t"}, "right": {"topic": "out"}, "on": JOIN["on"], "window": JOIN["window"]},
+    "PUT /schedules/{name}": {"topic": "t", "value": "v", "cron": "@yearly"},
     "PUT /streams/{name}": STREAM,
     "PUT /schemas/{name}": SCHEMA,
     "POST /schemas/{name}/check": SCHEMA,
 }
 UNNAMED = {
     "GET /broker/topics", "GET /broker/groups", "GET /broker/groups/{group}", "DELETE /broker/groups/{group}", "GET /kv",
-    "POST /tickets", "GET /broker/queues",
+    "POST /tickets", "GET /broker/queues", "GET /schedules", "GET /schedules/{name}", "DELETE /schedules/{name}",
     "GET /streams", "GET /streams/{name}", "POST /streams/{name}/pause", "POST /streams/{name}/resume", "DELETE /streams/{name}",
 }  # fmt: skip
 """Requests that name no topic or namespace, so that a token without any scope for them is told the bare action."""

@@ -9,11 +9,12 @@ from tests.system.aging.features.operations import Archive, Maintenance, Members
 from tests.system.aging.features.queries import Queries
 from tests.system.aging.features.records import Records
 from tests.system.aging.features.rocket import Rocket
+from tests.system.aging.features.schedules import Schedules
 from tests.system.aging.features.schemas import Schemas
 from tests.system.aging.features.sqs import Sqs
 from tests.system.aging.features.webhooks import Webhooks
 
-WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks)
+WORKLOADS = (Records, Jobs, Keys, Queries, Schemas, Rocket, Sqs, Webhooks, Schedules)
 EVENTS = (Restarts, Maintenance, Housekeeping, Members, Restores, Archive, IdleGroups)
 FEATURES = (*WORKLOADS, *EVENTS)
 

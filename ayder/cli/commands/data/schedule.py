@@ -1,0 +1,155 @@
+"""``ayder schedule``: create, list, show and delete schedules, which produce a record at an interval or on a cron expression."""
+
+from __future__ import annotations
+
+import argparse
+import os
+from base64 import b64encode
+from typing import Any
+
+from ayder.cli.exit_codes import DONE
+from ayder.cli.output.progress import amount
+from ayder.cli.parsing.values import duration_ms, duration_text, rfc3339
+from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.session import Node
+from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.runner import Action, Options, value_of
+from ayder.formats.printable import printable
+
+
+def _put(options: Options) -> int:
+    fields = {
+        "topic": options.topic,
+        **_text_or_base64("value", options.value),
+        **_text_or_base64("key", options.key),
+        "headers": dict(options.header) or None,
+        "partition": options.partition,
+        "every_ms": options.every,
+        "cron": options.cron,
+        "time_zone": options.time_zone,
+        "catch_up_ms": options.catch_up,
+    }
+    body = {field: value for field, value in fields.items() if value is not None}
+    response = Node(options).json(json_call("PUT", path_of("schedules", options.name), body))
+    outcome = "is unchanged"
+    if response["changed"]:
+        outcome = "was created" if response["created"] else "was replaced"
+    report_result(options, response, f"schedule {options.name} {outcome}; it next fires at {_time(response['next_at_ms'])}")
+    return DONE
+
+
+def _text_or_base64(field: str, argument: str | None) -> dict[str, str]:
+    if argument is None:
+        return {}
+    data = os.fsencode(argument)
+    try:
+        return {field: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{field}_b64": b64encode(data).decode()}
+
+
+def _list(options: Options) -> int:
+    schedules = list(paginate(Node(options), path_of("schedules"), "schedules"))
+    if options.output == "json":
+        print_json(schedules)
+        return DONE
+    print_table(("SCHEDULE", "TOPIC", "WHEN", "NEXT", "OCCURRENCES", "MISSED"), map(_row, schedules))
+    for schedule in schedules:
+        if schedule["problem"]:
+            print(printable(f"{schedule['schedule']} cannot fire: {schedule['problem']}"))
+    return DONE
+
+
+def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
+    counts = amount(schedule["occurrences"]), amount(schedule["missed"])
+    return schedule["schedule"], schedule["topic"], _timing(schedule), _time(schedule["next_at_ms"]), *counts
+
+
+def _show(options: Options) -> int:
+    schedule = Node(options).json(Call("GET", path_of("schedules", options.name)))
+    if options.output == "json":
+        print_json([schedule])
+        return DONE
+    lines = {
+        **{field: schedule.get(field) for field in ("schedule", "topic", "partition", "key", "key_b64", "value", "value_b64")},
+        "headers": ", ".join(f"{name}={text}" for name, text in schedule["headers"].items()) or None,
+        "when": _timing(schedule),
+        "catch up": duration_text(schedule["catch_up_ms"]) if schedule["catch_up_ms"] else "only the latest occurrence",
+        "next": _time(schedule["next_at_ms"]),
+        "last": _time(schedule["last_at_ms"]),
+        "occurrences": amount(schedule["occurrences"]),
+        "missed": amount(schedule["missed"]),
+        "problem": schedule["problem"],
+    }
+    for label, value in lines.items():
+        if value is not None:
+            print(f"{label:12} {printable(str(value))}")
+    return DONE
+
+
+def _remove(options: Options) -> int:
+    response = Node(options).json(Call("DELETE", path_of("schedules", options.name)))
+    report_result(options, response, f"schedule {options.name} was deleted")
+    return DONE
+
+
+def _timing(schedule: dict[str, Any]) -> str:
+    if schedule["cron"] is None:
+        return f"every {duration_text(schedule['every_ms'])}"
+    return f"cron {schedule['cron']} ({schedule['time_zone']})"
+
+
+def _time(time_ms: int | None) -> str | None:
+    return None if time_ms is None else rfc3339(time_ms / 1000)
+
+
+# ---- flags ----
+
+
+def _header(text: str) -> tuple[str, str]:
+    name, separator, value = text.partition("=")
+    if not (name and separator):
+        raise ValueError(f"{text!r} is not of the form NAME=VALUE")
+    text.encode()  # raises a ValueError if the argument is not UTF-8
+    return name, value
+
+
+def _name(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("name", metavar="NAME", help="name of the schedule")
+
+
+def _put_flags(parser: argparse.ArgumentParser) -> None:
+    _name(parser)
+    parser.add_argument("topic", metavar="TOPIC", help="topic to produce to")
+    parser.add_argument("value", metavar="VALUE", help="value of each record")
+    timing = parser.add_mutually_exclusive_group(required=True)
+    timing.add_argument("--every", metavar="TIME", type=value_of(duration_ms), help="interval, such as 1s or 15m")
+    timing.add_argument("--cron", metavar="EXPRESSION", help="cron expression, such as '30 6 * * mon-fri'")
+    parser.add_argument(
+        "--time-zone", "--timezone", "--tz", metavar="ZONE", help="time zone of --cron, such as Europe/Berlin (default: UTC)"
+    )
+    parser.add_argument(
+        "--catch-up",
+        metavar="TIME",
+        type=value_of(duration_ms),
+        help="skip occurrences that are later than this, except for the latest one (default: 1h)",
+    )
+    parser.add_argument("-k", "--key", metavar="KEY", help="key of each record")
+    parser.add_argument(
+        "-H",
+        "--header",
+        metavar="NAME=VALUE",
+        type=value_of(_header),
+        action="append",
+        default=[],
+        help="add a header; repeatable",
+    )
+    parser.add_argument("-p", "--partition", metavar="N", type=int, help="partition (default: chosen by the key, or by NAME)")
+
+
+ACTIONS = {
+    "put": Action("create or replace a schedule", _put, _put_flags),
+    "ls": Action("list schedules, and say which cannot fire", _list),
+    "show": Action("show a schedule and its progress", _show, _name),
+    "rm": Action("delete a schedule", _remove, _name),
+}

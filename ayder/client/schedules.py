@@ -1,0 +1,81 @@
+"""Schedules, with which the cluster itself produces a record at an interval or on a cron expression."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+from ayder.client.errors import NotFound
+from ayder.client.plans import Plan, W, call
+from ayder.client.records import Data, Message, as_bytes, seconds_of
+from ayder.client.retry_policy import Call, json_of
+from ayder.client.session import Resource, Session, path_segment
+
+
+class Schedule(Resource[W]):
+    """A named schedule. Get one from ``client.schedule(name)``."""
+
+    def __init__(self, session: Session, name: str) -> None:
+        super().__init__(session)
+        self.name = name
+        self._path = f"/schedules/{path_segment(name)}"
+
+    @call
+    def put(
+        self,
+        topic: str,
+        value: Data,
+        *,
+        every: float | timedelta | None = None,
+        cron: str | None = None,
+        time_zone: str | None = None,
+        catch_up: float | timedelta | None = None,
+        key: str | bytes | None = None,
+        headers: Mapping[str, str] | None = None,
+        partition: int | None = None,
+        timeout: float | None = None,
+    ) -> Plan[Mapping[str, Any]]:
+        """Create or replace the schedule. Repeating a call changes nothing, so a service can make it at every start.
+
+        Args:
+            topic: The topic to produce to. It is created if it does not exist.
+            value: ``bytes``, ``str`` (stored as UTF-8), or any other value (stored as JSON).
+            every: The interval in seconds. Give either this or ``cron``.
+            cron: A cron expression, such as ``"30 6 * * mon-fri"``.
+            time_zone: The IANA time zone of ``cron``, such as ``"Europe/Berlin"``. Default: UTC.
+            catch_up: Occurrences that are later than this many seconds are skipped, except for the latest. Default: an hour.
+            key: The key of the records.
+            headers: The headers of the records.
+            partition: The partition. By default it is chosen by the key, or else by the schedule's name.
+            timeout: The time limit in seconds, including retries. Default: the client's.
+
+        Returns:
+            The fields of ``get``, with ``created`` and ``changed``.
+
+        Raises:
+            Invalid: The timing is invalid, or the topic's schema rejects the value.
+        """
+        body = Message(value, key, headers, partition).fields() | {"topic": topic, "cron": cron, "time_zone": time_zone}
+        for name, duration in (("every", every), ("catch_up", catch_up)):
+            if duration is not None:
+                body[f"{name}_ms"] = round(seconds_of(name, duration) * 1000)
+        return self._session.policy.execute(Call("PUT", self._path, json_of, body=as_bytes(body), timeout=timeout))
+
+    @call
+    def get(self) -> Plan[Mapping[str, Any] | None]:
+        """Return the fields of ``GET /schedules/{name}``, such as ``next_at_ms``, or ``None`` if there is no such schedule."""
+        return self._unless_missing(Call("GET", self._path, json_of, changes=False))
+
+    @call
+    def delete(self) -> Plan[bool]:
+        """Delete the schedule, and return whether it existed. The records that it has produced are kept."""
+        return (yield from self._unless_missing(Call("DELETE", self._path, json_of))) is not None
+
+    def _unless_missing(self, request: Call[Mapping[str, Any]]) -> Plan[Mapping[str, Any] | None]:
+        try:
+            return (yield from self._session.policy.execute(request))
+        except NotFound as error:
+            if error.code != "schedule_not_found":  # an older node lacks the endpoint
+                raise
+            return None

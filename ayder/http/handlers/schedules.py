@@ -1,0 +1,216 @@
+"""Handlers that create, replace, list, describe and delete schedules.
+
+Rights follow the schedule's topic. Writing a schedule needs ``produce`` on its topic, and on the topic of the schedule that it
+replaces. Requests without a token have no access, because a schedule outlives its request and escapes rate limits.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Annotated, Any, Final
+
+import msgspec
+
+from ayder.http.auth import DESCRIBE, Principal
+from ayder.http.context import Context, read_with_consistency, require_ready
+from ayder.http.handlers.pagination import NamePage, name_page
+from ayder.http.handlers.produce.ndjson import JsonKeyValue, checked_headers
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.router import Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name
+from ayder.schedules.schedule import DEFAULT_CATCH_UP_MS, NAME_HEADER, TIME_HEADER, Definition, Schedule
+
+MIN_INTERVAL_MS: Final = 100
+_MAX_DURATION_MS: Final = 10 * 366 * 86_400_000
+_MAX_PAGE_BYTES: Final = 1 << 20
+_OWN_HEADERS: Final = (NAME_HEADER, TIME_HEADER)
+
+
+class ScheduleBody(JsonKeyValue, kw_only=True):
+    """A record and when to produce it: either every ``every_ms``, or on a ``cron`` expression in ``time_zone`` (default UTC).
+
+    Occurrences that are more than ``catch_up_ms`` late are skipped, except for the latest one.
+    """
+
+    topic: str
+    headers: dict[str, str] = msgspec.field(default_factory=dict)
+    partition: Annotated[int, msgspec.Meta(ge=0, le=0xFFFF)] | None = None
+    every_ms: Annotated[int, msgspec.Meta(ge=MIN_INTERVAL_MS, le=_MAX_DURATION_MS)] | None = None
+    cron: Annotated[str, msgspec.Meta(max_length=512)] | None = None
+    time_zone: Annotated[str, msgspec.Meta(max_length=64)] | None = None
+    catch_up_ms: Annotated[int, msgspec.Meta(ge=0, le=_MAX_DURATION_MS)] = DEFAULT_CATCH_UP_MS
+
+
+_decode = msgspec.json.Decoder(ScheduleBody).decode
+
+
+def _name(parameters: tuple[bytes, ...]) -> str:
+    return check_name("schedule", parameters[0].decode("utf-8", "replace"))
+
+
+def _not_found(name: str) -> AyderError:
+    return AyderError(ErrorCode.SCHEDULE_NOT_FOUND, f"there is no schedule {name!r}", schedule=name)
+
+
+def _token_holder(request: Request) -> Principal:
+    """Return the request's principal. Raises ``AyderError`` (unauthorized) if it has only anonymous scopes."""
+    if request.principal.is_anonymous:
+        raise request.principal.refusal(DESCRIBE)
+    return request.principal
+
+
+# -- put and delete -----------------------------------------------------------------------------------------------
+def put_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``PUT /schedules/{name}``."""
+    name, principal = _name(parameters), _token_holder(request)
+    body: ScheduleBody = decode_json(_decode, request.body)
+    principal.require("produce", check_name("topic", body.topic))
+    definition = _definition(context, body)
+    request.is_repeatable = True
+    require_ready(context)
+
+    async def run() -> Response:
+        result = await context.schedules.put(name, definition, lambda old: principal.require("produce", old.topic))
+        outcome = {"ok": True, "created": result.created, "changed": result.changed}
+        return json_response(outcome | _described(context, name, result.schedule))
+
+    return Work(run)
+
+
+def _definition(context: Context, body: ScheduleBody) -> Definition:
+    """Validate a request's body. Raises ``AyderError``."""
+    settings = context.config.topics
+    if (body.every_ms is None) == (body.cron is None):
+        raise invalid("every_ms", "exactly one of every_ms and cron is required")
+    if body.cron is None and body.time_zone is not None:
+        raise invalid("time_zone", "applies only to cron; an interval has the same length in every time zone")
+    try:
+        value, key = body.value_bytes(), body.key_bytes()
+    except UnicodeError:
+        raise AyderError(ErrorCode.INVALID_JSON, "json is not UTF-8") from None
+    if len(key) > settings.max_key_bytes:
+        raise invalid("key", f"is {len(key)} bytes long; the maximum is {settings.max_key_bytes}")
+    if any(header.lower() in _OWN_HEADERS for header in body.headers):
+        raise invalid("headers", f"{NAME_HEADER} and {TIME_HEADER} are set by the schedule")
+    given = [(header, text.encode()) for header, text in body.headers.items()]
+    headers = checked_headers(given, max(0, settings.max_headers_per_record - len(_OWN_HEADERS)))
+    definition = Definition(
+        topic=body.topic,
+        value=value,
+        key=key,
+        headers={header: text.decode() for header, text in headers},
+        partition=body.partition,
+        every_ms=body.every_ms,
+        cron=None if body.cron is None else " ".join(body.cron.split()),
+        time_zone=None if body.time_zone == "UTC" else body.time_zone,
+        catch_up_ms=body.catch_up_ms,
+    )
+    _check_timing(definition, context.schedules.now_ms())
+    return definition
+
+
+def _check_timing(definition: Definition, now_ms: int) -> None:
+    parameter = "time_zone"
+    try:
+        timing = definition.timing(now_ms)
+        parameter = "cron"
+        next(timing.after(now_ms))
+    except ValueError as error:
+        raise invalid(parameter, str(error)) from None
+
+
+def delete_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``DELETE /schedules/{name}``. The schedule produces nothing after the response."""
+    name, principal = _name(parameters), _token_holder(request)
+    require_ready(context)
+
+    def authorize(definition: Definition) -> None:
+        if not principal.allows("admin", definition.topic):
+            principal.require("produce", definition.topic)
+
+    async def run() -> Response:
+        if await context.schedules.delete(name, authorize) is None:
+            raise _not_found(name)
+        return json_response({"ok": True, "schedule": name, "deleted": True})
+
+    return Work(run)
+
+
+# -- read ---------------------------------------------------------------------------------------------------------
+def get_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schedules/{name}``."""
+    name, principal = _name(parameters), _token_holder(request)
+
+    def read() -> Response:
+        stored = context.schedules.store.get(name)
+        if stored is None:
+            raise _not_found(name)
+        principal.require(DESCRIBE, stored.schedule.definition.topic)
+        return json_response({"ok": True} | _described(context, name, stored.schedule))
+
+    return read_with_consistency(context, Query(request.query), read)
+
+
+def list_schedules(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET /schedules``: list the schedules of the topics that the token may describe."""
+    query = Query(request.query)
+    read = partial(_list, context, _token_holder(request), name_page(query))
+    return read_with_consistency(context, query, lambda: Work(read))
+
+
+async def _list(context: Context, principal: Principal, page: NamePage) -> Response:
+    listed: list[dict[str, Any]] = []
+    size_bytes = 0
+    after: str | None = page.after
+    while after is not None:
+        batch, after = await context.schedules.store.page(after)
+        for name, schedule, _ in batch:
+            if not principal.allows(DESCRIBE, schedule.definition.topic):
+                continue
+            if len(listed) == page.limit or size_bytes > _MAX_PAGE_BYTES:
+                return json_response({"ok": True, "schedules": listed, "next_after": listed[-1]["schedule"]})
+            listed.append(_described(context, name, schedule))
+            size_bytes += schedule.definition.record_bytes
+    return json_response({"ok": True, "schedules": listed, "next_after": None})
+
+
+def _described(context: Context, name: str, schedule: Schedule) -> dict[str, Any]:
+    definition = schedule.definition
+    problem = context.schedules.scheduler.problems.get(name)
+    if definition.topic not in context.broker.state.catalogue.by_name:  # say so before the next occurrence fails
+        problem = f"there is no topic {definition.topic!r}"
+    return {
+        "schedule": name,
+        "topic": definition.topic,
+        **_text_or_base64("value", definition.value),
+        **(_text_or_base64("key", definition.key) if definition.key else {}),
+        "headers": definition.headers,
+        "partition": definition.partition,
+        "every_ms": definition.every_ms,
+        "cron": definition.cron,
+        "time_zone": None if definition.cron is None else definition.time_zone or "UTC",
+        "catch_up_ms": definition.catch_up_ms,
+        "next_at_ms": schedule.next_ms,
+        "last_at_ms": schedule.last_ms,
+        "occurrences": schedule.occurrences,
+        "missed": schedule.missed,
+        "problem": problem,
+    }
+
+
+def _text_or_base64(field: str, data: bytes) -> dict[str, str | bytes]:
+    try:
+        return {field: data.decode()}
+    except UnicodeDecodeError:
+        return {f"{field}_b64": data}  # msgspec encodes bytes as base64
+
+
+_ONE: Final = "/schedules/{name}"
+ROUTES = (
+    Route("PUT", _ONE, put_schedule, Scope("produce"), summary="Create or replace a schedule"),
+    Route("GET", "/schedules", list_schedules, Scope(DESCRIBE), summary="List schedules"),
+    Route("GET", _ONE, get_schedule, Scope(DESCRIBE), summary="Get a schedule and its progress"),
+    Route("DELETE", _ONE, delete_schedule, Scope(DESCRIBE), summary="Delete a schedule"),
+)

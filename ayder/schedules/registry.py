@@ -1,0 +1,170 @@
+"""Creates, replaces and deletes schedules, on the leader.
+
+Each change reads the schedule, checks the caller's right to it, and writes on the condition that it is unchanged. If it has
+fired or was changed in between, the change starts again.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager
+from functools import partial
+from typing import Final, NamedTuple
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.feature_levels import FeatureLevels
+from ayder.kv.api import KvApi
+from ayder.model.commands import LEVEL_3
+from ayder.model.entries import LogIndex
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.schedules.destinations import destination
+from ayder.schedules.schedule import Definition, Schedule, define
+from ayder.schedules.scheduler import Scheduler
+from ayder.schedules.store import ScheduleStore, Stored, Write, encode_schedule, is_conflict, key_of
+from ayder.schemas.value_check import SchemaCheck
+from ayder.supervision import Supervisor
+
+MAX_SCHEDULES: Final = 10_000
+MAX_DEFINITION_BYTES: Final = 64 << 10
+"""A definition is written again with each occurrence, so it must be small."""
+
+Authorize = Callable[[Definition], None]
+"""Raises ``AyderError`` unless the caller may change the existing schedule with this definition."""
+
+
+class PutResult(NamedTuple):
+    schedule: Schedule
+    created: bool
+    changed: bool
+
+
+class Schedules:
+    """One node's schedules. ``now_ms`` returns the timestamp that a record would get now."""
+
+    def __init__(
+        self,
+        broker: Broker,
+        kv: KvApi,
+        levels: FeatureLevels,
+        schema_check: SchemaCheck,
+        now_ms: Callable[[], int],
+        supervisor: Supervisor,
+    ) -> None:
+        self._broker = broker
+        self._kv = kv
+        self._levels = levels
+        self._schema_check = schema_check
+        self.now_ms = now_ms
+        self.store = ScheduleStore(broker, kv)
+        self.scheduler = Scheduler(broker, self.store, schema_check, now_ms, supervisor)
+
+    async def put(self, name: str, definition: Definition, authorize: Authorize) -> PutResult:
+        """Create or replace a schedule, and its topic if needed. An identical definition writes nothing.
+
+        Raises ``AyderError``.
+        """
+        self._check_size(definition)
+        await self._confirm_leadership()
+        self._existing(name, authorize)  # before the topic is created, so that a rejected request changes nothing
+        await self._prepare(name, definition)
+        with self._changing(name):
+            while True:
+                old = self._existing(name, authorize)
+                if old is not None and old.schedule.definition == definition:
+                    return PutResult(old.schedule, created=False, changed=False)
+                schedule = define(definition, old.schedule if old else None, self.now_ms())
+                write = Write(partial(self.scheduler.written, name))
+                self.store.put(Stored(name, schedule, old.version if old else 0), write)
+                if await _applied_at(write) is not None:
+                    return PutResult(schedule, created=old is None, changed=True)
+
+    async def _confirm_leadership(self) -> None:
+        """Make sure that an answer which needs no write, such as "unchanged", does not come from a deposed leader."""
+        if not self._broker.driver.alone:
+            await self._broker.read_barrier()
+
+    def _check_size(self, definition: Definition) -> None:
+        size_bytes = len(encode_schedule(definition))
+        max_bytes = min(MAX_DEFINITION_BYTES, self._broker.config.kv.max_value_bytes)
+        if size_bytes > max_bytes:
+            message = f"the schedule, with its value, key and headers, is {size_bytes} bytes; the maximum is {max_bytes}"
+            raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_bytes=max_bytes)
+
+    def _existing(self, name: str, authorize: Authorize) -> Stored | None:
+        """Return the schedule that a put would replace. Raises ``AyderError`` if it may neither replace nor create it."""
+        old = self.store.get(name)
+        if old is not None:
+            authorize(old.schedule.definition)
+        elif self.scheduler.count() >= MAX_SCHEDULES:
+            message = f"the limit of {MAX_SCHEDULES} schedules has been reached; delete one first"
+            raise AyderError(ErrorCode.INVALID_REQUEST, message, max_schedules=MAX_SCHEDULES)
+        return old
+
+    async def _prepare(self, name: str, definition: Definition) -> None:
+        """Check that the schedule could fire, raise the feature level, and create the topic as a produce request would.
+
+        Older releases can store schedules, but would not fire them as the leader, hence the feature level.
+        """
+        broker, settings = self._broker, self._broker.config.topics
+        if settings.auto_create and definition.topic not in broker.state.catalogue.by_name:
+            if definition.partition is not None and definition.partition >= settings.default_partitions:
+                message = f"topic {definition.topic!r} would be created with partitions 0 to {settings.default_partitions - 1}"
+                raise AyderError(ErrorCode.PARTITION_NOT_FOUND, message, topic=definition.topic, partition=definition.partition)
+            creation = broker.creation_of(definition.topic, settings.default_partitions, storage="sealed")
+            self._kv.check_capacity()
+            await self._levels.raise_to(LEVEL_3)
+            try:
+                await broker.execute(creation)
+            except AyderError as error:
+                if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with other settings
+                    raise
+        await destination(broker, self._schema_check, name, definition)
+        await self._levels.raise_to(LEVEL_3)
+
+    async def delete(self, name: str, authorize: Authorize) -> LogIndex | None:
+        """Delete a schedule, and return the log index of the deletion or ``None`` if there is none. Raises ``AyderError``."""
+        await self._confirm_leadership()
+        with self._changing(name):
+            while (old := self.store.get(name)) is not None:
+                authorize(old.schedule.definition)
+                write = Write(partial(self.scheduler.written, name))
+                self.store.delete(old, write)
+                self._broker.proposals.fence()  # an erasure covers the whole entry, so no later write may share it
+                if (log_index := await _applied_at(write)) is not None:
+                    return log_index
+        return None
+
+    async def delete_for_erasure(self, topic_ids: Collection[int], keys: Collection[bytes]) -> dict[bytes, LogIndex]:
+        """Delete the schedules that would produce erased keys again, and return the log index of each deleted KV key."""
+        topics = self._broker.state.catalogue.by_id
+        topic_names = {topics[topic_id].name for topic_id in topic_ids if topic_id in topics}
+        erased_keys, deleted = set(keys) - {b""}, {}
+        for name in await self.store.names(lambda definition: definition.topic in topic_names and definition.key in erased_keys):
+            log_index = await self.delete(name, lambda _definition: None)
+            if log_index is not None:
+                deleted[key_of(name)] = log_index
+        return deleted
+
+    @contextmanager
+    def _changing(self, name: str) -> Iterator[None]:
+        """Keep a schedule from firing during the block, and limit the block's duration."""
+        timeout_s = self._broker.config.http.default_produce_timeout_ms / 1000
+        try:
+            with self.scheduler.hold(name), trio.fail_after(timeout_s):
+                yield
+        except trio.TooSlowError:
+            message = "the change was not committed in time but may still be; it is safe to retry"
+            raise AyderError(ErrorCode.COMMIT_TIMEOUT, message) from None
+
+
+async def _applied_at(write: Write) -> LogIndex | None:
+    """Return the log index of a write, or ``None`` if the schedule had changed. Raises ``AyderError``."""
+    try:
+        _, log_index = await write.result()
+    except AyderError as error:
+        if is_conflict(error):
+            return None
+        raise
+    return log_index

@@ -1,0 +1,146 @@
+"""Keeps each schedule in one key of an internal KV namespace, which clients can neither read nor write.
+
+Every write is conditional on the key's version, and the records of an occurrence are appended in the transaction that moves
+the schedule past it. An occurrence is therefore stored exactly once, whichever leader tries and however often. Snapshots,
+backups and the archive contain the key and the records as of the same log entry.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from typing import Any, Final, NamedTuple
+
+import msgspec
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.operations import Append, KeyChange, Operation
+from ayder.broker.transactions import Transaction, decode_outcome
+from ayder.kv.api import KvApi
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.kv.commands import ANY_VERSION, KvDecided, encode_delete, encode_put, namespace_prefix
+from ayder.kv.state_machine import KvEntry
+from ayder.kv.transactions import NO_USE
+from ayder.model.commands import KV_DELETE, KV_PUT
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import Record, partition_of, topic_of
+from ayder.model.runs import encode_records
+from ayder.schedules.schedule import Definition, Schedule
+
+_PREFIX: Final = namespace_prefix("_schedules")
+_PAGE_KEYS: Final = 100
+_PAGE_BYTES: Final = 256 << 10
+_OVERHEAD_BYTES: Final = 256
+"""Approximate size of a transaction's command headers in the log."""
+_NEVER_NS: Final = (1 << 63) - 1
+
+encode_schedule = msgspec.msgpack.Encoder().encode
+decode_schedule = msgspec.msgpack.Decoder(Schedule).decode
+
+
+class Stored(NamedTuple):
+    """A schedule with its name and the version of its key."""
+
+    name: str
+    schedule: Schedule
+    version: int
+
+
+class Write(CommandWaiter):
+    """Waits for a write to a schedule, and calls ``finished`` with its error or ``None``.
+
+    It has no deadline, so that ``finished`` also learns of a write that is applied after its request has timed out.
+    """
+
+    __slots__ = ("_finished",)
+
+    def __init__(self, finished: Callable[[AyderError | None], None]) -> None:
+        super().__init__(_NEVER_NS)
+        self._finished = finished
+
+    def applied(self, result: Any, log_index: int) -> None:
+        refusal = decode_outcome(result.outcome).error if isinstance(result, KvDecided) else None
+        if refusal is not None:
+            self.failed(refusal)
+            return
+        super().applied(result, log_index)
+        self._finished(None)
+
+    def failed(self, error: AyderError) -> None:
+        super().failed(error)
+        self._finished(error)
+
+
+def is_conflict(error: AyderError) -> bool:
+    """Return whether a write failed because the schedule had changed since it was read."""
+    return error.code in (ErrorCode.CONDITION_FAILED, ErrorCode.CAS_MISMATCH)
+
+
+def key_of(name: str) -> bytes:
+    """Return the stored KV key of a schedule."""
+    return _PREFIX + name.encode()
+
+
+class ScheduleStore:
+    """Reads schedules from the applied state, and submits writes. If a method raises ``AyderError``, nothing was submitted."""
+
+    def __init__(self, broker: Broker, kv: KvApi) -> None:
+        self._broker = broker
+        self._kv = kv
+
+    def get(self, name: str) -> Stored | None:
+        with self._reading():
+            entry = self._kv.store.get(key_of(name))
+        return None if entry is None else _decoded(entry)
+
+    async def page(self, after: str) -> tuple[list[Stored], str | None]:
+        """Return a few schedules whose names sort after ``after``, and the name to continue after or ``None`` at the end."""
+        await trio.lowlevel.checkpoint()
+        with self._reading():
+            page = self._kv.store.page(_PREFIX, key_of(after), _PAGE_KEYS, _PAGE_BYTES)
+        next_after = None if page.next_after is None else page.next_after[len(_PREFIX) :].decode()
+        return [_decoded(entry) for entry in page.entries], next_after
+
+    async def names(self, condition: Callable[[Definition], bool] = lambda _definition: True) -> list[str]:
+        """Return the names of all schedules whose definitions satisfy ``condition``."""
+        names: list[str] = []
+        after: str | None = ""
+        while after is not None:
+            batch, after = await self.page(after)
+            names += [stored.name for stored in batch if condition(stored.schedule.definition)]
+        return names
+
+    @contextmanager
+    def _reading(self) -> Iterator[None]:
+        """Refuse to read a damaged store, which may lack keys."""
+        store = self._kv.store
+        try:
+            if store.damage:
+                raise KvDamaged(store.damage)
+            yield
+        except KvDamaged as damage:
+            raise self._kv.unreadable(damage) from damage
+
+    def put(self, stored: Stored, write: Write, partition_uid: int = 0, records: Sequence[Record] = ()) -> None:
+        """Store a schedule and append ``records`` atomically, if its key still has ``stored.version`` (0: is absent)."""
+        key = key_of(stored.name)
+        body = encode_put(key, encode_schedule(stored.schedule), ANY_VERSION, 0)
+        self._kv.check_capacity(len(body))
+        operations: list[Operation] = [KeyChange(key, KV_PUT, body, stored.version)]
+        operations += [Append(partition_uid, place, None) for place in range(len(records))]
+        runs, size_bytes = [], len(body) + _OVERHEAD_BYTES
+        if records:
+            run = encode_records(topic_of(partition_uid), partition_of(partition_uid), records)
+            runs.append((partition_uid, len(records), run))
+            size_bytes += len(run)
+        self._broker.proposals.transact(Transaction(operations, runs, NO_USE, write, size_bytes))
+
+    def delete(self, stored: Stored, write: Write) -> None:
+        """Delete a schedule if its key still has ``stored.version``. Unlike a transaction, this works on a full disk."""
+        self._broker.submit(KV_DELETE, encode_delete(key_of(stored.name), stored.version), write)
+
+
+def _decoded(entry: KvEntry) -> Stored:
+    return Stored(entry.key[len(_PREFIX) :].decode(), decode_schedule(entry.value), entry.version)

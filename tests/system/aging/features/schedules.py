@@ -1,0 +1,54 @@
+"""A schedule that fires about every five hours and is put again, replaced and recreated."""
+
+from ayder.formats.rfc3339 import parse_time
+from tests.system.aging.application import DAY_MS, HOUR_MS, Feature
+
+PATH = "/schedules/reminder"
+EVERY_MS = 5 * HOUR_MS + 7 * 60_000 + 123
+"""Keeps occurrences away from whole hours, at which the clocks stop."""
+
+
+class Schedules(Feature):
+    async def start(self):
+        await self.api("POST", "/broker/topics", {"name": "reminders", "partitions": 1})
+        self.value, self.earlier = "first", 0
+        await self.put()
+
+    def steps(self):
+        return {self.put: 1, self.replace: 1, self.recreate: 0.5, self.wait_for_an_occurrence: 1}
+
+    async def put(self):
+        schedule = self.client.schedule("reminder")
+        await schedule.put("reminders", self.value, every=EVERY_MS / 1000, catch_up=365 * DAY_MS / 1000)
+
+    async def replace(self):
+        self.value = f"value {next(self.app.numbers)}"
+        await self.put()
+
+    async def recreate(self):
+        self.earlier += (await self.caught_up())["occurrences"]
+        assert await self.client.schedule("reminder").delete()
+        await self.put()
+
+    async def wait_for_an_occurrence(self):
+        before = await self.caught_up()
+        await self.app.pass_time(6)
+        assert (await self.caught_up())["occurrences"] > before["occurrences"]
+        await self.check()
+        self.app.effects.add("schedules")
+
+    async def caught_up(self):
+        """Wait until nothing is due, and return the status."""
+        return await self.app.wait_for(PATH, lambda status: status["next_at_ms"] > self.now)
+
+    async def time_passed(self):
+        await self.caught_up()
+
+    async def check(self):
+        status = await self.caught_up()
+        assert await self.client.schedules() == ["reminder"]
+        assert (status["value"], status["missed"], status["problem"]) == (self.value, 0, None)
+        page = await self.api("GET", "/broker/topics/reminders/0/records", offset=self.earlier, limit=10_000)
+        times = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in page["messages"]]
+        first_ms = status["next_at_ms"] - status["occurrences"] * EVERY_MS
+        assert times == list(range(first_ms, status["next_at_ms"], EVERY_MS)), "an occurrence is missing or repeated"
