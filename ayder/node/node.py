@@ -316,8 +316,7 @@ def _assemble(
     broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None, supervisor: Supervisor
 ) -> Node:
     """Create the components of a node whose state has been restored, without starting any task."""
-    config, metrics = broker.config, Metrics()
-    consensus = _consensus(broker, data, start)
+    config, metrics, consensus = broker.config, Metrics(), _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics, supervisor)
     broker.attach(driver)

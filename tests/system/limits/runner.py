@@ -13,7 +13,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from tests.system.cluster.local import Cluster, wait_for
-from tests.system.limits import cases_broker, cases_produce, cases_queues, cases_schedules, cases_schemas, cases_sqs, cases_streams, cases_webhooks  # noqa: F401
+from tests.system.limits import (  # noqa: F401
+    cases_broker,
+    cases_produce,
+    cases_queues,
+    cases_schedules,
+    cases_schemas,
+    cases_sqs,
+    cases_streams,
+    cases_webhooks,
+)
 from tests.system.limits.api import TIMEOUT_S, Api
 from tests.system.limits.generator import MAX_TOPICS, MIB, Case, Expect, Probe, body_probes, edge_probes
 
