@@ -15,15 +15,16 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections.abc import Callable, Generator, Iterator, Sequence
+from itertools import compress
 from operator import attrgetter, ge, le
-from typing import Final
+from typing import Any, Final
 
 from ayder.schemas.decoding import Codec
-from ayder.streams.join_side import Event, Events, JoinSide
+from ayder.streams.join_side import Events, JoinSide
 from ayder.streams.json_rows import JsonArrayChunks, join_key_fields, join_row
 from ayder.streams.machine import Batch
 from ayder.streams.spec import JoinRequest
-from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, Partner, WindowedJoin, key_parts
+from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, JoinKey, Partner, WindowedJoin, key_parts
 
 SidePartition = tuple[int, int]
 """A ``(side, partition number)`` pair."""
@@ -116,7 +117,10 @@ class JoinMachine:
         assert others is not None
         partners_of, is_outer = others.partners, self.request.join.type != "inner"
         first_ms, last_ms = others.covered
-        for index, key, time_ms, record in zip(events.indexes, events.keys, events.times, events.records, strict=True):
+        candidates: Iterator[Any] = zip(events.indexes, events.keys, events.times, events.records, strict=True)
+        if not is_outer and events.times and first_ms <= min(events.times) and max(events.times) <= last_ms:
+            candidates = compress(candidates, others.has_keys(events.keys))  # saves a call for each event without a partner
+        for index, key, time_ms, record in candidates:
             if not first_ms <= time_ms <= last_ms:
                 self._finished, self.needed_ms, self.stopped_by = index, time_ms, NEEDS_BLOCKS
                 yield
@@ -124,12 +128,14 @@ class JoinMachine:
             partners = partners_of(key, time_ms)
             if partners or is_outer:
                 self._finished = index
-                yield from self._add_rows(Event(key, time_ms, record), first_offset + index, partners)
+                yield from self._add_rows(key, time_ms, record, first_offset + index, partners)
         self._finished = events.records_read
 
-    def _add_rows(self, event: Event, offset: int, partners: Sequence[Partner]) -> Iterator[None]:
+    def _add_rows(
+        self, key: JoinKey, time_ms: int, record: dict[str, Any], offset: int, partners: Sequence[Partner]
+    ) -> Iterator[None]:
         if self.request.once:
-            partners = yield from self._left_first(event.time_ms, offset, partners)
+            partners = yield from self._left_first(time_ms, offset, partners)
         shown: Sequence[Partner | None] = partners
         if self._side != self.driver:  # the first pass has returned the pairs
             shown = () if partners else (None,)
@@ -139,12 +145,13 @@ class JoinMachine:
                 shown = sorted(partners, key=_arrival)
         elif self.request.join.type != "inner":
             shown = (None,)
-        skipped = min(len(shown), max(0, self.request.emit.skip_rows - self._position))
-        self._position += skipped
-        if skipped < len(shown):
-            key_fields = join_key_fields(key_parts(event.key))
-            own = (event.time_ms, self.sides[self._side].body_of(event.record))
-            for partner in shown[skipped:]:
+        if (to_skip := self.request.emit.skip_rows - self._position) > 0:
+            self._position += min(to_skip, len(shown))
+            shown = shown[to_skip:]
+        if shown:
+            key_fields = join_key_fields(key_parts(key))
+            own = (time_ms, self.sides[self._side].body_of(record))
+            for partner in shown:
                 other = None if partner is None else (partner.time_ms, partner.body)
                 left, right = (own, other) if self._side == LEFT else (other, own)
                 if self._add(join_row(key_fields, left, right, self._missing)) and partner is None:

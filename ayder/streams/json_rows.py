@@ -76,6 +76,9 @@ def join_key_fields(parts: Sequence[Any]) -> bytes:
     if len(parts) == 1 and isinstance(parts[0], str):  # fast path: encode a single string only once
         text = encode(parts[0])
         return b'"key":%b,"key_parts":[%b]' % (text, text)
+    if len(parts) == 1 and type(parts[0]) is int:
+        text = encode(parts[0])
+        return b'"key":"%b","key_parts":[%b]' % (text, text)
     return b'"key":%b,"key_parts":%b' % (encode("|".join(map(text_of, parts))), encode(parts))
 
 

@@ -71,7 +71,9 @@ def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], Joi
 
 def key_parts(key: JoinKey) -> list[Any]:
     """Return the field values that make up a join key."""
-    parts = key if isinstance(key, tuple) and len(key) > 1 else (key,)
+    if not isinstance(key, tuple):
+        return [key]
+    parts = key if len(key) > 1 else (key,)
     return [part[0] if isinstance(part, tuple) else part for part in parts]
 
 
@@ -178,6 +180,11 @@ class WindowedJoin:
         first = bisect_left(known, time_ms - size_ms, key=_time_ms)
         return known[first : bisect_right(known, time_ms + size_ms, first, key=_time_ms)]
 
+    def has_keys(self, keys: Sequence[JoinKey]) -> list[bool]:
+        """Return for each key whether an event in memory has it."""
+        tables = self._tables
+        return [key in tables[hash(key) % _TABLES] for key in keys]
+
     def holds(self, block: Block) -> bool:
         """Return whether a block is in memory."""
         return block in self._loaded
@@ -208,7 +215,7 @@ class WindowedJoin:
                 known.append(event)
             else:
                 insort(known, event)
-        size = _EVENT_BYTES * len(events) + sum([len(event.body) for event in events]) + sum(map(key_bytes, keys))
+        size = _EVENT_BYTES * len(events) + sum([len(event.body) for event in events]) + _keys_bytes(keys)
         loaded = self._loaded.setdefault(block, _LoadedBlock([]))
         loaded.batches.append((tuple(keys), tuple(events)))
         loaded.memory_bytes += size
@@ -260,6 +267,11 @@ class WindowedJoin:
         while self._loaded:
             self._loaded.popitem()
             yield
+
+
+def _keys_bytes(keys: Sequence[JoinKey]) -> int:
+    are_small_integers = set(map(type, keys)) == {int} and max(map(int.bit_length, keys)) <= 64
+    return 0 if are_small_integers else sum(map(key_bytes, keys))
 
 
 def key_bytes(key: JoinKey) -> int:

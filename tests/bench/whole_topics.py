@@ -6,7 +6,7 @@
 * binary: the same join of Avro with Protobuf. It has no target for CPU time.
 * window: an aggregate by hour of an RFC 3339 time, against the same aggregate without a window. The target is 1.5 times.
 
-Prints the node's CPU time. Memory is the highest growth of its resident size after any page, which includes its read cache.
+Prints the node's CPU time. Memory is the highest growth of its resident size after any page, with small record caches.
 """
 
 from __future__ import annotations
@@ -28,6 +28,7 @@ from tests.streams.test_joins_same_as_duckdb import AVRO, ENCODERS, PROTO, START
 PARTITIONS = 8
 BATCH = 2_000
 SIZE_MS = 10_000
+SMALL_CACHES: dict[str, Any] = {"storage__tail_cache_bytes": 2 << 20, "storage__read_cache_bytes": 4 << 20}
 
 
 def rows_of(records: int, step: int) -> Iterator[list[tuple[int, int, int]]]:
@@ -119,7 +120,7 @@ def main() -> None:
     options = parser.parse_args()
     print(interpreter_line(), flush=True)
     for name in options.only.split(","):
-        with fresh_directory(options.data_root) as directory, Node(directory) as node:
+        with fresh_directory(options.data_root) as directory, Node(directory, **SMALL_CACHES) as node:
             if name == "window":
                 measure_window(node, options.records)
                 continue
