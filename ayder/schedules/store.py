@@ -95,11 +95,11 @@ class ScheduleStore:
             entry = self._kv.store.get(key_of(name))
         return None if entry is None else _decoded(entry)
 
-    async def page(self, after: str) -> tuple[list[Stored], str | None]:
+    async def page(self, after: str, limit: int = _PAGE_KEYS) -> tuple[list[Stored], str | None]:
         """Return a few schedules whose names sort after ``after``, and the name to continue after or ``None`` at the end."""
         await trio.lowlevel.checkpoint()
         with self._reading():
-            page = self._kv.store.page(_PREFIX, key_of(after), _PAGE_KEYS, _PAGE_BYTES)
+            page = self._kv.store.page(_PREFIX, key_of(after), min(limit, _PAGE_KEYS), _PAGE_BYTES)
         next_after = None if page.next_after is None else page.next_after[len(_PREFIX) :].decode()
         return [_decoded(entry) for entry in page.entries], next_after
 

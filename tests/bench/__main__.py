@@ -38,6 +38,7 @@ DIAGNOSTIC = {
     "wide_topics": "wide_topics",
     "history": "history",
     "queue_scaling": "queue_scaling",
+    "schedules": "schedules",
     "rocket": "rocket",
     "continuous": "continuous",
     "continuous_state": "continuous_state",

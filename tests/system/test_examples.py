@@ -83,6 +83,16 @@ def test_programs_run(program: Path) -> None:
     assert "5. all batches sent once more" in done.stdout
 
 
+def test_the_billing_service_retries_dead_letters_and_traces(url: str) -> None:
+    done = run(sys.executable, str(EXAMPLES / "billing" / "service.py"), AYDER_URL=url)
+    assert (done.returncode, done.stderr) == (0, "")
+    lines = done.stdout.splitlines()
+    attempts = ["alice, attempt 1: paid", "bob, attempt 1: retrying", "bob, attempt 2: paid", "carol, attempt 1: declined"]
+    assert sorted(line.partition(" ")[2] for line in lines[:8]) == sorted(2 * attempts)
+    one_run = "trace: process billing.runs, send billing.charges" + 4 * ", process billing.charges"
+    assert lines[8:] == ["4 paid, 2 dead letters", one_run, one_run]
+
+
 def test_the_readme_lists_every_example() -> None:
     text = (EXAMPLES / "README.md").read_text()
     assert len(SCRIPTS) == 21 and len(PROGRAMS) == 1

@@ -165,7 +165,7 @@ async def _list(context: Context, principal: Principal, page: NamePage) -> Respo
     size_bytes = 0
     after: str | None = page.after
     while after is not None:
-        batch, after = await context.schedules.store.page(after)
+        batch, after = await context.schedules.store.page(after, page.limit + 1)
         for name, schedule, _ in batch:
             if not principal.allows(DESCRIBE, schedule.definition.topic):
                 continue
