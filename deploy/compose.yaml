@@ -15,6 +15,7 @@ x-settings: &settings
   AYDER_CLUSTER__TLS_CA: /run/ayder/ca.pem
   AYDER_CLUSTER__TLS_CERTIFICATE: /run/ayder/certificate.pem
   AYDER_CLUSTER__TLS_KEY: /run/ayder/key.pem
+  AYDER_HTTP__WORKERS: auto
   AYDER_LOGGING__FORMAT: json
 
 x-node: &node

@@ -23,6 +23,7 @@ pytest.register_assert_rewrite(
 
 import tests.support.drawn  # noqa: E402, F401 - the settings of every property test
 from tests.support import contained_failures  # noqa: E402
+from tests.support.server import FRONTENDS  # noqa: E402
 from tests.support.time_limit import pytest_timeout_cancel_timer, pytest_timeout_set_timer  # noqa: E402, F401 - hooks
 
 _SLOW_SHARE = 0.5
@@ -110,6 +111,16 @@ def no_settings_in_environment(monkeypatch: pytest.MonkeyPatch) -> None:
 def no_contained_failures(request: pytest.FixtureRequest) -> Iterator[None]:
     """A failure that a node survives is still a bug, unless the test is marked as causing one."""
     with contained_failures.checked(is_expected=request.node.get_closest_marker("contained_failures") is not None):
+        yield
+
+
+@pytest.fixture(autouse=True, scope="session")
+def frontends_if_asked_for() -> Iterator[None]:
+    with pytest.MonkeyPatch.context() as patch:
+        if FRONTENDS:
+            from tests.support.frontends import give_every_server_frontends
+
+            give_every_server_frontends(patch, int(FRONTENDS))
         yield
 
 

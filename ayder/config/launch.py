@@ -55,7 +55,7 @@ def config_from_process(
     path = (os.environ.get(CONFIG_FILE_VARIABLE) or None) if config_path is None else config_path
     text = None if path is None else _read_config_file(path)
     flags = argv_settings or {}
-    config = load_config(flags, os.environ, text, bind_known=bind_known, host_name=os.uname().nodename)
+    config = load_config(flags, os.environ, text, bind_known=bind_known, host_name=os.uname().nodename, cpus=platform.cpu_count())
     return attrs.evolve(config, started_with=StartedWith(flags=flags, file=path, bind_known=bind_known))
 
 

@@ -81,7 +81,8 @@ class Sources:
     def put_text(self, path: str, text: str, origin: str) -> None:
         """Store a value given as text in the environment or a flag, or record an error if it cannot be parsed."""
         try:
-            self.put(path, read_text(TYPES[path], text), origin)
+            is_automatic = (path, text) == ("http.workers", "auto")
+            self.put(path, text if is_automatic else read_text(TYPES[path], text), origin)
         except InvalidValue as exc:
             self.mistakes.append(f"{path}: {exc.complaint if is_secret(path) else exc} (from {origin})")
 
@@ -102,12 +103,14 @@ def load_config(
     *,
     bind_known: bool = True,
     host_name: str = "",
+    cpus: int = 1,
 ) -> Config:
     """Merge the sources into a ``Config``, without I/O. ``argv_settings`` maps ``section.key`` to text.
 
     If no tokens are configured, a node that listens on loopback accepts ``DEV_TOKEN``; for any other node, ``launch.py``
     generates a token. Pass ``bind_known=False`` if an ASGI server opens the listener, so that ``http.host`` does not show who
-    can connect. ``host_name`` is the default node id for the legacy variables. Raise ``ConfigError`` with all errors found.
+    can connect. ``host_name`` is the default node id for the legacy variables, and ``cpus`` decides
+    ``http.workers = "auto"``. Raise ``ConfigError`` with all errors found.
     """
     sources = Sources()
     _take_toml(sources, toml_text)
@@ -116,6 +119,9 @@ def load_config(
         sources.put(path, value, f"environment {name}")
     _take_environment(sources, environ)
     _take_flags(sources, argv_settings)
+    http = sources.values.get("http")
+    if isinstance(http, dict) and http.get("workers") == "auto":
+        http["workers"] = automatic_workers(cpus)
     mistakes = sources.mistakes + legacy.mistakes
     try:
         config = CONVERTER.structure(sources.values, Config)
@@ -131,6 +137,11 @@ def load_config(
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
     config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_hidden_names(config)))
     return _with_dev_token(_as_member(config), bind_known)
+
+
+def automatic_workers(cpus: int) -> int:
+    """Return the number of frontends for a machine. The node needs two CPUs, and more than six frontends would saturate it."""
+    return 0 if cpus < 4 else min(cpus - 2, 6)
 
 
 def _as_member(config: Config) -> Config:

@@ -50,6 +50,8 @@ __all__ = [
     "is_loopback",
     "settings",
 ]
+
+MAX_WORKERS = 64
 _FORWARD_URL = re.compile(r"https?://[\w.-]*\{host\}[\w.-]*(:([1-5]?[0-9]{1,4}|6[0-4][0-9]{3}))?/?")
 
 
@@ -81,9 +83,9 @@ class HttpConfig:
     )
     workers: int = count(
         0,
-        "number of frontend processes that serve event streams; useful with four or more CPUs",
+        "number of frontend processes, which handle TLS and produce requests on other CPUs; `auto` chooses by CPU count",
         at_least=0,
-        at_most=64,
+        at_most=MAX_WORKERS,
     )
     max_connections: int = count(1_000, "maximum open connections in total")
     max_connections_per_address: int = count(100, "maximum open connections per non-loopback address (per /64 for IPv6)")

@@ -144,9 +144,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.connection.asgi_requests", "ayder.http.connection.asgi_requests"): "answer_request=handle_request",
     ("ayder.http.connection.head_reader", "ayder.http.connection.head_reader"): "Refusal=RequestError",
     ("ayder.http.connection.listener", "ayder.http.connection.listener"): "turn_away=reject_client",
-    ("ayder.http.connection.server_state", "ayder.http.connection.server_state"): (
-        "FrontProcesses=Frontends LentStream=OffloadedStream"
-    ),
+    ("ayder.http.connection.server_state", "ayder.http.connection.server_state"): "FrontProcesses=Frontends",
     ("ayder.http.connection.undeclared_body", "ayder.http.connection.undeclared_body"): (
         "BEHIND_BODY=ALLOWED_AFTER_BODY refuse_longer_body=reject_truncated_body"
     ),
@@ -156,7 +154,7 @@ MOVED_NAMES: Final = {
         "NodeFacts=NodeServices demand_ready=require_ready read_as_asked=read_with_consistency"
     ),
     ("ayder.http.fan_out", "ayder.http.fan_out.records"): "FanOut Hub",
-    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): "LendingSender=OffloadingSender Portion=FeedChunk",
+    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): "LendingSender=GroupSender Portion=FeedChunk",
     ("ayder.http.fan_out.keys", "ayder.http.fan_out.keys"): "Piece=EventBatch",
     ("ayder.http.fan_out.pacing", "ayder.http.fan_out.pacing"): "PieceCache=BatchCache",
     ("ayder.http.fan_out.places", "ayder.http.fan_out.limiter"): "Place=StreamSlot StreamPlaces=StreamLimiter",
@@ -167,12 +165,8 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.http.front", "ayder.http.connection.server_state"): "Front=ServerState Owner=ManagedConnection",
     ("ayder.http.fronts.front", "ayder.http.frontends.main"): "run_front=run_frontend",
-    ("ayder.http.fronts.front_channel", "ayder.http.frontends.frontend_channel"): "FrontChannel=FrontendChannel",
+    ("ayder.http.fronts.lending", "trio"): "Process",
     ("ayder.http.fronts.lending", "ayder.http.frontends.pool"): "Fronts=FrontendPool",
-    ("ayder.http.fronts.lent_streams", "ayder.http.frontends.offloaded_streams"): (
-        "LentStream=OffloadedStream LentStreams=OffloadedStreams"
-    ),
-    ("ayder.http.fronts.wire", "ayder.http.frontends.wire"): "ToFront=ToFrontend",
     ("ayder.http.groups", "ayder.http.handlers.consume.commit"): "CommitBody",
     ("ayder.http.hang_up", "ayder.http.reload.sighup"): "follow_hang_ups=handle_sighup hang_ups=sighup_receiver",
     ("ayder.http.kv_fan_out", "ayder.http.fan_out.keys"): "Piece=EventBatch",

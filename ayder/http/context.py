@@ -104,6 +104,10 @@ class NodeServices(Protocol):
         ...
 
     @property
+    def busiest_loop_share(self) -> float:
+        """The highest share of one CPU that the event loop has spent serving requests in the last hour."""
+
+    @property
     def traffic_history(self) -> TrafficHistory:
         """This node's traffic statistics for the last hour."""
         ...

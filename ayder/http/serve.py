@@ -101,6 +101,7 @@ class ServedNode:
             stream_limiter=StreamLimiter(config.http.max_stream_subscribers), node=node, webhooks=self.webhooks,
             follower_reads=self._follower_reads, leader_probe=self._leader_probe,
         )  # fmt: skip
+        self.context = context
         return HttpApplication(context, table)
 
     def tasks(self) -> list[Task]:
@@ -176,11 +177,12 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             if sighups is not None:
                 reload = partial(handle_sighup, sighups, had_terminal=had_terminal, reload=served.reloader.poke)
                 supervisor.start_soon(nursery, Task("sighup", Policy.RESTART, reload))
-            await supervisor.start(nursery, Task("http_server", Policy.FATAL, server.serve))
             served.add_server(server.state)
-            if config.http.workers and not config.http.tls_certificate:
-                server.state.frontends = frontends = FrontendPool(server.state, config.http.workers, supervisor)
+            if config.http.workers:
+                frontends = FrontendPool(server, served.context, supervisor, config.http.workers)
                 supervisor.start_soon(nursery, Task("frontends", Policy.RESTART, frontends.run))
+                await frontends.wait_started()  # clients that connect before then would stay with the node
+            await supervisor.start(nursery, Task("http_server", Policy.FATAL, server.serve))
             await served.wait_ready()
             supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))
             task_status.started(server.urls)

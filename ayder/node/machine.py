@@ -26,6 +26,7 @@ _MAX_SYNC_TEST_S: Final = 5.0
 """Time limit, in seconds, for measuring syncs. A slow disk is evident from fewer samples."""
 _PROCESS_BYTES: Final = 96 << 20
 """Approximate memory use of a node that holds no data."""
+_FRONTEND_BYTES: Final = 64 << 20
 
 
 def machine_info(config: Config) -> dict[str, Any]:
@@ -36,6 +37,7 @@ def machine_info(config: Config) -> dict[str, Any]:
         "open_files": {"limit": files, "wanted": config.http.max_connections + RESERVED_FILES},
         "memory_bytes": {"limit": memory_limit(), "wanted": _wanted_memory(config)},
         "address_space_bytes": {"limit": _limit(resource.RLIMIT_AS), "wanted": config.kv.map_bytes * 5 // 4},
+        "cpu": {"count": platform.cpu_count(), "workers": config.http.workers},
         "disk": _disk(config),
         "certificates": list(_certificates(config)),
         "dev_token": _who_may_use_dev(config),
@@ -75,7 +77,8 @@ def _wanted_memory(config: Config) -> int:
     http, storage, kv = config.http, config.storage, config.kv
     caches = storage.tail_cache_bytes + storage.read_cache_bytes + kv.history_memory_bytes
     waiting = config.raft.max_queued_bytes + http.max_bodies_in_flight_bytes + http.max_answers_in_flight_bytes
-    return _PROCESS_BYTES + caches + waiting + kv.max_overlay_bytes + config.topics.rocket_memory_bytes
+    processes = _PROCESS_BYTES + http.workers * _FRONTEND_BYTES
+    return processes + caches + waiting + kv.max_overlay_bytes + config.topics.rocket_memory_bytes
 
 
 def _disk(config: Config) -> dict[str, int] | None:

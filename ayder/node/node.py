@@ -209,6 +209,11 @@ class Node:
         return {} if network is None else network.status().peers
 
     @property
+    def busiest_loop_share(self) -> float:
+        """The highest share of one CPU that the event loop has spent serving requests in the last hour."""
+        return self.traffic.busiest_loop_share
+
+    @property
     def traffic_history(self) -> TrafficHistory:
         """This node's traffic statistics for the last hour."""
         return self.traffic.history

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
+import time
+from collections import deque
+
 import trio
 
 from ayder.broker.broker import Broker
 from ayder.model.clocks import next_wake
 from ayder.node.metrics import Metrics
-from ayder.node.traffic_history import INTERVAL_S, Totals, TrafficHistory
+from ayder.node.traffic_history import INTERVAL_S, MAX_INTERVALS, Totals, TrafficHistory
 
 __all__ = ["TrafficRecorder"]
+
+
+_MIN_REQUESTS_PER_S = 500
+"""An interval with fewer requests was busy with something else, such as replaying the log."""
 
 
 class TrafficRecorder:
@@ -19,12 +26,29 @@ class TrafficRecorder:
         self.history = TrafficHistory()
         self._broker = broker
         self._metrics = metrics
+        self._loop_shares: deque[float] = deque(maxlen=MAX_INTERVALS)
+        self._last_sample = self._sample()
 
     async def run(self) -> None:
         """Sample the counters until cancelled."""
         while True:
             self.history.observe(trio.current_time(), self._totals())
+            self._loop_shares.append(self._loop_share())
+            self._last_sample = self._sample()
             await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
+
+    @property
+    def busiest_loop_share(self) -> float:
+        """The highest share of one CPU that the event loop has spent serving requests, in any interval of the last hour."""
+        return round(max((self._loop_share(), *self._loop_shares)), 2)
+
+    def _sample(self) -> tuple[float, float, int]:
+        return time.monotonic(), time.thread_time(), sum(self._metrics.responses_by_class().values())
+
+    def _loop_share(self) -> float:
+        """Return the event loop's share of a CPU in the current interval, or 0 if that is too short or has little traffic."""
+        seconds, cpu_s, requests = (now - before for now, before in zip(self._sample(), self._last_sample, strict=True))
+        return cpu_s / seconds if seconds >= 1 and requests >= _MIN_REQUESTS_PER_S * seconds else 0.0
 
     def _totals(self) -> Totals:
         broker, metrics = self._broker, self._metrics

@@ -27,7 +27,7 @@ from ayder.runtime import cgroups
 
 __all__ = [
     "READABLE", "PollSet", "Wakeup", "boot_clock_ns", "boot_id", "clock_is_synchronised", "cpu_count", "drop_cache", "fallocate",
-    "fdatasync", "fsync", "has_packet_sockets", "limit_malloc_arenas", "memory_bytes", "open_poll_set", "packet_socketpair",
+    "fdatasync", "fsync", "limit_malloc_arenas", "memory_bytes", "open_poll_set",
     "pwritev", "set_tcp_user_timeout", "sync_directory",
 ]  # fmt: skip
 
@@ -195,22 +195,6 @@ def open_poll_set() -> PollSet:
 
 
 # -- sockets ------------------------------------------------------------------------------------------------------------
-def packet_socketpair() -> tuple[socket.socket, socket.socket]:
-    """Return connected Unix sockets that preserve message boundaries. Check ``has_packet_sockets`` first."""
-    return socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
-
-
-def has_packet_sockets() -> bool:
-    """Whether ``packet_socketpair`` works. macOS defines ``SOCK_SEQPACKET`` but rejects it for Unix sockets."""
-    try:
-        pair = packet_socketpair()
-    except (AttributeError, OSError):
-        return False
-    for end in pair:
-        end.close()
-    return True
-
-
 def set_tcp_user_timeout(setsockopt: Callable[[int, int, int], None], seconds: float) -> None:
     """Have the kernel close a connection whose data stays unacknowledged for this long. Does nothing on macOS."""
     if hasattr(socket, "TCP_USER_TIMEOUT"):

@@ -15,6 +15,8 @@ PUBLISHED = {
     "produce": "produce --rounds 7",
     "commits": "commits --seconds 1 --rounds 5",
     "cluster": "cluster --kills 5 --seconds 4 --records 1000000",
+    "frontends": "frontends",
+    "latency_by_rate": "latency_by_rate",
     "restart": "restart",
     "kv": "kv --seconds 1",
     "queues": "queues --seconds 1 --rounds 3",

@@ -25,7 +25,8 @@ __all__ = ["Etcd", "Redis", "etcd", "redis"]
 
 
 class Redis:
-    def __init__(self, port: int) -> None:
+    def __init__(self, port: int, pid: int) -> None:
+        self.pid = pid
         self._port = port
         self._guess: dict[tuple[int, int], float] = {}
 
@@ -55,7 +56,7 @@ class Redis:
         row = list(csv.DictReader(io.StringIO(done.stdout)))[-1]
         rate = float(row["rps"])
         return wrk.Seen(
-            rate, rate, float(row["p50_latency_ms"]), float(row["p99_latency_ms"]), float(row["max_latency_ms"]), 0, 0
+            rate, rate, float(row["p50_latency_ms"]), float(row["p99_latency_ms"]), float(row["max_latency_ms"]), 0, 0, requests
         )
 
 
@@ -79,9 +80,9 @@ def redis(directory: Path) -> Iterator[Redis | None]:
         return
     port = free_port()
     flags = ["--appendonly", "yes", "--appendfsync", "always", "--save", "", "--dir", str(directory)]
-    with _process(["redis-server", "--port", str(port), "--bind", "127.0.0.1", *flags], directory / "redis.log"):
+    with _process(["redis-server", "--port", str(port), "--bind", "127.0.0.1", *flags], directory / "redis.log") as pid:
         time.sleep(1)
-        yield Redis(port)
+        yield Redis(port, pid)
 
 
 @contextmanager
@@ -99,11 +100,11 @@ def etcd(directory: Path) -> Iterator[Etcd | None]:
 
 
 @contextmanager
-def _process(words: list[str], log_path: Path) -> Iterator[None]:
+def _process(words: list[str], log_path: Path) -> Iterator[int]:
     with log_path.open("wb") as log:
         process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=log, stderr=log)
     try:
-        yield
+        yield process.pid
     finally:
         process.kill()
         process.wait()

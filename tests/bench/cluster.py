@@ -113,8 +113,8 @@ def ask(port: int, method: str, target: str, body: bytes = b"") -> tuple[int, by
 
 
 @contextmanager
-def cluster(root: Path) -> Iterator[Nodes]:
-    """Run three healthy nodes, with a single-partition topic."""
+def cluster(root: Path, **options: Any) -> Iterator[Nodes]:
+    """Run three healthy nodes, with a single-partition topic. ``options`` are passed to each ``Node``."""
     with fresh_directory(root) as directory:
         nodes = {}
         members = [{"id": name, "host": "127.0.0.1", "raft_port": free_port()} for name in NAMES]
@@ -123,7 +123,7 @@ def cluster(root: Path) -> Iterator[Nodes]:
             member["http_url"] = f"http://127.0.0.1:{ports[str(member['id'])]}"
         for name in NAMES:
             (directory / name).mkdir()
-            node = nodes[name] = Node(directory / name, raft__node_id=name, cluster__nodes=json.dumps(members))
+            node = nodes[name] = Node(directory / name, raft__node_id=name, cluster__nodes=json.dumps(members), **options)
             node.port = ports[name]
         try:
             for node in nodes.values():

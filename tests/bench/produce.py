@@ -70,10 +70,10 @@ def tokens_setting() -> str:
 
 
 @contextmanager
-def started_node(root: Path, source: Path, python: str, tls: bool) -> Iterator[Node]:
+def started_node(root: Path, source: Path, python: str, tls: bool, workers: int = 0) -> Iterator[Node]:
     """Run a node from ``source``, with the benchmark's tokens and topics."""
     with fresh_directory(root) as directory, ExitStack() as stack:
-        settings = {"auth__tokens": tokens_setting()}
+        settings = {"auth__tokens": tokens_setting(), "http__workers": workers}
         if tls:
             command = (
                 "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN=localhost "

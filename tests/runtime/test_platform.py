@@ -28,7 +28,6 @@ def test_a_node_runs_without_linux_and_acknowledges_after_a_full_sync(tmp_path: 
     monkeypatch.setenv("SYNC_LOG", str(syncs))
     with Server(tmp_path / "node", http__workers=2, storage__segment_blocks=10) as server, ThreadPoolExecutor(1) as pool:
         server.start(command=WITHOUT_LINUX)
-        assert "http.workers = 2 is ignored" in server.stderr
         client = Blocking(server.port)
 
         def produce(value: bytes) -> int:

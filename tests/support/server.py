@@ -28,6 +28,8 @@ __all__ = ["SMALL", "Launch", "Server", "ServerDied", "by_hypercorn", "by_hyperc
 
 START_S = 60.0
 STOP_S = 30.0
+FRONTENDS = os.environ.get("TEST_FRONTENDS", "")
+"""The number of frontends that every node with sockets gets, unless its test chooses one. See ``frontends.py``."""
 
 SMALL = {
     "storage.segment_bytes": "65536",
@@ -91,9 +93,8 @@ class Server:
         self._launch = launch
         self.node_id = str(settings.pop("raft__node_id", f"chaos-{secrets.token_hex(4)}"))
         """Checked in responses, because another program may take the port of a killed server at once."""
-        self._settings = (
-            SMALL | {"raft.node_id": self.node_id} | {name.replace("__", "."): str(value) for name, value in settings.items()}
-        )
+        given = {name.replace("__", "."): str(value) for name, value in settings.items()}
+        self._settings = SMALL | {"raft.node_id": self.node_id} | ({"http.workers": FRONTENDS} if FRONTENDS else {}) | given
         self._process: subprocess.Popen[bytes] | Forked | None = None
         self._contained: list[str] = []
         directory.mkdir(parents=True, exist_ok=True)

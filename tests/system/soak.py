@@ -50,6 +50,8 @@ class Search(NamedTuple):
     """Its share of the lane's time; 0 means that it runs once, to completion."""
     again: bool = False
     """Whether it does a fixed amount of work and is rerun with new seeds until its time is up."""
+    frontends: bool = False
+    """Whether every node gets two frontends (``tests/support/frontends.py``)."""
 
 
 PYTEST = "pytest -q --no-header -p no:cacheprovider"
@@ -57,6 +59,7 @@ IMAGE = "tests/system/test_image.py"
 IN_ONE_THREAD = (
     Search("simulated clusters, fresh seeds", "tests.system.sim --minutes {minutes}", 6),
     Search("other soak tests", f"{PYTEST} -m 'soak and not chaos' --ignore={IMAGE}", 0),
+    Search("HTTP and aging tests with frontends", f"{PYTEST} tests/http tests/system/aging", 0, frontends=True),
     Search("mutants of the protocol", "tests.system.sim --mutants --mutant-seconds 3", 0),
     Search("the image, built and started", f"{PYTEST} -m soak {IMAGE}", 0),
     Search("every run of three small nodes", "tests.system.sim.explore --minutes 1", 0),
@@ -68,6 +71,8 @@ IN_ONE_THREAD = (
 )
 WHOLE_NODES = (
     Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("limits and chaos tests with frontends", f"{PYTEST} tests/system/limits tests/system/chaos", 0, frontends=True),
+    Search("clusters with frontends under faults", "tests.system.cluster --minutes {minutes}", 2, frontends=True),
     Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_chaos.py", 1, True),
     Search("requests at the documented limits", "tests.system.limits --minutes {minutes} --seed {seed}", 2),
     Search("a node killed or without power", "tests.system.chaos --minutes {minutes}", 2),
@@ -100,21 +105,26 @@ def run(search: Search, seconds: float, log: Path) -> Result:
     rounds = 0
     while clean and (rounds == 0 or (search.again and time.monotonic() < started + seconds)):
         words = shlex.split(search.words.format(minutes=round(seconds / 60, 2), seed=seed + rounds))
-        clean = _succeeds(words, (seconds if search.share else FIXED_S) + GRACE_S, log, seed + rounds)
+        clean = _succeeds(words, (seconds if search.share else FIXED_S) + GRACE_S, log, _environment(search, seed + rounds))
         rounds += 1
     lines = [line for line in log.read_text(errors="replace").splitlines() if line.strip()]
     last = lines[-1].strip("= ") if lines else "no output"
     return Result(search, time.monotonic() - started, clean, f"{rounds} × {last}" if search.again else last)
 
 
-def _succeeds(words: Sequence[str], seconds: float, log: Path, seed: int) -> bool:
+def _environment(search: Search, seed: int) -> dict[str, str]:
+    own = {"DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S, "CHAOS_SEED": str(seed)}
+    return {**os.environ, **own, **({"TEST_FRONTENDS": "2", "DRAWN_TIMES": "1"} if search.frontends else {})}
+
+
+def _succeeds(words: Sequence[str], seconds: float, log: Path, environment: dict[str, str]) -> bool:
     with log.open("ab") as output:
         process = subprocess.Popen(
             [sys.executable, "-m", *words],
             stdout=output,
             stderr=output,
             start_new_session=True,
-            env={**os.environ, "DRAWN_TIMES": DRAWN_TIMES, "PYTEST_TIMEOUT": TEST_S, "CHAOS_SEED": str(seed)},
+            env=environment,
         )
         try:
             return process.wait(seconds) == 0

@@ -112,24 +112,29 @@ def test_the_help_of_a_command_says_what_it_does(command: str, capsys: pytest.Ca
 
 
 @pytest.mark.parametrize(
-    ("workers", "processors", "fronts"),
-    [("8", 8, 7), ("3", 8, 3), ("200", 100, 64), ("8", 3, 0), ("1", 8, 0), ("0", 8, 0), ("x", 8, 0)],
+    ("workers", "cpus", "frontends"),
+    [("8", 1, 8), ("1", 8, 1), ("200", 2, 64), ("0", 8, 0), ("x", 8, 0), ("auto", 2, 0), ("auto", 4, 2), ("auto", 64, 6)],
 )
-def test_the_legacy_workers_flag_is_an_upper_limit(
-    workers: str, processors: int, fronts: int, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: processors)
+def test_the_workers_flag_is_honoured_on_any_machine(workers, cpus, frontends, capsys, monkeypatch):
+    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: cpus)
     assert main(["check-config", "--workers", workers]) == 0
     said = capsys.readouterr()
-    assert re.search(r"^http.workers = (\d+)", said.out, re.MULTILINE)[1] == str(fronts)
-    assert ("is ignored" in said.err) == (not fronts and workers not in ("0", "1"))
+    assert re.search(r"^http.workers = (\d+)", said.out, re.MULTILINE)[1] == str(frontends)
+    assert ("--workers" in said.err) == (workers in ("x", "200"))
 
 
-def test_ignored_legacy_flags_cause_a_warning(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: 2)
-    assert main(["check-config", "--workers", "4", "--aof", "never"]) == 0
+def test_workers_can_be_automatic_in_the_file_and_the_environment(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr("ayder.runtime.platform.cpu_count", lambda: 5)
+    (tmp_path / "ayder.toml").write_text('[http]\nworkers = "auto"\n')
+    assert main(["check-config", "--config", str(tmp_path / "ayder.toml")]) == 0
+    monkeypatch.setenv("AYDER_HTTP__WORKERS", "auto")
+    assert main(["check-config"]) == 0
+    assert re.findall(r"^http.workers = (\d+)", capsys.readouterr().out, re.MULTILINE) == ["3", "3"]
+
+
+def test_ignored_legacy_flags_cause_a_warning(capsys: pytest.CaptureFixture[str]) -> None:
+    assert main(["check-config", "--aof", "never"]) == 0
     said = capsys.readouterr().err
-    assert "--workers 4" in said
     assert "--aof never" in said
 
 

@@ -1,8 +1,7 @@
 """The send loop of a server-sent event stream, and the ``Feed`` interface that supplies its events.
 
-A lagging subscriber reads one portion at a time, at its own pace. A subscriber that has caught up can be offloaded to a
-frontend process that writes the same bytes to many clients (``OffloadingSender``). When it is handed back, the loop resumes
-from the position that the frontend reached.
+A lagging subscriber reads one portion at a time, at its own pace. Subscribers that have caught up are written together
+(``groups.py``).
 
 Invariants: a stream holds one portion at a time, and its position advances in the same synchronous step in which the portion
 is passed on for sending.
@@ -14,6 +13,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Hashable, Mapping
+from functools import partial
 from typing import Any, Final, Generic, NamedTuple, Protocol, TypeVar, runtime_checkable
 
 import msgspec
@@ -23,8 +23,6 @@ from ayder.http.fan_out.limiter import StreamSlot
 from ayder.http.fan_out.pacing import HEARTBEAT_S, POLL_S, Pacer
 from ayder.http.messages import ChunkSender, Response
 from ayder.model.errors import AyderError
-
-__all__ = ["Feed", "FeedChunk", "OffloadingSender", "event", "event_stream"]
 
 _RETRY: Final = b"retry: 1000\n"
 _HEADERS: Final = ((b"cache-control", b"no-store"), (b"x-accel-buffering", b"no"))
@@ -105,20 +103,14 @@ class Feed(ABC, Generic[S]):
 
 
 @runtime_checkable
-class OffloadingSender(Protocol):
-    """A ``ChunkSender`` that can temporarily offload its stream to a frontend process."""
+class GroupSender(Protocol):
+    """A ``ChunkSender`` whose stream can join a subscriber group."""
 
     async def __call__(self, chunk: bytes) -> None:
         """Send one chunk of the response body."""
-        ...
 
-    async def offload(self, feed: Feed[Any]) -> bool:
-        """Let a frontend process send the events of ``feed``, and return ``True`` when it hands the stream back.
-
-        ``feed`` is then at the position that the frontend reached. Return ``False`` immediately if the stream cannot be
-        offloaded.
-        """
-        ...
+    async def wait_for_events(self, feed: Feed[Any]) -> None:
+        """Wait like ``feed.wait``, or follow the feed in a group for a while, which advances it. Raises ``AyderError``."""
 
 
 def event(kind: str, details: Mapping[str, object]) -> bytes:
@@ -148,7 +140,7 @@ class _Subscriber:
     async def run(self, send: ChunkSender) -> None:
         """Send events until the stream must end or the client disconnects."""
         feed = self._feed
-        offload = send.offload if isinstance(send, OffloadingSender) else None
+        wait = partial(send.wait_for_events, feed) if isinstance(send, GroupSender) else feed.wait
         feed.join()
         try:
             await self._send(send, self._opening)
@@ -157,8 +149,8 @@ class _Subscriber:
                 if chunk is not None:
                     if data := feed.take(chunk):
                         await self._send(send, data)
-                elif offload is None or not await offload(feed):
-                    await feed.wait()
+                else:
+                    await wait()
             await send(event("end", {"reason": reason}))
         except AyderError as error:
             await send(event("error", {"error": error.code.wire, "message": error.message, **error.details}))

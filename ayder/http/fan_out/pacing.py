@@ -27,7 +27,7 @@ PAUSE_PER_SUBSCRIBER_S: Final = 0.0001
 """Seconds of pause between wake-ups, per subscriber. Waking one costs about 25 µs, so fan-out uses about a quarter of a core."""
 MAX_PAUSE_S: Final = 0.25
 MAX_OFFLOADED_PAUSE_S: Final = 0.1
-"""Maximum pause, in seconds, for offloaded subscribers. It is shorter because they cost the node's process nothing."""
+"""Maximum pause, in seconds, for offloaded subscribers. It is shorter because they cost the node's process little."""
 CACHE_BYTES: Final = 8 << 20
 _BATCH_OVERHEAD_BYTES: Final = 300
 
@@ -61,7 +61,7 @@ class Pacer(Generic[T]):
         """Subscribers read up to this position until the next wake-up."""
         self.subscribers = 0
         self.offloaded = 0
-        """The number of subscribers that are offloaded to frontend processes."""
+        """The number of subscribers that are in a group and whose sockets are written by frontend processes."""
         self._position, self._grown, self._ended = position, grown, ended
         self._poll_s = poll_s
         self._pacing = False

@@ -1,6 +1,7 @@
-"""Frontend processes, which write event streams to many subscribers so that the node does not have to (ADR 0038).
+"""Frontend processes, which take socket I/O, TLS and produce requests off the node's CPU (ADR 0038).
 
-``pool`` starts the processes (``main``) and assigns streams to them. ``offloaded_streams`` (in the node) and ``streams`` (in
-the frontend) are the two ends of the protocol in ``wire``, which runs over ``frontend_channel`` and ``node_channel``.
-Frontends never read requests.
+The node accepts each connection and passes its socket to a frontend. The frontend runs the ordinary produce handlers and sends
+the resulting records to the node in blocks. It relays all other bytes, unparsed, to an ordinary ``Connection`` in the node.
+
+``pool``, ``relay`` and ``merger`` run in the node, and ``main``, ``client``, ``producer`` and ``view`` in a frontend.
 """

@@ -1,45 +1,101 @@
-"""Entry point of a frontend process, which writes event streams for its node and exits when the node does."""
+"""Entry point of a frontend process. It has no state of its own and no timers, and exits when its channel to the node closes."""
 
 from __future__ import annotations
 
+import pickle
 import signal
 import socket
+import ssl
 import sys
+import time
+from collections.abc import Awaitable, Callable
 
 import trio
 
-from ayder.http.frontends.node_channel import NodeChannel
-from ayder.http.frontends.streams import Streams
-from ayder.http.frontends.wire import ToNode
+from ayder.config.settings import Config
+from ayder.http.connection.head_writer import HeadWriter
+from ayder.http.connection.listener import tls_context_from
+from ayder.http.encoding.durability import DurabilityClaims
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+from ayder.http.frontends.client import Client, Services
+from ayder.http.frontends.producer import Producer
+from ayder.http.frontends.view import Shared
 from ayder.runtime.gc_freeze import freeze_survivors
 from ayder.runtime.poller import Poller
 from ayder.runtime.process import raise_limit, share_heaps, tune_process
 
-__all__ = ["run_frontend"]
 
+class _Frontend:
+    """Dispatches the node's messages. It is created when the first view arrives."""
 
-async def run_frontend(descriptor: int) -> None:
-    """Handle the packets on the node's socket until the node closes it."""
-    with socket.socket(fileno=descriptor) as channel:
-        poller = Poller()
-        node = NodeChannel(channel, poller)
-        streams = Streams(node)
+    def __init__(self, view: wire.View, channel: Channel, poller: Poller, nursery: trio.Nursery) -> None:
+        config: Config = pickle.loads(view.config)  # noqa: S301  (from the parent process)
+        self._shared = Shared(config, DurabilityClaims(survives_restart=view.survives_restart))
+        producer = Producer(self._shared, channel, poller)
+        self._services = Services(config.http, poller, channel, producer, HeadWriter(), trio.current_time())
+        self._nursery = nursery
+        self._clients: dict[int, Client] = {}
+        self._tls: ssl.SSLContext | None = None
+        self._tls_files: tuple[bytes, bytes] | None = None
+        channel.handlers |= {
+            wire.Progress: self._progress, wire.View: self._view, wire.Ping: self._tick, wire.Open: self._open,
+            wire.Output: self._output, wire.TopicUpdate: producer.use_topic, wire.Verdict: producer.use_verdict,
+            wire.Result: producer.use_result,
+        }  # fmt: skip
+        self._view(view)
+
+    def _progress(self, message: wire.Progress) -> None:
+        self._shared.applied_index = message.applied_index
+        self._services.writer.extra_headers = message.node_headers
+
+    def _view(self, view: wire.View) -> None:
+        self._services.producer.use_view(view, pickle.loads(view.config))  # noqa: S301
+        self._services.is_draining = view.is_draining
+        if view.tls_files is not None and view.tls_files != self._tls_files:
+            self._tls, self._tls_files = tls_context_from(self._services.config, view.tls_files), view.tls_files
+
+    def _tick(self, _ping: wire.Ping) -> None:
+        services = self._services
+        services.now = trio.current_time()
+        services.writer.set_time(time.time())
+        services.producer.tick()
+        for client in self._clients.values():
+            client.tick()
+        services.channel.send(wire.Ping(sum(len(client.unsent) for client in self._clients.values())))
+
+    def _open(self, message: wire.Open) -> None:
+        sock = socket.socket(fileno=self._services.channel.descriptors.popleft())
+        self._clients[message.client] = Client(self._services, message.client, sock)
+        self._nursery.start_soon(self._serve, message.client)
+
+    async def _serve(self, number: int) -> None:
         try:
-            async with trio.open_nursery() as nursery:
-                nursery.start_soon(poller.run)
-                nursery.start_soon(streams.run)
-                nursery.start_soon(freeze_survivors)
-                node.send(bytes((ToNode.READY,)))
-                await node.over.wait()
-                nursery.cancel_scope.cancel()
+            await self._clients[number].run(self._tls)
         finally:
-            streams.close()
+            del self._clients[number]
+
+    def _output(self, message: wire.Output) -> None:
+        if (client := self._clients.get(message.client)) is not None:
+            client.output(message)
+
+
+async def run_frontend(descriptor: int, *tasks: Callable[[], Awaitable[None]]) -> None:
+    """Serve the clients that the node sends over the socket ``descriptor``, until the node closes it. ``tasks`` run meanwhile."""
+    poller = Poller()
+    channel = Channel(socket.socket(fileno=descriptor), poller, wire.ToFrontend)
+    async with trio.open_nursery() as nursery:
+        channel.handlers = {wire.Progress: lambda _: None, wire.View: lambda view: _Frontend(view, channel, poller, nursery)}
+        for task in (poller.run, *tasks):
+            nursery.start_soon(task)
+        await channel.run()
+        nursery.cancel_scope.cancel()
 
 
 if __name__ == "__main__":
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
-        signal.signal(number, signal.SIG_IGN)  # a frontend exits only when its node does
+        signal.signal(number, signal.SIG_IGN)  # a service manager may signal all processes, but the node leads the shutdown
     raise_limit()
     share_heaps()
     tune_process()
-    trio.run(run_frontend, int(sys.argv[1]))
+    trio.run(run_frontend, int(sys.argv[1]), freeze_survivors)

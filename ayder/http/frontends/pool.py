@@ -1,6 +1,8 @@
-"""Starts the frontend processes, restarts them when they exit, and assigns event streams to them.
+"""Starts the frontend processes, assigns clients to them, and replaces one that exits or hangs.
 
-The node keeps reading every socket, so limits and timeouts stay in the node. If a frontend dies, its streams are closed.
+A frontend is *starting* until its first reply to a ping, and *responsive* while it keeps replying. Only a responsive one gets
+new clients; if there is none, the node serves them itself. A frontend that stays silent is killed. Its connections are closed,
+and no acknowledged write is lost, because a frontend acknowledges only what the node has reported as committed.
 """
 
 from __future__ import annotations
@@ -8,53 +10,33 @@ from __future__ import annotations
 import logging
 import socket
 import subprocess
-from collections.abc import Awaitable, Callable
-from typing import Any, Final, Protocol
+from typing import Final
 
 import trio
 
 from ayder.config.launch import module_command
-from ayder.http.connection.server_state import ServerState
-from ayder.http.fan_out.feeds import Feed
-from ayder.http.frontends.frontend_channel import FrontendChannel
-from ayder.http.frontends.offloaded_streams import OffloadedStream, OffloadedStreams
-from ayder.http.frontends.wire import ToNode
-from ayder.runtime import platform
+from ayder.http.connection.listener import HttpServer
+from ayder.http.connection.server_state import TICK_SECONDS
+from ayder.http.context import Context
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+from ayder.http.frontends.merger import Merger
+from ayder.http.frontends.relay import Relay
+from ayder.model.clocks import next_wake
 from ayder.supervision import Supervisor
 
-__all__ = ["FrontendPool", "Process", "start_process"]
-
-_MIN_SUBSCRIBERS: Final = 16
-"""Minimum number of subscribers for offloading. Passing a chunk to a frontend costs the node as much as six direct sends."""
-_BUFFER_BYTES: Final = 4 << 20
-_RESTART_DELAY_S: Final = 1.0
-"""Seconds to wait before restarting a frontend that has exited."""
-_EXIT_TIMEOUT_S: Final = 5.0
-"""Seconds that a frontend gets to exit after its channel closes, before it is killed."""
+# Silence is counted in the node's ticks, so that a pause of the node or of the whole machine kills no frontend.
+_UNRESPONSIVE_TICKS: Final = 4
+_HUNG_TICKS: Final = 20
+_START_TICKS: Final = 480
+_START_WAIT_S: Final = 10.0
+"""Maximum time that the node waits for its frontends before it accepts clients."""
+_MIN_RESTART_DELAY_S: Final = 0.1
+_MAX_RESTART_DELAY_S: Final = 30.0
 logger = logging.getLogger("ayder.http.fronts")
 
 
-class _Frontend:
-    """The channel and offloaded streams of one frontend process."""
-
-    def __init__(self, server: ServerState, sock: socket.socket, supervisor: Supervisor) -> None:
-        self.channel = FrontendChannel(server, sock)
-        self.streams = OffloadedStreams(self.channel, supervisor)
-
-
-class Process(Protocol):
-    """The part of the ``trio.Process`` interface that the pool uses."""
-
-    async def wait(self) -> int:
-        """Wait for the process to exit and return its exit status."""
-        ...
-
-    def kill(self) -> None:
-        """Kill the process."""
-        ...
-
-
-async def start_process(channel: socket.socket) -> Process:
+async def start_process(channel: socket.socket) -> trio.Process:
     """Start a frontend process and pass it ``channel``, its end of the socket pair."""
     return await trio.lowlevel.open_process(
         (*module_command("ayder.http.frontends.main"), str(channel.fileno())),
@@ -64,81 +46,122 @@ async def start_process(channel: socket.socket) -> Process:
     )
 
 
-class FrontendPool:
-    """A server's frontend processes. ``run`` keeps ``count`` of them running."""
+class _Frontend:
+    """The node's state for one frontend process."""
 
-    def __init__(
-        self,
-        server: ServerState,
-        count: int,
-        supervisor: Supervisor,
-        *,
-        start: Callable[[socket.socket], Awaitable[Process]] = start_process,
-    ) -> None:
-        self._server = server
-        self._count = count
-        self._supervisor = supervisor
-        self._start = start
-        self._running: list[_Frontend] = []
-        """The frontends that have finished starting and accept streams. Starting takes a second, or several on a busy machine."""
+    def __init__(self, server: HttpServer, context: Context, sock: socket.socket) -> None:
+        self.has_started = False
+        self.silent_ticks = 0
+        self.channel = channel = Channel(sock, server.state.poller, wire.ToNode)
+        self.relay = relay = Relay(server.state, channel)
+        self.merger = merger = Merger(context, server, channel)
+        self._state, self._broker = server.state, context.broker
+        self._held_bytes = 0
+        channel.before_flush = self._before_flush
+        channel.handlers = {
+            wire.Input: relay.receive, wire.Block: merger.receive, wire.Refund: merger.refund, wire.Ping: self._replied,
+            wire.TopicUpdate: lambda wanted: merger.send_topic(wanted.facts.name),
+        }  # fmt: skip
 
-    def offload_stream(self, descriptor: int, feed: Feed[Any]) -> OffloadedStream | None:
-        """Hand a stream to a frontend. Return ``None`` if it has too few fellow subscribers, or no frontend can take it.
+    def _before_flush(self) -> None:
+        self.channel.outbox.insert(0, wire.Progress(self._broker.state.applied_index, self._state.writer.extra_headers))
+        self.relay.report()
 
-        A frontend that has only a few streams with the same content is preferred, so that subscriber groups do not stay
-        small.
-        """
-        if feed.pacer.subscribers < _MIN_SUBSCRIBERS or not self._running:
-            return None
-        filling = [frontend for frontend in self._running if 0 < frontend.streams.count_of(feed.kind) < _MIN_SUBSCRIBERS]
-        return min(filling or self._running, key=lambda frontend: frontend.streams.count).streams.offload(descriptor, feed)
+    def _replied(self, ping: wire.Ping) -> None:
+        self._state.held_answer_bytes += ping.held_bytes - self._held_bytes
+        self.has_started, self.silent_ticks, self._held_bytes = True, 0, ping.held_bytes
 
-    # -- processes ------------------------------------------------------------------------------------------------
     async def run(self) -> None:
-        """Keep the processes running, until cancelled."""
-        async with trio.open_nursery() as nursery:
-            for number in range(self._count):
-                nursery.start_soon(self._keep, f"process {number}")
-
-    async def _keep(self, subject: str) -> None:
-        while True:
-            with self._supervisor.contain("frontends", subject):
-                await self._run_one()
-            await trio.sleep(max(_RESTART_DELAY_S, self._supervisor.retry_delay("frontends", subject)))
-
-    def _forget(self, frontend: _Frontend) -> None:
-        """Stop assigning streams to a frontend."""
-        if frontend in self._running:
-            self._running.remove(frontend)
-
-    async def _run_one(self) -> None:
-        ours, theirs = platform.packet_socketpair()
-        for end in (ours, theirs):
-            end.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _BUFFER_BYTES)
-        ours.setblocking(False)
-        with theirs:
-            try:
-                process = await self._start(theirs)
-            except BaseException:
-                ours.close()
-                raise
-        frontend, over = _Frontend(self._server, ours, self._supervisor), trio.Event()
-        frontend.channel.handlers[ToNode.READY] = lambda _packet: self._running.append(frontend)
-        frontend.channel.when_ended += [over.set, lambda: self._forget(frontend)]
+        """Exchange messages until the frontend exits or hangs, then end its connections."""
         try:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(frontend.channel.catch_up)
-                nursery.start_soon(frontend.streams.run)
-                await over.wait()  # the process exited, or the node closed its channel
+                nursery.start_soon(self._ping)
+                await self.channel.run()
                 nursery.cancel_scope.cancel()
         finally:
-            frontend.channel.end()
-            with trio.CancelScope(shield=True):
-                with trio.move_on_after(_EXIT_TIMEOUT_S) as timeout:
-                    await process.wait()
-                if timeout.cancelled_caught:
-                    process.kill()
-                status = await process.wait()
-        logger.error(
-            "a frontend process exited and will be restarted; its subscribers were disconnected", extra={"status": status}
-        )
+            self._state.held_answer_bytes -= self._held_bytes
+            for transport in self.relay.transports.values():
+                transport.is_over.set()
+
+    async def _ping(self) -> None:
+        while self.silent_ticks < (_HUNG_TICKS if self.has_started else _START_TICKS):
+            self.silent_ticks += 1
+            self.merger.refresh_view()
+            self.channel.send(wire.Ping())
+            await trio.sleep_until(next_wake(trio.current_time(), TICK_SECONDS))
+        logger.error("a frontend process does not respond; killing it")
+        self.channel.close()
+
+
+class FrontendPool:
+    """A server's frontend processes. ``run`` keeps ``count`` of them running. Implements ``server_state.Frontends``."""
+
+    start = staticmethod(start_process)
+
+    def __init__(self, server: HttpServer, context: Context, supervisor: Supervisor, count: int) -> None:
+        if server.tls_files is not None and b"ENCRYPTED" in server.tls_files[1]:
+            logger.warning("http.workers is ignored, because frontend processes cannot prompt for the password of http.tls_key")
+            count = 0
+        self._server, self._context, self._supervisor = server, context, supervisor
+        self._count = count
+        self._frontends: list[_Frontend] = []
+        """The running frontends. The one that has waited longest for a new client is first."""
+        server.state.frontends = self
+
+    @property
+    def responsive(self) -> list[_Frontend]:
+        """The frontends that take new clients."""
+        running = (frontend for frontend in self._frontends if frontend.has_started and not frontend.channel.is_closed)
+        return [frontend for frontend in running if frontend.silent_ticks <= _UNRESPONSIVE_TICKS]
+
+    async def serve(self, sock: socket.socket, peer: str) -> bool:
+        frontend = min(self.responsive, key=lambda frontend: len(frontend.relay.transports), default=None)
+        if frontend is None:
+            return False
+        self._frontends.remove(frontend)
+        self._frontends.append(frontend)
+        frontend.merger.refresh_view()  # the certificate may have changed
+        await frontend.relay.serve(sock, peer)
+        return True
+
+    async def wait_started(self) -> None:
+        """Wait until all frontends take clients, but only for a few seconds."""
+        with trio.move_on_after(_START_WAIT_S):
+            while len(self.responsive) < self._count:  # noqa: ASYNC110  (only at start-up)
+                await trio.sleep(0.01)
+
+    async def wait_until_empty(self) -> None:
+        for transport in [transport for frontend in self._frontends for transport in frontend.relay.transports.values()]:
+            await transport.is_over.wait()
+
+    async def run(self) -> None:
+        """Keep the processes running until cancelled, then kill them."""
+        async with trio.open_nursery() as nursery:
+            for number in range(self._count):
+                nursery.start_soon(self._keep_running, f"process {number}")
+
+    async def _keep_running(self, subject: str) -> None:
+        delay_s = _MIN_RESTART_DELAY_S
+        while True:
+            delay_s = min(2 * delay_s, _MAX_RESTART_DELAY_S)
+            with self._supervisor.contain("frontends", subject):
+                if await self._run_process():
+                    delay_s = _MIN_RESTART_DELAY_S
+            await trio.sleep(delay_s)
+
+    async def _run_process(self) -> bool:
+        """Run one frontend until it exits or hangs, and return whether it got as far as taking clients."""
+        ours, theirs = socket.socketpair()
+        with ours:
+            with theirs:
+                process = await self.start(theirs)
+            self._frontends.append(frontend := _Frontend(self._server, self._context, ours))
+            try:
+                await frontend.run()
+            finally:
+                self._frontends.remove(frontend)
+                process.kill()
+                with trio.CancelScope(shield=True):
+                    status = await process.wait()
+        logger.error("a frontend process exited and will be restarted; its clients were disconnected", extra={"status": status})
+        return frontend.has_started

@@ -1,43 +1,136 @@
-"""The packets between a node and its frontend processes, sent over a Unix socket that preserves packet boundaries.
-
-The first byte of a packet is its kind. The protocol has no versions, because a node starts its own frontends.
-"""
+"""The messages between a node and a frontend. A node starts its own frontends, so the protocol needs no versions."""
 
 from __future__ import annotations
 
-import enum
-import struct
-from typing import Final
+from typing import Any, Final, Literal
 
-__all__ = ["BEHIND", "JOIN", "LEAVE", "MAX_PACKET_BYTES", "PIECE", "WRITTEN", "ToFrontend", "ToNode"]
+import msgspec
 
-MAX_PACKET_BYTES: Final = 256 << 10
+from ayder.model.commands import TopicSchema
+from ayder.model.errors import ErrorCode
 
-
-class ToFrontend(enum.IntEnum):
-    """The kinds of packets from the node."""
-
-    JOIN = 16
-    """Adds a stream and carries its socket descriptor. Fields: group number, stream number."""
-    PIECE = 17
-    """Part of a chunk for all streams of a group. Fields: group number, whether this is the last part, data."""
-    LEAVE = 18
-    """Removes a stream. Fields: group number, stream number."""
+WINDOW_BYTES: Final = 256 << 10
+"""Bytes of one connection that may be in transit in each direction. The receiver reports progress at half of this."""
+RESUBMITTED: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.NO_QUORUM, ErrorCode.REMOVED, ErrorCode.TOPIC_NOT_FOUND})
+"""Errors that stored nothing, and after which a node may redirect, forward or wait. The request is then relayed to the node."""
+Ending = Literal["", "shutdown", "close", "abort"]
+"""What follows a connection's output: nothing yet, closing the sending side, or closing with or without ``close_notify``."""
 
 
-class ToNode(enum.IntEnum):
-    """The kinds of packets from a frontend."""
-
-    READY = 15
-    """The process has started, and accepts streams."""
-    BEHIND = 16
-    """Returns a stream that did not accept a whole chunk. Fields: group number, stream number, unsent byte count."""
-    WRITTEN = 17
-    """Reports that a chunk was written to all remaining streams. Field: group number."""
+class _Message(msgspec.Struct, array_like=True, tag=True, gc=False):
+    pass
 
 
-JOIN: Final = struct.Struct("<BQQ")
-PIECE: Final = struct.Struct("<BQ?")
-LEAVE: Final = struct.Struct("<BQQ")
-BEHIND: Final = struct.Struct("<BQQI")
-WRITTEN: Final = struct.Struct("<BQ")
+class View(_Message):
+    """What a frontend must know apart from topics. ``config`` is the pickled ``Config`` with the current tokens."""
+
+    version: int
+    config: bytes
+    survives_restart: bool
+    tls_files: tuple[bytes, bytes] | None
+    accepts_writes: bool
+    is_draining: bool
+
+
+class Progress(_Message):
+    """Precedes every group of messages to a frontend. ``node_headers`` are the header lines of every response."""
+
+    applied_index: int
+    node_headers: bytes
+
+
+class Ping(_Message):
+    """Sent at every tick of the node, and returned with the size of the responses that are buffered for slow clients."""
+
+    held_bytes: int = 0
+
+
+class TopicFacts(_Message):
+    """Everything about a topic that decides the outcome of a produce request. ``topic_id`` is 0 if it does not exist."""
+
+    name: str
+    topic_id: int = 0
+    served_partitions: int = 0  # 0 if only the node handles the topic
+    has_grown: bool = False  # then only the node can find the partition of a retry
+    schema: TopicSchema | None = None
+    schema_id: int = 0
+
+
+class TopicUpdate(_Message):
+    """A topic's facts, with the number and the encoded content of its schema's version. A frontend sends one to ask for them."""
+
+    facts: TopicFacts
+    schema_version: int = 0
+    schema_content: bytes = b""
+
+
+class Open(_Message):
+    """A new client, by number. Its socket is the next descriptor that arrived on the channel."""
+
+    client: int
+
+
+class Input(_Message):
+    """News from a client's socket. Empty ``data`` means the end of the input. ``written`` counts further output that was sent."""
+
+    client: int
+    data: bytes | None = None
+    written: int = 0
+    is_closed: bool = False
+
+
+class Output(_Message):
+    """Bytes for a client, possibly none. ``consumed`` is the total input that the node has parsed."""
+
+    client: int
+    data: bytes
+    consumed: int
+    is_between_requests: bool
+    ending: Ending
+
+
+class Command(_Message):
+    """A call of the ``Broker`` method ``produce_<kind>``. Each partition uid in ``uids`` gets one result."""
+
+    kind: Literal["values", "idempotent_value", "run", "batch"]
+    uids: list[int]
+    parts: list[bytes]
+    deadline_ns: int
+
+
+class Block(_Message):
+    """Records that a frontend has validated, with what it relied on. Their results are numbered from ``number``."""
+
+    number: int
+    view_version: int
+    topics: list[TopicFacts]
+    requests_by_token: dict[str, int]
+    size_bytes: int
+    received_ns: int
+    commands: list[Command]
+
+
+class Verdict(_Message):
+    """Whether the node has queued a block. If not, it has neither stored nor counted any of it."""
+
+    number: int
+    allowances: dict[str, tuple[bytes, int]] | None  # ``Usage.spend`` for each token with limits; ``None`` is a rejection
+    throttled_tokens: list[str]
+
+
+class Refund(_Message):
+    """A request that was counted against a token's limits is about to be relayed, and will be counted again."""
+
+    token: str
+
+
+class Result(_Message):
+    """The arguments of ``AppendWaiter.appended``, or the code's name, the message and the details of an error."""
+
+    number: int
+    appended: tuple[int, int, int, bool] | None
+    error: tuple[str, str, dict[str, Any]] | None = None
+
+
+ToFrontend = View | Progress | Ping | TopicUpdate | Open | Output | Verdict | Result
+ToNode = Ping | TopicUpdate | Input | Block | Refund

@@ -99,6 +99,30 @@ class Usage:
         self._used_today += 1
         return self._lines % int(tokens)
 
+    def available(self, now_s: float) -> int:
+        """Return how many requests ``count`` would accept at ``now_s``."""
+        if not 0.0 <= now_s - self._second < 1.0:
+            self._start_second(now_s)
+        quota = math.inf if self._daily is None else self._daily - self._used_today
+        if self._rate is None:
+            return int(quota)
+        if now_s > self._filled_at_s:
+            self._tokens += (now_s - self._filled_at_s) * self._rate
+            self._filled_at_s = now_s
+        self._tokens = min(self._tokens, self._burst)
+        return int(min(self._tokens, quota))
+
+    def spend(self, requests: int) -> tuple[bytes, int]:
+        """Count requests that are ``available``. A negative number takes back requests that were counted.
+
+        Return the encoded headers, with a ``%d`` for the remaining requests, and that number after the last request.
+        """
+        self._used_today = max(0, self._used_today + requests)
+        if self._rate is None:
+            return self._lines, (self._daily or 0) - self._used_today
+        self._tokens -= requests
+        return self._lines, int(self._tokens)
+
     def _start_second(self, now_s: float) -> None:
         self._second, day = now_s // 1, int(now_s // _DAY_S)
         if day > self._day:

@@ -41,6 +41,10 @@ ADMIN_RESPONSES: Final[dict[str, Schema]] = {
         **OK, "node_id": text(), "release": text(),
         "clock_synchronised": nullable(boolean("Whether the kernel reports a synchronised clock; null if unknown")),
         "open_files": _NEEDED, "memory_bytes": _NEEDED, "address_space_bytes": _NEEDED,
+        "cpu": fields({
+            "count": integer(minimum=1), "workers": integer("The number of frontend processes", minimum=0),
+            "busiest_share": {"type": "number", "description": "The event loop's highest share of a CPU in the last hour"},
+        }),
         "disk": nullable(fields({
             "free_bytes": integer(minimum=0), "total_bytes": integer(minimum=0), "reserve_bytes": integer(minimum=0),
             "segment_bytes": integer(minimum=0),

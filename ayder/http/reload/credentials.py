@@ -20,7 +20,7 @@ from ayder.config import launch
 from ayder.config.settings import Config, HttpConfig, StartedWith, settings
 from ayder.formats.x509 import common_validity
 from ayder.http.auth import Authenticator
-from ayder.http.connection.listener import HttpServer, tls_context
+from ayder.http.connection.listener import HttpServer, read_tls_files, tls_context
 from ayder.model.entries import NodeId
 from ayder.node.metrics import Metrics
 from ayder.raft.peers.network import PeerNetwork
@@ -249,8 +249,8 @@ class ClientCertificate(_Certificate):
 
     def read_context(self) -> Callable[[], None]:
         """Build the server's TLS context. An encrypted key cannot be reloaded, because its password cannot be prompted for."""
-        context = tls_context(self._config, password="")
-        return lambda: self._server.use_context(context)
+        context, files = tls_context(self._config, password=""), read_tls_files(self._config)
+        return lambda: self._server.use_context(context, files)
 
 
 class PeerCertificate(_Certificate):

@@ -143,3 +143,13 @@ def test_an_unreachable_node_and_a_missing_scope_are_reported(node: str, cli: Cl
     (tmp_path / "wrong").write_text("guess\n")
     said = cli("doctor", "--token-file", str(tmp_path / "wrong"))
     assert said.code == 1 and "needs a token with the admin scope" in said.err
+
+
+@pytest.mark.parametrize(
+    ("share", "workers", "count", "advice"),
+    [(0.95, 0, 8, "more of the 8 CPUs"), (0.95, 0, 2, "four or more CPUs"), (0.3, 0, 8, None), (0.95, 4, 8, None)],
+)
+def test_frontends_are_suggested_for_a_node_that_is_cpu_bound(share, workers, count, advice):
+    results = list(findings({"cpu": {"busiest_share": share, "workers": workers, "count": count}}))
+    assert len(results) == bool(advice)
+    assert all(advice in result.mend and "--workers auto" in result.mend for result in results)

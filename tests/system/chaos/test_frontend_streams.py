@@ -13,7 +13,6 @@ import trio
 from tests.bench.fronts import fronts_of
 from tests.support.event_streams import Subscriber, has
 from tests.support.server import Server
-from tests.support.soak import short_and_long
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered
 from tests.system.chaos.seeded import SEED
 
@@ -76,7 +75,8 @@ async def kill_frontends(server: Server, chance: random.Random) -> None:
             os.kill(chance.choice(fronts), signal.SIGKILL)
 
 
-@short_and_long("records", 400, 1500)
+@pytest.mark.soak
+@pytest.mark.parametrize("records", [1500])
 async def test_event_streams_resume_after_frontend_processes_are_killed(tmp_path: Path, records: int) -> None:
     chance = random.Random(SEED)
     with Server(tmp_path, http__workers=2) as server:

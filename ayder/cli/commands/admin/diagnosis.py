@@ -28,6 +28,7 @@ _STALLED_SYNC_S: Final = 0.5
 _CLOCK_MS: Final = 500
 _CERTIFICATE_S: Final = 14 * 86_400
 _MIN_FREE_FRACTION: Final = 0.1
+_CPU_BOUND_SHARE: Final = 0.7
 _SOON_S: Final = 7 * 86_400
 _PAGES: Final = {
     "webhooks": "webhooks",
@@ -121,6 +122,18 @@ def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Results:
 
 
 _LIMIT_RETENTION: Final = "limit retention, for example with `ayder topic set '*' --keep 7d`"
+
+
+def _cpu(cpu: dict[str, Any]) -> Results:
+    """Suggest frontends if requests have kept a node without them busy. A local check has no ``busiest_share``."""
+    share = cpu.get("busiest_share", 0)
+    if share < _CPU_BOUND_SHARE or cpu["workers"]:
+        return
+    text = f"requests have used {share:.0%} of the one CPU that the node's event loop can use, within the last hour"
+    if cpu["count"] >= 4:
+        yield WARNING, text, f"start the node with --workers auto, so that it uses more of the {cpu['count']} CPUs"
+    else:
+        yield WARNING, text, "give the node four or more CPUs and start it with --workers auto, or send records in batches"
 
 
 def _clock(is_synchronised: bool | None) -> Results:
@@ -293,6 +306,7 @@ _CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {
     "disk": (_sync, ("sync_s",)),
     "space": (_space, ("disk",)),
     "growth": (_growth, ("disk", "history")),
+    "cpu": (_cpu, ("cpu",)),
     "clock": (_clock, ("clock_synchronised",)),
     "limits": (_limits, ("open_files", "memory_bytes", "address_space_bytes")),
     "certificates": (_certificates, ("certificates", "now_s")),

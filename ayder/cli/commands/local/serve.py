@@ -15,8 +15,6 @@ import traceback
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 
-import attrs
-
 from ayder import __version__
 from ayder.cli.commands.local import restore as restoring
 from ayder.cli.registry import NODE_COMMANDS
@@ -24,17 +22,15 @@ from ayder.config import launch, report
 from ayder.config.loading import DEV_TOKEN, ConfigError, token_hash
 from ayder.config.misplaced_tokens import HIDDEN
 from ayder.config.secret_keys import read_secret_keys
-from ayder.config.settings import Config
+from ayder.config.settings import MAX_WORKERS, Config
 from ayder.formats.printable import printable
-from ayder.runtime import platform, process, stdin_watch
+from ayder.runtime import process, stdin_watch
 
 __all__ = ["cluster_greeting", "flags_of", "greeting", "main"]
 
 EXIT_FAILED = 1
 EXIT_MISCONFIGURED = 2
 EXIT_INTERRUPTED = 130
-_MIN_CPUS_FOR_FRONTENDS = 4
-"""Minimum CPU count at which ``--workers`` starts frontend processes, so that they do not compete with the node."""
 
 
 def main(argv: Sequence[str]) -> int:
@@ -70,10 +66,6 @@ def _configured(options: argparse.Namespace) -> Config:
     """Load the settings for a command and print their warnings. Raise ``ConfigError`` if they are invalid."""
     flags, warnings = _settings_of(options)
     config = launch.config_from_process(flags, config_path=options.config)
-    if config.http.workers and not platform.has_packet_sockets():
-        reason = "frontend processes need SOCK_SEQPACKET Unix sockets, which this system lacks"
-        warnings.append(f"http.workers = {config.http.workers} is ignored: {reason}; the node runs as a single process")
-        config = attrs.evolve(config, http=attrs.evolve(config.http, workers=0))
     for warning in (*warnings, *config.warnings):
         print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
     return config
@@ -148,6 +140,9 @@ def _add_setting_flags(command: argparse.ArgumentParser) -> None:
     command.add_argument("--data", metavar="DIR", help="data directory (default: ./data)")
     command.add_argument("--config", metavar="FILE.toml", help="configuration file; environment variables and flags override it")
     command.add_argument(
+        "--workers", metavar="N", help="number of frontend processes, or auto to choose by CPU count (default: 0, one process)"
+    )
+    command.add_argument(
         "--set",
         metavar="SECTION.KEY=VALUE",
         action="append",
@@ -162,7 +157,6 @@ def _add_legacy_flags(command: argparse.ArgumentParser, *, hidden: bool) -> None
     for flags, metavar, text in (
         (("--port", "-p"), "N", "port to listen on"),
         (("--http",), "[HOST]:N", "address to listen on"),
-        (("--workers",), "N", "start up to N frontend processes to serve event streams; needs at least 4 CPUs"),
         (("--aof",), "MODE", "ignored; records are always written to disk before they are acknowledged"),
     ):
         group.add_argument(*flags, metavar=metavar, help=argparse.SUPPRESS if hidden else text)
@@ -188,18 +182,16 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
             name = re.match(r"[a-z_]*(\.[a-z_]+)?", text)  # Print only the name; the rest may be a token.
             raise ConfigError([f"flag --set {name[0] if name else ''}: expected SECTION.KEY=VALUE"])
         flags[path.strip()] = value
-    frontends = _frontend_count(options.workers)
-    return ({"http.workers": str(frontends)} if frontends else {}) | flags, _warnings_of_ignored(options)
+    return _workers_setting(options.workers) | flags, _warnings_of_ignored(options)
 
 
-def _frontend_count(workers: str | None) -> int:
-    """Return how many frontend processes to start for ``--workers N``.
-
-    N is treated as a maximum, because scripts written for the C implementation may pass any number.
-    """
-    cpus = platform.cpu_count()
-    wanted = int(workers) if workers is not None and workers.isdecimal() else 0
-    return min(wanted, cpus - 1, 64) if wanted > 1 and cpus >= _MIN_CPUS_FOR_FRONTENDS else 0
+def _workers_setting(workers: str | None) -> dict[str, str]:
+    """Return the setting for ``--workers``. No value is an error, because the C implementation accepted any."""
+    if workers == "auto":
+        return {"http.workers": workers}
+    if workers is not None and workers.isdecimal():
+        return {"http.workers": str(min(int(workers), MAX_WORKERS))}
+    return {}
 
 
 def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
@@ -212,9 +204,10 @@ def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
 
 def _warnings_of_ignored(options: argparse.Namespace) -> list[str]:
     warnings = []
-    if options.workers not in (None, "0", "1") and not _frontend_count(options.workers):
-        reason = f"frontend processes need at least {_MIN_CPUS_FOR_FRONTENDS} CPUs"
-        warnings.append(f"--workers {options.workers} is ignored: {reason}")
+    if options.workers is not None and not _workers_setting(options.workers):
+        warnings.append(f"--workers {options.workers} is ignored: expected a number or auto")
+    elif options.workers is not None and options.workers.isdecimal() and int(options.workers) > MAX_WORKERS:
+        warnings.append(f"--workers {options.workers} is reduced to the maximum, {MAX_WORKERS}")
     if options.aof not in (None, "always"):
         warnings.append(f"--aof {options.aof} is ignored: records are always written to disk before they are acknowledged")
     return warnings

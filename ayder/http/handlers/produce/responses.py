@@ -86,20 +86,20 @@ class TypedBatchAck(WriteAck):
 class TypedRunWaiter:
     """Waits for one partition's records of a typed batch. Implements ``AppendWaiter``."""
 
-    __slots__ = ("_batch", "_partition", "deadline_ns", "done", "early")
+    __slots__ = ("_partition", "batch", "deadline_ns", "done", "early")
 
     def __init__(self, batch: TypedBatchAck, partition: int) -> None:
         self.deadline_ns = batch.deadline_ns
         self.done = False
         self.early = False
-        self._batch = batch
+        self.batch = batch
         self._partition = partition
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        self._batch.run_appended(RunResult(self._partition, base_offset, count, duplicate), log_index)
+        self.batch.run_appended(RunResult(self._partition, base_offset, count, duplicate), log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
         """Never called, because a typed batch is not acknowledged before it is committed (``early`` is false)."""
 
     def failed(self, error: AyderError) -> None:
-        self._batch.failed(error)
+        self.batch.failed(error)

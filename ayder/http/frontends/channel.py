@@ -1,0 +1,145 @@
+"""One end of the Unix stream socket between a node and a frontend.
+
+The messages of one poller iteration are sent together, as a length followed by a MessagePack array. Sending never waits: what
+does not fit into the socket is buffered, and the callers' windows bound that buffer.
+"""
+
+from __future__ import annotations
+
+import socket
+import struct
+from collections import deque
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import msgspec
+import trio
+
+from ayder.runtime.poller import Poller
+
+_LENGTH: Final = struct.Struct("<I")
+_READ_BYTES: Final = 512 << 10
+_MAX_DESCRIPTORS: Final = 128  # per write; Linux allows 253
+_ANCILLARY_BYTES: Final = socket.CMSG_SPACE(4 * _MAX_DESCRIPTORS)
+_encode_into: Final = msgspec.msgpack.Encoder().encode_into
+
+
+class Channel:
+    """Sends messages, and passes each one that arrives to the handler for its type. ``run`` must be running."""
+
+    def __init__(self, sock: socket.socket, poller: Poller, incoming: Any) -> None:
+        self.handlers: dict[type, Callable[[Any], object]] = {}
+        self.before_flush: Callable[[], None] = lambda: None
+        """Called at the end of an iteration in which ``flush_soon`` was called. It may add to ``outbox``."""
+        self.outbox: list[object] = []
+        """Messages for the next flush. Adding one here does not cause a flush."""
+        self.descriptors: deque[int] = deque()  # each arrives no later than the message that was sent with it
+        self.unsent = bytearray()
+        self.is_closed = False
+        self._sock, self._poller = sock, poller
+        self._decode = msgspec.msgpack.Decoder(list[incoming]).decode
+        self._scratch = memoryview(bytearray(_READ_BYTES))
+        self._received, self._frame = bytearray(), bytearray(_LENGTH.size)
+        self._unsent_descriptors: list[int] = []
+        self._is_flush_due = False
+        self._blocked = trio.Event()
+        self._flush_waiters = trio.lowlevel.ParkingLot()
+        sock.setblocking(False)
+        with suppress(OSError):  # macOS rejects a size above its limit, where Linux reduces it
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2 * _READ_BYTES)
+        poller.watch_or_close(sock.fileno(), self._read, self.close)
+
+    def send(self, message: object, descriptor: int | None = None) -> None:
+        """Send a message at the end of the poller's iteration. A descriptor must stay open until the other side responds."""
+        self.outbox.append(message)
+        if descriptor is not None:
+            self._unsent_descriptors.append(descriptor)
+        if not self._is_flush_due:
+            self.flush_soon()
+
+    def flush_soon(self) -> None:
+        """Flush at the end of the poller's iteration."""
+        if not self._is_flush_due:
+            self._is_flush_due = True
+            self._poller.call_at_end(self.flush)
+
+    async def wait_flushed(self) -> None:
+        """Wait until the socket has taken more of the queued messages, or the channel is closed."""
+        self.flush_soon()
+        await self._flush_waiters.park()
+
+    def flush(self) -> None:
+        self._is_flush_due = False
+        self.before_flush()
+        outbox, self.outbox = self.outbox, []
+        if outbox and not self.is_closed:
+            frame, sent = self._frame, 0
+            _encode_into(outbox, frame, _LENGTH.size)
+            _LENGTH.pack_into(frame, 0, len(frame) - _LENGTH.size)
+            if not (self.unsent or self._unsent_descriptors):
+                with suppress(OSError):  # ``_write`` tries again
+                    sent = self._sock.send(frame)
+            self.unsent += memoryview(frame)[sent:]
+        self._write()
+
+    def _write(self) -> None:
+        unsent, descriptors = self.unsent, self._unsent_descriptors
+        try:
+            while unsent and descriptors:
+                socket.send_fds(self._sock, [unsent[:1]], descriptors[:_MAX_DESCRIPTORS])
+                del unsent[:1], descriptors[:_MAX_DESCRIPTORS]
+            if unsent:
+                del unsent[: self._sock.send(unsent)]
+        except BlockingIOError:
+            pass
+        except OSError:
+            self.close()
+        if unsent:
+            self._blocked.set()
+        elif self._flush_waiters:
+            self._flush_waiters.unpark_all()
+
+    def _read(self) -> None:
+        try:
+            size, ancillary, _, _ = self._sock.recvmsg_into([self._scratch], _ANCILLARY_BYTES)
+            for _, _, numbers in ancillary:
+                self.descriptors.extend(memoryview(numbers).cast("i"))
+        except BlockingIOError:
+            return
+        except OSError:
+            size = 0
+        if not size:
+            self.close()
+            return
+        received, handlers = self._received, self.handlers
+        received += self._scratch[:size]
+        while len(received) >= _LENGTH.size and (end := _LENGTH.size + _LENGTH.unpack_from(received)[0]) <= len(received):
+            messages = self._decode(memoryview(received)[_LENGTH.size : end])
+            del received[:end]
+            for message in messages:
+                handlers[type(message)](message)
+
+    async def run(self) -> None:
+        """Send what did not fit into the socket. Return when the channel is closed, and close it if cancelled."""
+        try:
+            while not self.is_closed:
+                await self._blocked.wait()
+                self._blocked = trio.Event()
+                with suppress(trio.ClosedResourceError):
+                    if not self.is_closed:
+                        await trio.lowlevel.wait_writable(self._sock)
+                        self._write()
+        finally:
+            self.close()
+
+    def close(self) -> None:
+        """Close the channel and drop what is unsent. Idempotent."""
+        if not self.is_closed:
+            self.is_closed = True
+            self._poller.forget(self._sock.fileno())
+            trio.lowlevel.notify_closing(self._sock)
+            self._sock.close()
+            self.unsent.clear()
+            self._blocked.set()
+            self._flush_waiters.unpark_all()

@@ -1,0 +1,280 @@
+"""A client's connection in a frontend.
+
+At any time either the frontend or the node handles the connection's requests:
+
+* **Local.** The node's ``Connection`` is between requests. The frontend takes the produce requests at the start of the input,
+  and enforces the idle timeout. It takes no more until they all have their responses.
+* **Relaying.** Begins with input that the frontend does not take, or with a request that the node did not accept. All input then
+  goes to the node unparsed, until the node reports that it has consumed everything and is between requests again.
+
+Invariants: requests take effect, and responses are written, in the order of the input. The requests that are pending here are
+all in one block, so none is stored ahead of an earlier one that has to be relayed.
+"""
+
+from __future__ import annotations
+
+import socket
+import ssl
+from collections import deque
+from contextlib import suppress
+
+import attrs
+import trio
+
+from ayder.config.settings import HttpConfig
+from ayder.http.connection.head_templates import HeadTemplate
+from ayder.http.connection.head_writer import HeadWriter
+from ayder.http.connection.http1 import DRAIN_QUIET_SECONDS, MAX_BUFFERED_BYTES, MAX_READ_BYTES
+from ayder.http.connection.listener import accept_tls
+from ayder.http.connection.server_state import TICK_SECONDS
+from ayder.http.connection.undeclared_body import ALLOWED_AFTER_BODY
+from ayder.http.errors import error_response
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+from ayder.http.frontends.producer import Producer
+from ayder.http.messages import Deferred, Request, Response
+from ayder.runtime.poller import Poller
+from ayder.runtime.tls import TlsSocket
+
+
+@attrs.define(eq=False)
+class Services:
+    """What the clients of a frontend share. ``now`` is Trio's clock at the last tick."""
+
+    config: HttpConfig
+    poller: Poller
+    channel: Channel
+    producer: Producer
+    writer: HeadWriter
+    now: float
+    is_draining: bool = False
+
+
+class Client:
+    """One client's socket. ``run`` serves it until it is closed."""
+
+    def __init__(self, services: Services, number: int, sock: socket.socket) -> None:
+        self.unsent = bytearray()
+        self._services, self._number, self._tcp = services, number, sock
+        self._socket: socket.socket | TlsSocket = sock
+        self._scope = trio.CancelScope()
+        self._must_write = trio.Event()
+        self._is_open = self._is_watched = self._is_advance_due = False
+        self._active_at = services.now
+        self._template: HeadTemplate | None = None
+        self._input = b""
+        self._awaits_body = False  # a produce request with an incomplete body is relayed only at the next tick
+        self._has_eof = self._has_relayed_eof = False
+        self._pending: deque[Deferred] = deque()
+        self._is_relaying = False
+        self._relayed_bytes = self._consumed_bytes = self._unreported_bytes = 0
+        self._ending: wire.Ending = ""
+
+    async def run(self, tls: ssl.SSLContext | None) -> None:
+        """Perform the TLS handshake, then write what did not fit into the socket until the connection ends."""
+        try:
+            with self._scope, suppress(OSError):
+                self._tcp.setblocking(False)
+                if tls is not None:
+                    if (secured := await accept_tls(self._tcp, tls, self._services.config.head_timeout_ms / 1000)) is None:
+                        return
+                    self._socket, self._active_at = secured, self._services.now
+                self._is_open = True
+                self._advance()
+                while not await self._write_unsent():
+                    await self._must_write.wait()
+                    self._must_write = trio.Event()
+        finally:
+            self._close()
+            self._tcp.close()
+            self._services.channel.send(wire.Input(self._number, is_closed=True))
+
+    async def _write_unsent(self) -> bool:
+        """Write the buffered output and the end of the output, if that has come. Return whether to close."""
+        while self.unsent:
+            await trio.lowlevel.wait_writable(self._tcp)
+            with suppress(BlockingIOError):
+                del self.unsent[: self._socket.send(bytes(self.unsent[:MAX_READ_BYTES]))]
+                self._active_at = self._services.now
+        self._report_written()
+        ending, self._ending = self._ending, ""
+        if not ending:
+            self._advance()
+        elif not isinstance(self._socket, TlsSocket):
+            self._socket.shutdown(socket.SHUT_WR)
+        elif ending != "abort":
+            with trio.move_on_after(TICK_SECONDS):
+                while not self._socket.shutdown_writing():
+                    await trio.lowlevel.wait_writable(self._tcp)
+        return ending in ("close", "abort")
+
+    def _close(self) -> None:
+        self._is_open = False
+        self._watch(False)
+        while self._pending:
+            self._pending.pop().abandon()
+        self._scope.cancel()
+
+    def tick(self) -> None:
+        """Enforce the timeouts of the states that the node cannot see."""
+        services, config = self._services, self._services.config
+        quiet_s = services.now - self._active_at - TICK_SECONDS
+        is_drained = services.is_draining and quiet_s >= DRAIN_QUIET_SECONDS
+        if self._awaits_body:
+            self._advance(may_wait=False)
+        elif self.unsent:
+            if quiet_s >= config.write_stall_timeout_ms / 1000:
+                self._close()
+        elif not (self._is_relaying or self._pending) and (is_drained or quiet_s >= config.idle_timeout_ms / 1000):
+            if self._is_open:
+                self._read()  # a request may have arrived that the busy frontend has not read yet
+            if self._active_at != services.now:
+                self._end_output("close")
+
+    # -- input ----------------------------------------------------------------------------------------------------
+    def _watch(self, is_wanted: bool) -> None:
+        if is_wanted and not self._is_watched:
+            self._services.poller.watch(self._tcp.fileno(), self._read)
+        elif self._is_watched and not is_wanted:
+            self._services.poller.forget(self._tcp.fileno())
+        self._is_watched = is_wanted
+
+    def _read(self) -> None:
+        try:
+            data = self._socket.recv(MAX_READ_BYTES)
+        except BlockingIOError:
+            return
+        except OSError:
+            self._close()
+            return
+        if not self.unsent:
+            self._active_at = self._services.now
+        self._input += data
+        self._has_eof = not data
+        self._advance()
+
+    def _advance(self, *, may_wait: bool = True) -> None:
+        """Send the responses that are ready, then take or relay the input, as far as the state allows."""
+        self._is_advance_due = self._awaits_body = False
+        if self._pending:
+            self._respond()
+        if not self._is_open:
+            return
+        if self._input and not (self._pending or self._is_relaying or self.unsent):
+            self._awaits_body = self._take() and may_wait and not self._has_eof
+        is_blocked = self._pending or self._awaits_body or (self.unsent and not self._is_relaying)
+        if not is_blocked and self._relayed_bytes - self._consumed_bytes < wire.WINDOW_BYTES:
+            if self._input:
+                self._relay(self._input)
+                self._input = b""
+            if self._has_eof and not self._has_relayed_eof:
+                self._has_relayed_eof = True
+                self._relay(b"")
+        self._watch(not self._has_eof and len(self._input) < MAX_BUFFERED_BYTES)
+
+    def _take(self) -> bool:
+        """Take the produce requests at the start of the input. Return whether the first lacks only the rest of a short body."""
+        producer, data, start, pending = self._services.producer, self._input, 0, self._pending
+        while start < len(data) and len(pending) < self._services.config.max_pipelined_requests:
+            template, limit = self._template, start + producer.max_head_bytes
+            if template is None or (head := template.match(data, start, limit)) is None:
+                template = self._template = producer.template_for(data, start)
+                if template is None or (head := template.match(data, start, limit)) is None:
+                    break
+            length = int(head[template.length_group] or 0)
+            if (admitted := producer.admit(template, head, length)) is None:
+                break
+            request, topic = admitted
+            end = head.end() + length
+            if end > len(data) and not pending:
+                return end < MAX_BUFFERED_BYTES
+            if end > len(data) or (end < len(data) and data[end] not in ALLOWED_AFTER_BODY):
+                break
+            request.body = data[end - length : end]
+            if (deferred := producer.take(request, topic)) is None:
+                break
+            deferred.sender, deferred.when_resolved = self, self._advance_soon
+            pending.append(deferred)
+            start = end
+        self._input = data[start:]
+        producer.send_if_full()
+        return False
+
+    def _relay(self, data: bytes) -> None:
+        self._is_relaying = True
+        self._relayed_bytes += len(data)
+        self._services.channel.send(wire.Input(self._number, data))
+
+    # -- output ---------------------------------------------------------------------------------------------------
+    def send_success(self, deferred: Deferred, body: bytes) -> bool:
+        """Send a 200 response directly if it is the only pending one and no input waits. Return whether it was sent."""
+        if len(self._pending) > 1 or self._input or self._has_eof or self._is_relaying:
+            return False
+        self._pending.pop().sender = None
+        self._write(self._services.writer.success(deferred.request.response_lines, body))
+        return True
+
+    def _advance_soon(self) -> None:
+        if not self._is_advance_due:
+            self._is_advance_due = True
+            self._services.poller.call_at_end(self._advance)
+
+    def _respond(self) -> None:
+        services, pending, pieces = self._services, self._pending, list[bytes]()
+        while pending and isinstance(response := pending[0].response, Response):
+            request: Request = pending[0].request
+            if response.error is not None and response.error.code in wire.RESUBMITTED:
+                if request.response_lines:
+                    services.channel.send(wire.Refund(request.principal.name))
+                self._relay(request.captures[0] + request.body)
+            elif self._is_relaying:
+                break
+            else:
+                if response.error is not None:
+                    response = error_response(response.error, retry_after_s=services.config.retry_after_s)
+                response.lines = request.response_lines
+                pieces += services.writer.whole(response, head_only=False, connection=b"")
+            pending.popleft()
+        if pieces:
+            self._write(b"".join(pieces))
+
+    def output(self, message: wire.Output) -> None:
+        """Write the node's bytes, and continue with the input if the node is ready for that."""
+        self._consumed_bytes = message.consumed
+        if message.is_between_requests and message.consumed == self._relayed_bytes and not self._has_relayed_eof:
+            self._is_relaying = False
+        if message.data and self._is_open:
+            self._unreported_bytes += len(message.data)
+            self._write(message.data)
+            self._report_written()
+        if message.ending:
+            self._end_output(message.ending)
+        if self._input or self._pending or self._has_eof:
+            self._advance()
+
+    def _end_output(self, ending: wire.Ending) -> None:
+        """End the output once everything before it is written."""
+        self._ending = ending
+        self._must_write.set()
+        if ending != "shutdown":
+            if not self._is_open:
+                self._close()
+            self._is_open = False
+            self._watch(False)
+
+    def _write(self, data: bytes) -> None:
+        sent = 0
+        if not self.unsent:
+            self._active_at = self._services.now
+            try:
+                sent = self._socket.send(data)
+            except OSError:  # ``run`` tries again, and closes the connection if the client is gone
+                pass
+        if sent < len(data):
+            self.unsent += memoryview(data)[sent:]
+            self._must_write.set()
+
+    def _report_written(self) -> None:
+        if self._unreported_bytes >= wire.WINDOW_BYTES // 2 and not self.unsent:
+            self._services.channel.send(wire.Input(self._number, written=self._unreported_bytes))
+            self._unreported_bytes = 0

@@ -1,0 +1,165 @@
+"""Merges a frontend's blocks into the node's pending block, and keeps the frontend's view up to date.
+
+One rule makes a stale view harmless: a block states everything that its requests were validated against, and the node accepts
+it only if all of that is true *now*, and if its rate limits and write queue admit all of the requests. An accepted request is
+therefore treated as if the node had read it at that moment. A rejected block leaves no trace, and the frontend relays its
+requests to the node unchanged.
+
+The node also enforces the requests' deadlines and counts them in its metrics, before their responses can reach a client.
+"""
+
+from __future__ import annotations
+
+import pickle
+import time
+from contextlib import suppress
+from typing import Final
+
+import attrs
+import msgspec
+from msgspec.structs import replace
+
+from ayder.broker.rocket_topics import ROCKET
+from ayder.http.auth import Principal
+from ayder.http.connection.listener import HttpServer
+from ayder.http.context import Context
+from ayder.http.errors import STATUS
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+from ayder.http.handlers.produce.routes import ROUTES
+from ayder.http.middleware.rate_limits import Usage
+from ayder.model.errors import AyderError
+from ayder.schemas.subjects import Registered, encode_content
+
+_RECORD_ROUTE, _BATCH_ROUTE = (route.template for route in ROUTES)
+_MAX_SCHEMA_CHARACTERS: Final = 64 << 10
+"""A topic with a longer schema is left to the node, because a frontend builds the codec on its event loop."""
+
+
+class Merger:
+    """Handles the blocks of one frontend."""
+
+    def __init__(self, context: Context, server: HttpServer, channel: Channel) -> None:
+        self._context, self._server, self._channel = context, server, channel
+        self._version = 0
+        self._view_sources: object = None
+        self._principals: dict[str, Principal] = {}
+
+    # -- the view -------------------------------------------------------------------------------------------------
+    def refresh_view(self) -> None:
+        """Send the frontend a new version of its view if anything in it has changed."""
+        broker, authenticator, server = self._context.broker, self._context.authenticator, self._server
+        accepts_writes = broker.driver.ready and not (broker.shutting_down or server.state.draining)
+        state = (broker.store.survives_restart, server.tls_files, accepts_writes, server.state.draining)
+        before, self._view_sources = self._view_sources, (authenticator.settings, state)
+        if self._view_sources != before:
+            self._version += 1
+            self._principals = {principal.name: principal for _, principal in authenticator.digests}
+            config = attrs.evolve(broker.config, auth=authenticator.settings[0], dev_is_local=authenticator.settings[1])
+            self._channel.send(wire.View(self._version, pickle.dumps(config), *state))
+
+    def send_topic(self, name: str) -> None:
+        """Send the frontend the current facts of a topic."""
+        facts, registered = self._describe(name)
+        schema = () if registered is None else (registered.version, encode_content(registered.content))
+        self._channel.send(wire.TopicUpdate(facts, *schema))
+
+    def _describe(self, name: str) -> tuple[wire.TopicFacts, Registered | None]:
+        broker = self._context.broker
+        topic = broker.state.catalogue.by_name.get(name)
+        if topic is None:
+            return wire.TopicFacts(name), None
+        is_served = topic.storage != ROCKET and (topic.write_mode or broker.config.cluster.write_mode) == "sync-majority"
+        registered = None
+        if topic.schema is not None:
+            with suppress(AyderError):
+                registered = self._context.schemas.find(topic.schema.name, topic.schema.version or None)
+            is_served = is_served and registered is not None and len(registered.content.text) <= _MAX_SCHEMA_CHARACTERS
+        if not is_served:
+            return wire.TopicFacts(name, topic.topic_id), None
+        has_grown, schema_id = bool(topic.growths) or topic.topic_id in broker.growing, registered.id if registered else 0
+        return wire.TopicFacts(name, topic.topic_id, len(topic.partitions), has_grown, topic.schema, schema_id), registered
+
+    # -- blocks ---------------------------------------------------------------------------------------------------
+    def receive(self, block: wire.Block) -> None:
+        """Accept or reject a whole block."""
+        self.refresh_view()
+        stale_topics = [facts.name for facts in block.topics if facts != self._describe(facts.name)[0]]
+        for name in stale_topics:
+            self.send_topic(name)
+        now_s, requests = time.time(), block.requests_by_token
+        usages = {token: usage for token in requests if (usage := self._usage_of(token, now_s))}
+        throttled = [token for token, usage in usages.items() if usage.available(now_s) < requests[token]]
+        if stale_topics or block.view_version != self._version or throttled or not self._admits(block.size_bytes):
+            self._channel.send(wire.Verdict(block.number, None, throttled))
+            return
+        allowances = {token: usage.spend(requests[token]) for token, usage in usages.items()}
+        self._channel.outbox.append(wire.Verdict(block.number, allowances, []))  # not needed before the first result
+        number = block.number
+        for command in block.commands:
+            self._merge(command, _Waiter(self, number, command.deadline_ns, block.received_ns))
+            number += len(command.uids)
+
+    def refund(self, message: wire.Refund) -> None:
+        if usage := self._usage_of(message.token, time.time()):
+            usage.spend(-1)
+
+    def _usage_of(self, token: str, now_s: float) -> Usage | None:
+        principal = self._principals.get(token)
+        return None if principal is None else self._context.rate_limiter.usage_of(principal, now_s)
+
+    def _admits(self, size_bytes: int) -> bool:
+        try:
+            self._context.broker.proposals.admit_records(size_bytes)
+        except AyderError:
+            return False
+        return True
+
+    def _merge(self, command: wire.Command, waiter: _Waiter) -> None:
+        broker, uid, parts, waiters = self._context.broker, command.uids[0], command.parts, [waiter]
+        try:
+            if command.kind == "values":
+                waiter.requests = len(parts) // 3
+                broker.produce_values(uid, parts, waiter)
+            elif command.kind == "idempotent_value":
+                broker.produce_idempotent_value(uid, parts[0], waiter, parts[1], parts[2], parts[3])
+            elif command.kind == "run":
+                waiter.route = _BATCH_ROUTE
+                broker.produce_run(uid, parts[0], waiter)
+            else:
+                waiter.route = _BATCH_ROUTE
+                waiters += [replace(waiter, number=waiter.number + at, requests=0) for at in range(1, len(command.uids))]
+                broker.produce_batch(list(zip(command.uids, parts[1:], strict=True)), waiters, producer=parts[0])
+        except AyderError as error:
+            for failed in waiters:
+                failed.failed(error)
+
+    def finish(self, waiter: _Waiter, result: wire.Result, status: int | None) -> None:
+        """Send a result. Its requests are counted with ``status``, unless that is ``None``."""
+        if status is not None:
+            seconds = (time.monotonic_ns() - waiter.received_ns) / 1e9
+            self._context.metrics.request_seconds(waiter.route, status).observe(seconds, waiter.requests)
+        self._channel.send(result)
+
+
+class _Waiter(msgspec.Struct, eq=False, gc=False):
+    """Waits for one result on behalf of its requests. Implements ``AppendWaiter``."""
+
+    merger: Merger
+    number: int
+    deadline_ns: int
+    received_ns: int
+    requests: int = 1
+    route: str = _RECORD_ROUTE
+    done: bool = False
+    early: bool = False
+
+    def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        self.merger.finish(self, wire.Result(self.number, (base_offset, count, log_index, duplicate)), 200)
+
+    def written(self, base_offset: int, count: int, log_index: int) -> None:
+        """Never called, because ``early`` is false."""
+
+    def failed(self, error: AyderError) -> None:
+        status = None if error.code in wire.RESUBMITTED else STATUS[error.code]
+        self.merger.finish(self, wire.Result(self.number, None, (error.code.name, error.message, error.details)), status)

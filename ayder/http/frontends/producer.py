@@ -1,0 +1,203 @@
+"""Handles produce requests in a frontend, with the node's own templates, access checks and handlers.
+
+A request is *taken* only if every check passes and its handler adds records to the open block. Anything else has no effect here,
+and is relayed to the node, which is where every rejection comes from.
+
+A block is sent at the end of a poller iteration. While earlier records are still being committed, it first stays open for a
+moment, because each message costs the node as much as dozens of records.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from time import monotonic_ns, perf_counter
+from typing import Any, Final
+
+from ayder.config.settings import Config
+from ayder.http.access.cache import AccessCache
+from ayder.http.auth import Authenticator
+from ayder.http.connection.head_reader import HeadReader, RequestError
+from ayder.http.connection.head_templates import HeadTemplate, HeadTemplates, signature_of
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+from ayder.http.frontends.view import OpenBlock, Shared, TopicView
+from ayder.http.handlers.produce.routes import ROUTES
+from ayder.http.messages import Deferred, Request
+from ayder.http.middleware.rate_limits import RateLimiter
+from ayder.http.router import Match, Router
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.runtime.poller import Poller
+
+_PRODUCE_LINE: Final = re.compile(rb"POST /broker/topics/[^/ ]++/produce")
+_BLOCK_INTERVAL_S: Final = 0.0005
+_FULL_BLOCK_BYTES: Final = 256 << 10
+_MAX_PARTITIONS: Final = 20_000
+"""A frontend forgets its topics, which may have been deleted, when they have more partitions than this."""
+_REJECTED: Final = (ErrorCode.NO_QUORUM.name, "the node rejected the block", dict[str, Any]())  # one of ``wire.RESUBMITTED``
+
+
+class Producer:
+    """The produce requests of one frontend, from parsing to their results."""
+
+    def __init__(self, shared: Shared, channel: Channel, poller: Poller) -> None:
+        http = shared.config.http
+        self.max_head_bytes = min(http.max_request_line_bytes, http.max_head_bytes)
+        self._shared, self._channel, self._poller = shared, channel, poller
+        self._view_version, self._accepts_writes = 0, False
+        self._templates = HeadTemplates()
+        self._router = Router(ROUTES)
+        self._authenticator = Authenticator(shared.config.auth, origins=http.cors_origins)
+        self._access = AccessCache(self._router, self._authenticator, RateLimiter(enabled=False))  # the node counts requests
+        self._topics: dict[bytes, TopicView] = {}
+        self._known_partitions = 0
+        self._unserved_topics: set[bytes] = set()
+        """Topics that were asked for, or that only the node serves. They are asked for again after the next tick."""
+        self._throttled_tokens: set[str] = set()
+        """Tokens over their limits. Until the next tick their requests are relayed, so that they cannot spoil more blocks."""
+        self._next_number = 0
+        self._unanswered: dict[int, OpenBlock] = {}  # the blocks that have no verdict yet, by number
+        self._waiters: dict[int, list[Any]] = {}  # by the number of the result that they wait for
+        self._sent_at = 0.0
+        poller.iteration_ended = self._iteration_ended
+
+    # -- the view -------------------------------------------------------------------------------------------------
+    def use_view(self, view: wire.View, config: Config) -> None:
+        self._send_block()  # it has to name the view under which it was validated
+        self._authenticator.reload(config.auth, local_only=config.dev_is_local)
+        self._view_version, self._accepts_writes = view.version, view.accepts_writes
+
+    def use_topic(self, update: wire.TopicUpdate) -> None:
+        self._send_block()
+        facts, name = update.facts, update.facts.name.encode()
+        self._topics.pop(name, None)
+        if facts.served_partitions:
+            if self._known_partitions > _MAX_PARTITIONS:
+                self._topics, self._known_partitions = {}, 0
+            self._known_partitions += facts.served_partitions
+            self._topics[name] = TopicView(self._shared, update)
+        elif not facts.topic_id:
+            self._unserved_topics.discard(name)  # the relayed request may be creating it
+
+    def tick(self) -> None:
+        self._templates.tick()
+        self._unserved_topics.clear()
+        self._throttled_tokens.clear()
+
+    # -- requests -------------------------------------------------------------------------------------------------
+    def template_for(self, data: bytes, start: int) -> HeadTemplate | None:
+        """Return the template for the head at ``start``, if that is a complete head of a produce request that has one."""
+        if not (self._accepts_writes and _PRODUCE_LINE.match(data, start)):
+            return None
+        end = data.find(b"\r\n\r\n", start, start + self.max_head_bytes)
+        if end < 0:
+            return None
+        signature = signature_of(head := data[start : end + 4])
+        if self._templates.find(signature) is None:
+            http = self._shared.config.http
+            reader = HeadReader(http.max_request_line_bytes, http.max_head_bytes, http.max_headers)
+            try:
+                request = reader.finish(head)
+            except RequestError:
+                return None
+            if reader.http11 and reader.keep_alive and b"origin" not in request.headers and self._authenticate(request):
+                self._templates.learn(signature, head, request, keep_alive=True)
+        return self._templates.find(signature)
+
+    def _authenticate(self, request: Request) -> bool:
+        """Set the route and the principal of a produce request that needs a token and has a valid one."""
+        try:
+            request.route = self._router.match(request.method, request.path)
+            if not isinstance(request.route, Match) or self._authenticator.is_open(request.path):
+                return False
+            request.principal = self._authenticator.identify(request.headers)
+        except AyderError:
+            return False
+        return request.principal.has_token
+
+    def admit(self, template: HeadTemplate, head: re.Match[bytes], length: int) -> tuple[Request, TopicView] | None:
+        """Check a head whose body has ``length`` bytes. Return ``None`` if the request has to be relayed."""
+        if not self._accepts_writes:
+            return None
+        request = Request(template.method, head[1], head[2], None, b"", "", monotonic_ns(), template.memo, head)
+        limit = self._access.admit(request, template.memo)
+        if limit < 0 and self._authenticate(request):
+            self._access.add(request, template.memo, self._shared.config.http.max_produce_body_bytes)
+            limit = self._access.admit(request, template.memo)
+        if not 0 < length <= limit or (self._throttled_tokens and request.principal.name in self._throttled_tokens):
+            return None
+        name = request.route.parameters[0]
+        if (topic := self._topics.get(name)) is not None:
+            return request, topic
+        if name not in self._unserved_topics:
+            self._unserved_topics.add(name)
+            self._channel.send(wire.TopicUpdate(wire.TopicFacts(name.decode("utf-8", "replace"))))
+        return None
+
+    def take(self, request: Request, topic: TopicView) -> Deferred | None:
+        """Run the handler of an admitted request with its body. Return ``None`` if the request has to be relayed."""
+        match, block = request.route, self._shared.block
+        try:
+            answer = match.route.handler(topic.context, request, match.parameters)
+        except Exception:  # the node raises it again, and knows how to respond
+            return None
+        if not isinstance(answer, Deferred):
+            return None
+        if not block.requests:
+            self._poller.end_iteration()
+        block.requests.append(request)
+        block.topics[topic.facts.name] = topic.facts
+        answer.request = request
+        return answer
+
+    # -- blocks ---------------------------------------------------------------------------------------------------
+    def send_if_full(self) -> None:
+        """Send the open block if it is large. Never call this between the pipelined requests of one connection."""
+        if self._shared.block.size_bytes >= _FULL_BLOCK_BYTES:
+            self._send_block()
+
+    def _iteration_ended(self) -> None:
+        wait_s = self._sent_at + _BLOCK_INTERVAL_S - perf_counter()
+        if self._shared.block.requests and self._waiters and wait_s > 0:
+            self._poller.wait_for_more(wait_s)
+            self._poller.end_iteration()
+        else:
+            self._poller.wait_for_more(0.0)
+            self._send_block()
+
+    def _send_block(self) -> None:
+        block, first = self._shared.block, self._next_number
+        if not block.requests:
+            return
+        self._shared.block, self._unanswered[first] = OpenBlock(), block
+        self._waiters.update(enumerate(block.waiters, first))
+        self._next_number += len(block.waiters)
+        self._sent_at = perf_counter()
+        tokens = dict(Counter([request.principal.name for request in block.requests]))
+        received_ns = (block.requests[0].received_ns + block.requests[-1].received_ns) // 2
+        topics = list(block.topics.values())
+        self._channel.send(wire.Block(first, self._view_version, topics, tokens, block.size_bytes, received_ns, block.commands))
+
+    def use_verdict(self, verdict: wire.Verdict) -> None:
+        """Give the requests of an accepted block their rate limit headers, or have those of a rejected block relayed."""
+        block = self._unanswered.pop(verdict.number)
+        if verdict.allowances is None:
+            self._throttled_tokens.update(verdict.throttled_tokens)
+            for number, _ in enumerate(block.waiters, verdict.number):
+                self.use_result(wire.Result(number, None, _REJECTED))
+            return
+        for token, (lines, remaining) in verdict.allowances.items():
+            requests = [request for request in reversed(block.requests) if request.principal.name == token]
+            for later_requests, request in enumerate(requests):
+                request.response_lines = lines % (remaining + later_requests)
+
+    def use_result(self, result: wire.Result) -> None:
+        waiters = self._waiters.pop(result.number)
+        if result.appended is not None:
+            base_offset, count, log_index, duplicate = result.appended
+            for offset, waiter in enumerate(waiters, base_offset):
+                waiter.appended(offset, count, log_index, duplicate)
+        elif result.error is not None:
+            code, message, details = result.error
+            for waiter in waiters:
+                waiter.failed(AyderError(ErrorCode[code], message, **details))

@@ -1,0 +1,159 @@
+"""The node's side of a frontend's connections. Each has an ordinary ``Connection`` here, whose transport is the channel.
+
+The node therefore parses, limits, times and handles relayed requests exactly as it does without frontends. The windows of
+``wire`` take the place of a socket's buffers. Each ``Output`` says whether the connection is between requests, which is when the
+frontend may handle the next request itself.
+"""
+
+from __future__ import annotations
+
+import socket
+from collections import deque
+from itertools import count
+from typing import Final
+
+import trio
+
+from ayder.http.connection.http1 import Connection
+from ayder.http.connection.server_state import ServerState
+from ayder.http.frontends import wire
+from ayder.http.frontends.channel import Channel
+
+_FLUSH_BYTES: Final = 64 << 10  # large responses are sent while they are still in the CPU's cache
+_MAX_QUEUED_BYTES: Final = 8 << 20
+"""Maximum output of all connections that may wait for the channel. It matters when many subscribers get a large chunk."""
+
+
+class Relay:
+    """The connections that one frontend holds."""
+
+    def __init__(self, server: ServerState, channel: Channel) -> None:
+        self.server, self.channel = server, channel
+        self.transports: dict[int, _Transport] = {}
+        self.changed: dict[_Transport, None] = {}
+        """The connections that may have something to report at the next flush. They hold ``queued_bytes`` of output."""
+        self.queued_bytes = 0
+        self._numbers = count()
+
+    async def serve(self, sock: socket.socket, peer: str) -> None:
+        """Pass a client to the frontend, and wait until the frontend has closed it or has exited.
+
+        The node keeps its descriptor meanwhile, so that its limit on open files also protects the frontend.
+        """
+        number = next(self._numbers)
+        transport = self.transports[number] = _Transport(self, number, peer)
+        try:
+            self.channel.send(wire.Open(number), sock.fileno())
+            await transport.is_over.wait()
+        finally:
+            del self.transports[number]
+            transport.connection.lost()
+            sock.close()
+
+    def receive(self, message: wire.Input) -> None:
+        if (transport := self.transports.get(message.client)) is not None:
+            transport.receive(message)
+        if self.queued_bytes >= _FLUSH_BYTES:
+            self.channel.flush()
+
+    def report(self) -> None:
+        """Add the output and the state of the changed connections to the channel's outbox."""
+        changed, self.changed, self.queued_bytes = self.changed, {}, 0
+        self.channel.outbox += [transport.report() for transport in changed]
+
+
+class _Transport:
+    """One relayed connection. Implements ``server_state.Transport``."""
+
+    def __init__(self, relay: Relay, number: int, peer: str) -> None:
+        self.is_over = trio.Event()
+        self._input: deque[bytes] = deque()
+        self._window_bytes = wire.WINDOW_BYTES
+        self._window_waiters = trio.lowlevel.ParkingLot()
+        self._relay, self._number = relay, number
+        self._output: list[bytes] = []
+        self._consumed = self._reported_consumed = 0
+        self._was_between_requests = True
+        self._ending: wire.Ending = ""
+        self.connection = Connection(relay.server, self, peer)
+
+    def receive(self, message: wire.Input) -> None:
+        if message.data is not None:
+            self._input.append(message.data)
+            self._deliver()
+        elif message.is_closed:
+            self.is_over.set()
+            self.connection.lost()
+        else:
+            self._window_bytes += message.written
+            self._window_waiters.unpark_all()
+
+    def _deliver(self) -> None:
+        """Pass the waiting input to the connection, for as long as it is not paused."""
+        connection, waiting = self.connection, self._input
+        try:
+            while waiting and not (connection.paused or connection.closed):
+                if data := waiting.popleft():
+                    self._consumed += len(data)
+                    self._was_between_requests = False
+                    connection.data_received(data)
+                else:
+                    connection.eof_received()
+        except Exception:
+            self._relay.server.close_broken(connection)
+        if connection.is_between_requests or self._consumed - self._reported_consumed >= wire.WINDOW_BYTES // 2:
+            self._report_soon()
+
+    def _report_soon(self) -> None:
+        self._relay.changed[self] = None
+        self._relay.channel.flush_soon()
+
+    def report(self) -> wire.Output:
+        """Remove and return what the frontend has to write, together with the connection's state."""
+        self._was_between_requests, self._reported_consumed = self.connection.is_between_requests, self._consumed
+        message = wire.Output(self._number, b"".join(self._output), self._consumed, self._was_between_requests, self._ending)
+        self._output, self._ending = [], ""
+        return message
+
+    def try_send(self, pieces: list[bytes]) -> int:
+        relay = self._relay
+        if relay.queued_bytes + len(relay.channel.unsent) >= _MAX_QUEUED_BYTES:
+            return 0
+        sent = 0
+        for piece in pieces:
+            self._output.append(part := piece[: self._window_bytes - sent])
+            sent += len(part)
+        self._window_bytes -= sent
+        relay.queued_bytes += sent
+        self._report_soon()
+        return sent
+
+    async def drain(self, data: memoryview) -> int:
+        if not self._window_bytes:
+            await self._window_waiters.park()
+        else:
+            await self._relay.channel.wait_flushed()
+        if self.connection.closed:
+            raise OSError("closed")
+        return self.try_send([bytes(data[: self._window_bytes])])
+
+    def has_input(self) -> bool:
+        """Return ``True``: the frontend may be handling requests, so only it can tell when the connection is idle."""
+        if not self._was_between_requests:
+            self._report_soon()
+        return True
+
+    def reading_changed(self) -> None:
+        if self._input or self.connection.is_between_requests != self._was_between_requests:
+            self._relay.server.poller.call_at_end(self._deliver)
+
+    def shutdown_writing(self) -> None:
+        self._ending = "shutdown"
+        self._report_soon()
+
+    def close(self) -> None:
+        self._input.clear()
+        self._window_waiters.unpark_all()
+        if not self.is_over.is_set():
+            self._ending = "close" if self.connection.complete else "abort"
+            self._report_soon()
