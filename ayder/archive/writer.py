@@ -66,6 +66,7 @@ class ArchiveWriter:
         """The last entry that a restore would find, or ``None`` if this node has not read the archive yet."""
         self._seen_archived: LogIndex | None = None
         """On a follower, the leader's last archived entry when this node last checked."""
+        self._must_check_leader = False
         self._head: tuple[tuple[HistoryId, LogIndex], float, float] | None = None
         """The history and entry of the last head, and the times at which a head was first and last written for them."""
         self.problem = ""
@@ -95,6 +96,13 @@ class ArchiveWriter:
             return self._node.oldest_held()
         return max(self._node.oldest_held(), self._seen_archived or 0) if self._node.is_erasing else None
 
+    def confirmed_index(self) -> LogIndex:
+        """Return the index up to which the log is known to be archived. On a follower, this also has it checked again soon."""
+        if (cursor := self._log.cursor) is not None:
+            return cursor.end.index
+        self._must_check_leader = True
+        return self._seen_archived or 0
+
     def has_erased(self, index: LogIndex) -> bool:
         """Return whether the erasure at ``index`` is known to be complete in the archive."""
         cursor = self._log.cursor
@@ -120,15 +128,17 @@ class ArchiveWriter:
                 else:
                     self._log.cursor = self._complete_at = self._restorable = None
                     self.problem, self._failures = "", 0
-                    if self._node.is_following and self._node.is_erasing:
+                    if self._node.is_following and (self._node.is_erasing or self._must_check_leader):
                         await self._watch_leader()
                 await trio.sleep(min(max(_MAX_RETRY_S, self._interval_s), self._interval_s * 2 ** min(self._failures, 10)))
 
     async def _watch_leader(self) -> None:
+        self._must_check_leader = False
         try:
             self._seen_archived = await self._in_thread(self._log.archived_by_leader, self._node.position())
         except (BucketError, CorruptLog, OSError) as error:
-            self.problem = f"this node cannot finish an erasure until it can read the archive: {error}"
+            if self._node.is_erasing:
+                self.problem = f"this node cannot finish an erasure until it can read the archive: {error}"
 
     async def _in_thread(self, call: Callable[[Position], _Result], applied: Position) -> _Result:
         return await trio.to_thread.run_sync(call, applied, limiter=self._threads, abandon_on_cancel=True)

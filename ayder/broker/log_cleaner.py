@@ -3,24 +3,30 @@
 * ``retention.py`` decides which records to delete.
 * ``cleaning/sealing.py`` seals full segments and writes checkpoints.
 * ``cleaning/eligibility.py`` decides which segments may be changed, and ``collection.py`` which of those are worth collecting.
+* ``cleaning/packing.py`` decides when segments are packed, and slows that work down while clients write.
 * ``cleaning/erasing.py`` rewrites the segments that contain erased records.
 * ``cleaning/full_disk.py`` detects a full disk, and releases the reserved space.
 
 A segment passes through these states::
 
     open ──full, or rolled early──▶ ended ──footer written──▶ sealed ──two checkpoints──▶ covered
-    covered ──not needed by followers, the archive or the KV store──▶ eligible ──▶ deleted, rewritten or merged
+    covered ──not needed by followers, the archive or the KV store──▶ eligible
+    eligible ──old, mostly deleted, small, or holding erased records──▶ packed ──the same, except old──▶ packed
+    eligible or packed ──nothing retained, or merged into an older segment──▶ deleted
+
+While packing is off, a rewritten segment is *compacted* instead: it keeps the frames of its retained records.
 
 The collect loop wakes up every few seconds, and makes a *pass* (``reclaim``) if records were deleted, more segments became
 eligible, the disk is full, or an earlier pass failed or is still waiting for checkpoints. A pass collects the eligible
 segments, emptiest first, because that order needs the least free space. If enough deleted records lie in later segments, it
 then has those covered early, and collects again. A follower can write a checkpoint only after a new entry, so an idle leader
-appends no-op entries for a while after a deletion.
+appends no-op entries for a while after a deletion. Between passes, the loop packs the segments that have become old.
 
 Invariants:
 
 * Only covered segments are changed, so neither retained records nor anything needed for a restart is dropped.
-* Only one collection or erasure changes segments at a time, and none does while a snapshot is installed (``paused``).
+* Only one collection, packing or erasure changes segments at a time, and none does while a snapshot is installed (``paused``).
+* No segment is packed before both checkpoints are at feature level 3, and a packed segment is never unpacked.
 """
 
 from __future__ import annotations
@@ -36,6 +42,7 @@ from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.erasing import SegmentEraser
 from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.broker.cleaning.packing import Packer
 from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import TASK, SegmentCollector, neighbours_to_join
 from ayder.broker.retention import RetentionEnforcer
@@ -94,12 +101,24 @@ class LogCleaner:
         self._disk = DiskSpace(broker)
         self.sealer = Sealer(broker, checkpoints, keys, self._disk, collectable_index)
         self.eligibility = Eligibility(broker, self.sealer, self._disk, keys)
+        self.packer = Packer(
+            broker,
+            checkpoints,
+            keys,
+            sealer=self.sealer,
+            eligibility=self.eligibility,
+            disk=self._disk,
+            collecting=self._collecting,
+            clock_ms=clock_ms,
+            supervisor=supervisor,
+        )
         self._eraser = SegmentEraser(
             broker,
             keys,
             sealer=self.sealer,
             eligibility=self.eligibility,
             disk=self._disk,
+            packer=self.packer,
             collecting=self._collecting,
             supervisor=supervisor,
         )
@@ -154,7 +173,8 @@ class LogCleaner:
 
         Returns False if some remain because a checkpoint is missing, the disk is full, or the entries are not archived yet.
         """
-        return await self._eraser.erase(mask, until)
+        with self.packer.pacer.hurried():
+            return await self._eraser.erase(mask, until)
 
     @contextmanager
     def keeping_records(self) -> Iterator[None]:
@@ -171,8 +191,9 @@ class LogCleaner:
     @asynccontextmanager
     async def paused(self) -> AsyncIterator[None]:
         """Pause sealing, checkpoints and garbage collection inside the context, after waiting for work in progress."""
-        async with self.sealer.lock, self._collecting:
-            yield
+        with self.packer.pacer.hurried():
+            async with self.sealer.lock, self._collecting:
+                yield
 
     def log_replaced(self, checkpoint_index: LogIndex) -> None:
         """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
@@ -211,6 +232,8 @@ class LogCleaner:
             elif noop_entries_left and is_idle and driver.ready and not driver.alone:
                 noop_entries_left -= 1
                 await self.append_entry()  # followers need new entries before they can write their own checkpoints
+            if await self.packer.pack_old():
+                self._request_pass()  # to merge the packed segments
 
     def _request_pass(self) -> None:
         """Make the next call of ``_has_moved`` return true."""
@@ -250,6 +273,13 @@ class LogCleaner:
         await self.sealer.cover_wanted(briefly=not self._broker.driver.ready)
         return freed + await self.collect()
 
+    async def compact(self) -> int:
+        """Free as much space as possible, by packing segments of any age too, and return the number of bytes freed."""
+        freed = await self.reclaim()
+        if packed_bytes := await self.packer.pack_all():
+            freed += packed_bytes + await self.collect()
+        return max(0, freed)
+
     async def _uncovered_waste_bytes(self) -> int:
         """Return the number of bytes that could be freed if the whole log were covered."""
         async with self._collecting:  # the store's cached counts are lost if it sees older log starts after newer ones
@@ -266,6 +296,7 @@ class LogCleaner:
         if not self.eligibility.may_collect:
             return 0
         async with self._collecting, self._disk.using_reserve():
+            await self.packer.check_level()
             return await self._collect_eligible() + await self._merge_eligible()
 
     async def _collect_eligible(self) -> int:
@@ -284,17 +315,33 @@ class LogCleaner:
         return freed
 
     async def _merge_eligible(self) -> int:
-        groups = await self._groups(self._max_merged_bytes())
-        collector, freed = self._collector(), 0  # created last, so that it knows every partition in those segments
-        for group in groups:
-            freed += await trio.to_thread.run_sync(collector.join, group)
+        """Merge until nothing changes, because a packed result may be small enough for another merge."""
+        freed, previous = 0, None
+        while (groups := await self._groups(self._max_merged_bytes())) and groups != previous:
+            previous = groups
+            if self.packer.is_on and (packed := await self.packer.pack(self._unpacked_beside_packed(groups))):
+                freed, previous = freed + sum(packed), None
+                continue
+            collector = self._collector()  # created last, so that it knows every partition in those segments
+            for group in groups:
+                with self.packer.pacer.yielding():
+                    freed += await trio.to_thread.run_sync(collector.join, group)
+            if not self.packer.is_on:
+                break
         return freed
+
+    def _unpacked_beside_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
+        """Return the segments to pack before a merge, because their present size would have large neighbours copied too often."""
+        infos = {info.segment_id: info for info in self._store.segments()}
+        mixed = [group for group in groups if any(infos[segment_id].packed for segment_id in group)]
+        return [infos[segment_id] for group in mixed for segment_id in group if not infos[segment_id].packed]
 
     def _max_merged_bytes(self) -> int:
         segment_bytes, reserve = self._broker.config.storage.segment_bytes, reserve_of(self._store)
         return segment_bytes if reserve is None else segment_limit(segment_bytes, reserve.free_bytes)
 
     def _collector(self) -> SegmentCollector:
+        self.packer.prepare_store()
         storage = self._broker.config.storage
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._max_merged_bytes(), self._supervisor)
@@ -334,5 +381,7 @@ class LogCleaner:
             return []
         # Entries before the first complete segment are no longer readable anyway.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
-        kept = {info.segment_id for info in whole} - {info.segment_id for info in await self.eligibility.released(whole)}
+        limit = self.eligibility.packing_limit() if self.packer.is_on and whole else self.collectable_index
+        released = await self.eligibility.released([info for info in whole if info.end_index <= limit])
+        kept = {info.segment_id for info in whole} - {info.segment_id for info in released}
         return neighbours_to_join(segments, {info.segment_id for info in wanted} - kept, max_bytes)

@@ -15,6 +15,7 @@ accesses the disk.
 from __future__ import annotations
 
 import logging
+from array import array
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -32,9 +33,10 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.timestamps import Stretch, correction_at, log_times_from
 from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
+from ayder.model.joined_runs import with_timestamps
 from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
-from ayder.storage.interface import RunEntry, RunRead
+from ayder.storage.interface import JoinedRead, RunEntry, RunRead
 
 __all__ = ["Fetcher", "HeldRuns", "Page", "Read", "Slice", "average_size", "coalesce"]
 
@@ -49,6 +51,7 @@ _MAX_LOAD_BYTES = 8 << 20
 """Size at which one ``load`` call stops, leaving its remaining partitions unread."""
 _COLD_READERS = 2
 _SMALL_RUN_RECORDS = 100
+_TIME_BYTES = 8
 
 
 class Slice:
@@ -349,7 +352,7 @@ class Fetcher:
             if isinstance(partition, RocketPartition) or offset >= partition.next_offset:
                 continue
             if (cached := self.run_in_memory(partition, offset)) is not None:
-                times[number] = cached.timestamp_ms - cached.correction_ms
+                times[number] = cached.log_times_of(offset - cached.base_offset, offset - cached.base_offset + 1)[0]
             else:
                 uncached.append((number, partition.uid, offset))
 
@@ -375,7 +378,7 @@ def _read_each(
         try:
             found = read()
             if mask:
-                found = [RunRead(entry, mask.applied(Run(data).uid, entry.base_offset, data)) for entry, data in found]
+                found = [_masked(stored, mask) for stored in found]
             results.append(coalesce(found, corrections))
         except CorruptLog as damage:
             results.append(damage)
@@ -384,6 +387,11 @@ def _read_each(
         if size >= _MAX_LOAD_BYTES:
             break
     return results
+
+
+def _masked(read: RunRead, mask: Mask) -> RunRead:
+    data = mask.applied(Run(read.data).uid, read.entry.base_offset, read.data)
+    return JoinedRead(read.entry, data, read.log_times) if isinstance(read, JoinedRead) else RunRead(read.entry, data)
 
 
 def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tuple[int, int | None]]) -> RunEntry | None:
@@ -420,7 +428,7 @@ def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> lis
     for read in reads:
         run = Run(read.data)
         its_correction_ms = correction_at(corrections, read.entry.log_time_ms) if corrections else 0
-        is_small = not run.flags and run.count <= _SMALL_RUN_RECORDS
+        is_small = not run.flags and run.count <= _SMALL_RUN_RECORDS and not isinstance(read, JoinedRead)
         follows = bool(small) and small[-1][0].entry.base_offset + small[-1][1].count == read.entry.base_offset
         if small and not (is_small and follows and its_correction_ms == correction_ms):
             cached.append(_merged(small, correction_ms))
@@ -428,6 +436,8 @@ def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> lis
         if is_small:
             small.append((read, run))
             correction_ms = its_correction_ms
+        elif isinstance(read, JoinedRead):
+            cached.append(_joined(read, run, corrections))
         else:
             cached.append(_cached(read, its_correction_ms))
     if small:
@@ -439,9 +449,35 @@ def _merged(small: list[tuple[RunRead, Run]], correction_ms: int) -> CachedRun:
     if len(small) == 1:
         return _cached(small[0][0], correction_ms)
     data = merge_runs([(run, read.entry.log_time_ms + correction_ms) for read, run in small])
-    first = small[0][0].entry
-    timestamp_ms, count = first.log_time_ms + correction_ms, Run(data).count
-    return CachedRun(first.base_offset, count, timestamp_ms, data, 0, len(data), correction_ms=correction_ms, is_merged=True)
+    log_times = array("q", [read.entry.log_time_ms for read, run in small for _ in range(run.count)])
+    return _with_times(small[0][0].entry.base_offset, data, correction_ms, log_times, None)
+
+
+def _joined(read: JoinedRead, run: Run, corrections: tuple[Stretch, ...]) -> CachedRun:
+    """Give each record of a chunk the timestamp that it had in the run that it was written in."""
+    log_times, producer_times = read.log_times, run.timestamps(0, run.count)
+    correction_ms = correction_at(corrections, log_times[0])
+    if log_times[0] == log_times[-1] and producer_times is None:
+        return _cached(read, correction_ms)
+    timestamps = log_times
+    if any(log_times[0] < stretch.since_ms <= log_times[-1] for stretch in corrections):
+        timestamps = [time_ms + correction_at(corrections, time_ms) for time_ms in log_times]
+    elif correction_ms:
+        timestamps = [time_ms + correction_ms for time_ms in log_times]
+    if producer_times is None:
+        return _with_times(read.entry.base_offset, with_timestamps(run, timestamps), correction_ms, log_times, None)
+    timestamps = [written_ms if own_ms < 0 else own_ms for written_ms, own_ms in zip(timestamps, producer_times, strict=True)]
+    data = with_timestamps(run, timestamps)
+    return _with_times(read.entry.base_offset, data, correction_ms, log_times, array("q", producer_times))
+
+
+def _with_times(
+    base_offset: int, data: bytes, correction_ms: int, log_times: Sequence[int], producer_times: Sequence[int] | None
+) -> CachedRun:
+    size = len(data) + _TIME_BYTES * (len(log_times) + len(producer_times or ()))
+    return CachedRun(
+        base_offset, len(log_times), log_times[0] + correction_ms, data, 0, size, correction_ms, log_times, producer_times
+    )
 
 
 def _cached(read: RunRead, correction_ms: int) -> CachedRun:

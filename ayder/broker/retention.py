@@ -287,15 +287,18 @@ class RetentionEnforcer:
         if entry.base_offset == offset:
             return entry.bytes_before
         sizes = self._sizes(extent.uid, entry, self._position_after(extent, entry))
-        return None if sizes is None else entry.bytes_before + sizes.until(offset - entry.base_offset)
+        if sizes is None:
+            was_rewritten = self._store.find_run(extent.uid, offset) != entry
+            return self._position(extent, offset) if was_rewritten else None
+        return entry.bytes_before + sizes.until(offset - entry.base_offset)
 
     def _position_after(self, extent: _Extent, entry: RunEntry) -> int | None:
         return self._position(extent, entry.base_offset + entry.count)
 
     def _sizes(self, uid: int, entry: RunEntry, end: int | None) -> RunSizes | None:
-        """Read the sizes of a run that ends at byte position ``end``. Return ``None`` if it has been deleted in the meantime."""
+        """Read the sizes of a run that ends at byte position ``end``. Return ``None`` if it was deleted or packed meanwhile."""
         reads = self._store.read_runs(uid, entry.base_offset, max_records=1, max_bytes=1)
-        if end is None or not reads or reads[0].entry.base_offset != entry.base_offset:
+        if end is None or not reads or (reads[0].entry.base_offset, reads[0].entry.count) != (entry.base_offset, entry.count):
             return None
         return RunSizes(Run(reads[0].data), end - entry.bytes_before)
 

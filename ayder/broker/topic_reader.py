@@ -206,7 +206,7 @@ class _PageBuilder:
 
 def _time_of(part: Page) -> int:
     """Return roughly when a page's first record was stored. Pages are sorted by this to approximate arrival order."""
-    return part.slices[0].cached.timestamp_ms
+    return part.slices[0].cached.written_ms(part.slices[0].first)
 
 
 @attrs.frozen(slots=True, eq=False)

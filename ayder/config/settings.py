@@ -179,6 +179,10 @@ class StorageConfig:
         at_least=0.0,
         at_most=1.0,
     )
+    pack: bool = setting(True, "group old records by partition and compress them; segments that are already packed stay so")
+    pack_after_ms: int = milliseconds(
+        600_000, "age of a log segment's newest entry at which the segment is packed", at_most=365 * ONE_DAY_MS
+    )
     pause_expiry: bool = setting(
         False, "stop the clock used for retention and expiry, so that nothing ages or expires while you inspect restored data"
     )

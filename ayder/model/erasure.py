@@ -103,17 +103,26 @@ class Mask:
 
     def erased_indexes(self, uid: int, base_offset: int, run: Run) -> list[int]:
         """Return the indexes of the erased records in ``run``."""
-        if not run.flags & KEYS or self._ends.get(uid, 0) <= base_offset:
+        if not run.flags & KEYS or not self.covers(uid, base_offset):
             return []
-        return self._matching(run, lambda ends, index: base_offset + index < ends.get(uid, 0))
+        return self.erased_among(uid, base_offset, run.keys(0, run.count))
+
+    def covers(self, uid: int, offset: int) -> bool:
+        """Return whether any record of the partition from ``offset`` on can be erased, depending on its key."""
+        return offset < self._ends.get(uid, 0)
+
+    def erased_among(self, uid: int, base_offset: int, keys: Sequence[bytes]) -> list[int]:
+        """Return the indexes of the erased records among consecutive records with these keys."""
+        if not self.covers(uid, base_offset):
+            return []
+        return self._matching(keys, lambda ends, index: base_offset + index < ends.get(uid, 0))
 
     def has_erased_key(self, run: Run) -> bool:
         """Return whether ``run`` contains a key that is erased in any partition, at any offset."""
-        return bool(run.flags & KEYS and self._matching(run, lambda _ends, _index: True))
+        return bool(run.flags & KEYS and self._matching(run.keys(0, run.count), lambda _ends, _index: True))
 
-    def _matching(self, run: Run, in_scope: _InScope) -> list[int]:
+    def _matching(self, keys: Sequence[bytes], in_scope: _InScope) -> list[int]:
         found = []
-        keys = run.keys(0, run.count)
         for salt, digests in self._by_salt.items():
             for index, key in enumerate(keys):
                 if key and (erasures := digests.get(digest_of(salt, key))) and any(in_scope(ends, index) for ends in erasures):
@@ -125,7 +134,7 @@ class Mask:
 
         A modified run also loses its idempotency key, because that is stored together with a digest of the values.
         """
-        if self._ends.get(uid, 0) <= base_offset:
+        if not self.covers(uid, base_offset):
             return data
         run = Run(data)
         erased = set(self.erased_indexes(uid, base_offset, run))

@@ -15,9 +15,7 @@ from bisect import bisect_left
 from itertools import accumulate
 
 from ayder.model.erasure import ERASED_HEADERS
-from ayder.model.runs import Run
-
-__all__ = ["RunSizes"]
+from ayder.model.runs import HEADERS, Run
 
 
 class RunSizes:
@@ -28,7 +26,7 @@ class RunSizes:
     def __init__(self, run: Run, total: int) -> None:
         sizes = run.erased_sizes()
         if (missing := total - run.bytes_until(run.count) - sum(sizes.values())) > 0:
-            first = _first_without_size(run, sizes)
+            first = _first_without_size(run, sizes) or 0
             sizes[first] = sizes.get(first, 0) + missing
         self._run = run
         self._erased = sorted(sizes)
@@ -43,9 +41,14 @@ class RunSizes:
         return bisect_left(range(self._run.count), size, key=self.until)
 
 
-def _first_without_size(run: Run, sizes: dict[int, int]) -> int:
-    """Return the index of the first erased record that is not in ``sizes``, or 0 if there is none."""
+def lacks_sizes(run: Run) -> bool:
+    """Return whether a run may have erased records whose sizes it does not store."""
+    return bool(run.flags & HEADERS) and ERASED_HEADERS in run.data and _first_without_size(run, run.erased_sizes()) is not None
+
+
+def _first_without_size(run: Run, sizes: dict[int, int]) -> int | None:
+    """Return the index of the first erased record that is not in ``sizes``, if any."""
     for index, headers in enumerate(run.headers(0, run.count)):
         if headers == ERASED_HEADERS and index not in sizes and run.bytes_until(index + 1) == run.bytes_until(index):
             return index
-    return 0
+    return None

@@ -31,7 +31,7 @@ from ayder.supervision import Supervisor
 
 __all__ = ["node_archive", "open_archive"]
 
-_MISSING = "archives need {}, which is not installed; run: pip install backports-zstd cryptography obstore"
+_MISSING = "archives need {}, which is not installed; run: pip install cryptography obstore"
 
 
 class _Archived:

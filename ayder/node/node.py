@@ -412,6 +412,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)) is not None:
         node.archive, cleaner.eligibility.archived_index = archive, archive.reach
+        cleaner.eligibility.confirmed_in_archive = archive.confirmed_index
         node.warning_sources.append(archive.warnings)
     if flusher.repair is not None:
         flusher.repair.hand_over = node.hand_over

@@ -24,7 +24,7 @@ from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.storage import damage
 from ayder.storage.files import REAL_FILES, Files, FreshReads, Poison, replace_file
-from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo, StorageFull
+from ayder.storage.interface import Packing, RunEntry, RunRead, Scrub, SegmentInfo, StorageFull
 from ayder.storage.meta import DroppedSegments, MetaFile, MetaState, Watermark
 from ayder.storage.opening import Opened, open_directory
 from ayder.storage.recovery import Listing, Recovered, recover_log
@@ -573,6 +573,14 @@ class AofLogStore:
         On ``LookupError``, ``StorageFull`` or ``CorruptLog``, the old file is kept.
         """
         return self._segment_changes.rewrite([segment_id], log_starts)
+
+    def set_packing(self, packing: Packing) -> None:
+        self._segment_changes.packing = packing
+
+    def pack_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
+        if not self.compacted_bytes(segment_id, log_starts) and not self.live_bytes(segment_id, log_starts):
+            return self.drop_segment(segment_id)
+        return self._segment_changes.rewrite([segment_id], log_starts, is_optional=True)
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
         return self._look(lambda view: compaction.holds_erased(view.sealed_segment(segment_id), mask))

@@ -11,20 +11,10 @@ from ayder.storage.interface import (
     GrowingLogStore,
     LogStore,
     MemberLogStore,
+    PackingLogStore,
     RevocableLogStore,
     SnapshotLogStore,
 )
-
-__all__ = [
-    "can_join_cluster",
-    "can_mark_damaged",
-    "erases_records",
-    "fills_ahead",
-    "frees_space",
-    "has_segment_files",
-    "missing_names",
-    "serves_member",
-]
 
 
 def missing_names(store: object, protocol: type[Any]) -> list[str]:
@@ -60,6 +50,11 @@ def frees_space(store: LogStore) -> TypeGuard[CompactingLogStore]:
 def erases_records(store: LogStore) -> TypeGuard[ErasingLogStore]:
     """Return whether the store can physically remove erased records."""
     return not missing_names(store, ErasingLogStore)
+
+
+def packs_records(store: LogStore) -> TypeGuard[PackingLogStore]:
+    """Return whether the store can join and compress old records."""
+    return not missing_names(store, PackingLogStore)
 
 
 def has_segment_files(store: LogStore) -> TypeGuard[SnapshotLogStore]:

@@ -29,7 +29,7 @@ from ayder.storage.meta import (
     MetaState,
     Watermark,
 )
-from ayder.storage.segments.footer import read_trailer
+from ayder.storage.segments.footer import COMPACTED, read_trailer
 from ayder.storage.segments.frame import HARD_STATE, scan_frames
 from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
@@ -229,6 +229,8 @@ def _scanned(reader: SegmentReader, segment_id: int, cluster_id: str) -> _Found 
         if header is None or (header.segment_id, header.cluster_id) != (segment_id, cluster_id):
             return None
         end = _ValidEnd(segment_id, 0, header.seed, header.next_index - 1)
+        if header.flags & COMPACTED:  # it has lost its trailer, and its frames are not the log's entries
+            return header.chain_in, attrs.evolve(end, complete=False, compacted=True)
         try:
             for frame, _ in scan_frames(
                 partial(reader.files.pread, fd), SEGMENT_HEADER_BYTES, reader.files.size(fd), header.seed

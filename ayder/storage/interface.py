@@ -8,6 +8,7 @@ A log store must implement ``LogStore``, which is enough for a standalone node. 
 * ``FillingLogStore``: the store prepares disk space between appends to make small appends faster.
 * ``CompactingLogStore``: disk space is reclaimed promptly, and small segments are merged.
 * ``ErasingLogStore``: erased records can be physically removed.
+* ``PackingLogStore``: old records are grouped by partition and compressed.
 * ``SnapshotLogStore``: the log consists of segment files, from which snapshots and backups are made.
 
 ``LogStoreClass`` describes how a store is opened. All methods are synchronous, and are grouped by the threads that call them:
@@ -29,7 +30,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, Self
 
 import attrs
 
@@ -37,8 +38,9 @@ from ayder.model.entries import HardState, LogEntry, LogIndex, NodeId, Placement
 from ayder.model.erasure import Mask
 
 __all__ = [
-    "CheckpointStore", "CompactingLogStore", "FillingLogStore", "GrowingLogStore", "LogStore", "LogStoreClass", "MemberLogStore",
-    "Pinnable", "RunEntry", "RunRead", "Scrub", "SegmentInfo", "SnapshotLogStore", "StorageFull",
+    "CheckpointStore", "CompactingLogStore", "FillingLogStore", "GrowingLogStore", "JoinedRead", "LogStore", "LogStoreClass",
+    "MemberLogStore", "Packing", "PackingLogStore", "Pinnable", "RunEntry", "RunRead", "Scrub", "SegmentInfo",
+    "SnapshotLogStore", "StorageFull",
 ]  # fmt: skip
 
 
@@ -68,6 +70,33 @@ class RunRead(NamedTuple):
     data: bytes
 
 
+class JoinedRead(RunRead):
+    """Records that were written at different times and read as one run (``model/joined_runs.py``)."""
+
+    log_times: Sequence[int]
+    """The log time of each record. That of ``entry`` is the first."""
+
+    def __new__(cls, entry: RunEntry, data: bytes, log_times: Sequence[int]) -> Self:
+        read = super().__new__(cls, entry, data)
+        read.log_times = log_times
+        return read
+
+
+@attrs.frozen(slots=True)
+class Packing:
+    """How a ``PackingLogStore`` rewrites segments."""
+
+    is_on: bool = False
+    """Whether every rewrite packs. If not, only segments that are packed already stay so."""
+    mask: Mask = attrs.field(factory=Mask)
+    """The erasures that may be incomplete, which are applied to every segment that is packed.
+
+    Packed records have no log index, so an archive could not tell later which of them precede an erasure in the same segment.
+    """
+    pause: Callable[[], None] = lambda: None
+    """Called often while a segment is packed. It may sleep, to let other threads run."""
+
+
 @attrs.frozen(slots=True)
 class SegmentInfo:
     """The segment metadata that is kept in memory."""
@@ -81,6 +110,7 @@ class SegmentInfo:
     first_time_ms: int
     last_time_ms: int
     """Upper bound on the log time of the segment's entries. It can exceed the last entry's time if later ones were replaced."""
+    packed: bool = False
 
     @property
     def end_index(self) -> LogIndex:
@@ -401,6 +431,19 @@ class ErasingLogStore(LogStore, Protocol):
 
     def erase_records(self, segment_id: int, log_starts: Mapping[int, int], mask: Mask) -> None:
         """Compact a sealed segment, replacing the records that match ``mask`` with their erased form."""
+
+
+class PackingLogStore(LogStore, Protocol):
+    """A log store that can join and compress the runs of sealed segments.
+
+    For packed records, ``read_runs`` returns ``JoinedRead`` objects, and the ``find`` methods treat each record as a run.
+    """
+
+    def set_packing(self, packing: Packing) -> None:
+        """Set how segments are rewritten from now on. Served from memory."""
+
+    def pack_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
+        """Like ``rewrite_segment``, but raises ``StorageFull`` instead of using space that other writes may need."""
 
 
 class Pinnable(Protocol):

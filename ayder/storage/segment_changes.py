@@ -1,7 +1,8 @@
 """Operations on whole segments while the log is open: sealing, removal, compaction and merging.
 
-Worker threads call these methods. A lock serialises them, because concurrent operations would each publish a view that lacks
-the other's result. An operation that runs out of disk space is undone.
+Worker threads call these methods. A lock serialises their changes to the directory, because concurrent operations would each
+publish a view that lacks the other's result. A rewrite can take long, so it writes its new file under a second lock, which
+keeps its sources in place but lets sealing and snapshots continue. An operation that runs out of disk space is undone.
 
 A merged segment atomically replaces the oldest of its sources, and the others are then removed, oldest first. Until then the
 log contains their runs twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
@@ -11,7 +12,7 @@ are later removed like any segment without retained runs.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from threading import Lock
 from typing import TypeVar
@@ -21,12 +22,11 @@ import attrs
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_exists
-from ayder.storage.interface import StorageFull
+from ayder.storage.interface import Packing, StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
 from ayder.storage.reserve import Reserve
 from ayder.storage.segments import compaction, sealing
-from ayder.storage.segments.footer import Trailer
 from ayder.storage.segments.lookup import View, Views
 from ayder.storage.segments.retained import count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
@@ -41,6 +41,8 @@ _CHEAP_COPY_RATIO = 8
 
 It frees enough space to refill the reserve even if another program takes most of that space.
 """
+_OPTIONAL_SPACE_RATIO = 2
+"""A rewrite that is optional needs this many times its size in free space, so that it makes no client's write fail."""
 
 
 class SegmentChanges:
@@ -65,6 +67,9 @@ class SegmentChanges:
         self._terms = terms
         self._reserve = reserve
         self._lock = Lock()
+        self._sources_lock = Lock()
+        """Held while segments are rewritten, removed or replaced. It is acquired before ``_lock``."""
+        self.packing = Packing()
 
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> str:
         """Seal the oldest full segment. Raises ``StorageFull`` (nothing changed), ``ValueError`` or ``StoragePoisoned``.
@@ -104,7 +109,7 @@ class SegmentChanges:
 
     def drop(self, segment_id: int) -> int:
         """Remove a sealed segment and return its size in bytes."""
-        with self._lock:
+        with self._sources_lock, self._lock:
             self._poison.check()
             segment = self._views.current.sealed_segment(segment_id)
             self._drop(segment)
@@ -123,13 +128,15 @@ class SegmentChanges:
         self._files.unlink(path)
         self._files.fsync_dir(self._directory)
 
-    def rewrite(self, segment_ids: Sequence[int], log_starts: Mapping[int, int], mask: Mask = _NO_MASK) -> int:
+    def rewrite(
+        self, segment_ids: Sequence[int], log_starts: Mapping[int, int], mask: Mask = _NO_MASK, *, is_optional: bool = False
+    ) -> int:
         """Rewrite adjacent sealed segments as one, keeping only retained, unerased records. Returns the bytes freed.
 
         Raises ``ValueError`` if the segments are not adjacent, ``StorageFull``, ``CorruptLog`` (the old files are kept) or
         ``StoragePoisoned``.
         """
-        with self._lock:
+        with self._sources_lock:
             self._poison.check()
             view = self._views.current
             first, *others = group = [view.sealed_segment(segment_id) for segment_id in segment_ids]
@@ -138,43 +145,59 @@ class SegmentChanges:
                 raise ValueError(f"cannot merge segments {list(segment_ids)}: they are not adjacent, or are awaiting removal")
             sources = [one for one in group if one is first or one.segment_id not in view.copied]
             path = f"{self._directory}/{first.name}"
-            files = self._reserve.without if others else self._reserve.for_copies  # merging is not urgent
+            files = self._reserve.without if others or is_optional else self._reserve.for_copies  # merging is not urgent
             # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
             needed = sum(compaction.compacted_bytes(one, count_retained(one, log_starts), len(log_starts)) for one in sources)
-            if needed > files.free_bytes(self._directory):
+            if needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1) > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
             preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
             if preallocate > first.size_bytes // _CHEAP_COPY_RATIO:
                 self._reserve.require_uncontested()
-            trailer, size = self._change(
-                f"rewriting {path}",
-                partial(self._compact, files, sources, path, log_starts, mask, preallocate),
-                undo=partial(remove_if_exists, self._files, path + TEMPORARY_SUFFIX),
+            change = partial(
+                self._change, f"rewriting {path}", undo=partial(remove_if_exists, self._files, path + TEMPORARY_SUFFIX)
             )
-            new = SealedSegment(self._reader, first.name, trailer, size)
-            self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(new if one is first else one for one in view.sealed)))
-            self._reader.handles.forget(first.name, first.generation)
-            self._reserve.refill()
-            for segment in others:
-                self._drop(segment)
-            return sum(segment.size_bytes for segment in group) - size
+            new = change(partial(self._write_copy, files, sources, log_starts, mask, preallocate))
+            with self._lock:
+                self._poison.check()
+                change(partial(self._rename_copy, first))
+                self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(new if s is first else s for s in view.sealed)))
+                self._reader.handles.forget(first.name, first.generation)
+                self._reserve.refill()
+                for segment in others:
+                    self._drop(segment)
+            return sum(segment.size_bytes for segment in group) - new.size_bytes
 
-    def _compact(
-        self,
-        files: Files,
-        segments: Sequence[SealedSegment],
-        path: str,
-        log_starts: Mapping[int, int],
-        mask: Mask,
-        preallocate: int,
-    ) -> tuple[Trailer, int]:
-        aside = path + TEMPORARY_SUFFIX
-        self._reader.handles.pin(segments[0].name, segments[0].generation)
-        remove_if_exists(self._files, aside)  # left by an attempt that hit a corrupt run
-        result = compaction.rewrite_into(files, aside, segments, log_starts, mask, preallocate)
-        self._files.rename(aside, path)
+    def _write_copy(
+        self, files: Files, sources: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask, preallocate: int
+    ) -> SealedSegment:
+        """Write the new segment under a temporary name, and return it as it will be once it is renamed."""
+        name = sources[0].name
+        path = f"{self._directory}/{name}{TEMPORARY_SUFFIX}"
+        remove_if_exists(self._files, path)
+        try:
+            trailer, size = compaction.rewrite_into(files, path, sources, log_starts, mask, preallocate, self.packing)
+            if trailer.packed:
+                self._read_back(SealedSegment(self._reader, name + TEMPORARY_SUFFIX, trailer, size))
+        except OSError:
+            raise
+        except BaseException:
+            with suppress(OSError):  # the copy takes space, and a later erasure would not find it
+                remove_if_exists(self._files, path)
+            raise
+        return SealedSegment(self._reader, name, trailer, size)
+
+    def _read_back(self, copy: SealedSegment) -> None:
+        try:
+            if problems := verify_sealed(copy):
+                raise RuntimeError(f"a new segment differs from what was written: {problems[0]}")
+        finally:
+            self._reader.handles.forget(copy.name, copy.generation)
+
+    def _rename_copy(self, old: SealedSegment) -> None:
+        path = f"{self._directory}/{old.name}"
+        self._reader.handles.pin(old.name, old.generation)
+        self._files.rename(path + TEMPORARY_SUFFIX, path)
         self._files.fsync_dir(self._directory)
-        return result
 
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
         with self._lock:
@@ -191,7 +214,7 @@ class SegmentChanges:
     @contextmanager
     def replacing(self) -> Iterator[None]:
         """Block all sealing, removal, compaction, pinning and reading of segments for the duration of the context."""
-        with self._lock, self._views.closed():
+        with self._sources_lock, self._lock, self._views.closed():
             yield
 
     def begin_again(self, dropped: DroppedSegments, terms: TermStarts) -> None:

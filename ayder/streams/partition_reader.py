@@ -72,11 +72,7 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
         values += found
         if keys is not None:
             keys += cached.run.keys(first, last)
-        stamps, stamp, correction_ms = cached.run.timestamps(first, last), cached.timestamp_ms, cached.correction_ms
-        times += [stamp] * (last - first) if stamps is None else [stamp if one < 0 else one for one in stamps]
+        times += cached.timestamps_of(first, last)
         # Partitions are merged by log time, because producers can choose timestamps and clocks can be set back.
-        if stamps is not None and cached.is_merged:
-            arrivals += [one - correction_ms for one in stamps] if correction_ms else stamps
-        else:
-            arrivals += [stamp - correction_ms] * (last - first)
+        arrivals += cached.log_times_of(first, last)
     return Chunk(page.start_offset, values, times, arrivals, page.next_offset, keys)

@@ -28,6 +28,7 @@ PUBLISHED = {
     "sql": "sql",
     "sql_pipeline": "sql_pipeline",
     "whole_topic": "whole_topic",
+    "packing": "packing",
     "start_up": "start_up",
 }
 DIAGNOSTIC = {

@@ -10,6 +10,7 @@ from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from tests.support.backups import download, restored
 from tests.support.in_process import running
 from tests.support.lives import living, put
+from tests.support.stored_bytes import revealed
 
 SEGMENT_BYTES = 64 << 10
 VALUE = b"x" * SEGMENT_BYTES
@@ -155,7 +156,7 @@ async def test_an_erasure_does_not_wait_for_writes(tmp_path, written, monkeypatc
         with trio.fail_after(30):
             while not (await client.get(f"/broker/erase/{begun['id']}"))["done"]:
                 await trio.sleep(0.02)
-        assert not any(SECRET in path.read_bytes() for path in (tmp_path / "log").iterdir())
+        assert not any(SECRET in revealed(path.read_bytes()) for path in (tmp_path / "log").iterdir())
 
 
 async def test_kv_exports_with_a_long_history_are_no_larger_than_twice_the_log(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
+from contextlib import suppress
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from ayder.broker import erasure, log_cleaner
 from ayder.model.errors import CorruptLog
 from ayder.storage.aof import AofLogStore
 from tests.support.lives import living
+from tests.support.stored_bytes import revealed
 
 SECRET = b"lives-in-elm-street"
 SEGMENTS = 5
@@ -39,7 +41,9 @@ def fail_for(monkeypatch, method, segment_ids, error):
 
 
 def with_secret(path):
-    return sorted(file.name for file in (path / "log").iterdir() if SECRET in file.read_bytes())
+    while True:
+        with suppress(FileNotFoundError):  # the cleaner removed a file that was listed
+            return sorted(file.name for file in (path / "log").iterdir() if SECRET in revealed(file.read_bytes()))
 
 
 async def until(condition):

@@ -26,6 +26,7 @@ from ayder.storage.interface import SegmentInfo
 from tests.broker.segmented_node import living as segmented
 from tests.support.backups import download, restored
 from tests.support.in_process import Client, running
+from tests.support.stored_bytes import revealed
 from tests.support.three_nodes import three_nodes
 
 SETTINGS: dict[str, Any] = {"storage__log": "aof", "storage__preallocate_bytes": 0}
@@ -42,7 +43,7 @@ def holding(directory: Path, *texts: bytes) -> list[str]:
     """Return the files that contain any of these strings."""
     found = []
     for path in directory.rglob("*"):
-        if path.is_file() and any(text in path.read_bytes() for text in texts):
+        if path.is_file() and any(text in revealed(path.read_bytes()) for text in texts):
             found.append(str(path.relative_to(directory)))
     return found
 
@@ -227,7 +228,7 @@ async def test_a_backup_taken_before_the_rewrite_is_cleaned_after_restore(
             await fill(client)
             begun = await client.post("/broker/erase", {"keys": [KEY.decode()], "topics": "*"})
             archive = await download(client, tmp_path / "backup.tar")
-    assert VALUE in archive.read_bytes()
+    assert VALUE in revealed(archive.read_bytes())
     place = restored(archive, tmp_path / "second")
     async with running(**SETTINGS, storage__data_dir=str(place)) as client:
         assert await values(client) == SHOWN

@@ -138,7 +138,7 @@ async def test_a_backup_under_load_contains_every_write_acknowledged_before_it(t
 
 async def test_records_deleted_while_a_backup_starts_are_intact_in_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The backup's state still includes them, so they are garbage-collected only after its files are pinned."""
-    async with living(tmp_path / "a") as client:
+    async with living(tmp_path / "a", storage__pack=False) as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         for n in range(50):
             await client.produce("t", b"%d " % n * 200)

@@ -7,6 +7,7 @@ import trio
 
 from ayder.formats.rfc3339 import parse_time
 from ayder.schedules import registry, scheduler
+from tests.broker.test_erasure import holding
 from tests.support.clocks import Clocks
 from tests.support.in_process import BELOW_LEVEL_3, running, scoped_tokens
 from tests.support.three_nodes import name_of, three_nodes, until
@@ -245,7 +246,7 @@ async def test_erasing_a_key_removes_its_schedule_from_the_files(clocks, tmp_pat
         with trio.fail_after(30):
             while not (await client.get(f"/broker/erase/{erasure['id']}"))["done"]:
                 await trio.sleep(0.02)
-    assert [path for path in tmp_path.rglob("*") if path.is_file() and b"private-address" in path.read_bytes()] == []
+    assert holding(tmp_path, b"private-address") == []
 
 
 async def test_an_older_member_prevents_schedules(monkeypatch):

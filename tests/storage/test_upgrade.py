@@ -19,6 +19,7 @@ import pytest
 
 import ayder
 import ayder.runtime.clocks
+from ayder.broker import log_cleaner
 from ayder.broker.state import checkpoint
 from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import load_config
@@ -55,6 +56,7 @@ from tests.support.backups import download
 from tests.support.in_process import Client
 from tests.support.lives import keys_of, living, put
 from tests.support.retries import as_retried
+from tests.support.three_nodes import until
 
 RELEASES = sorted(path.name for path in FIXTURES.iterdir())
 
@@ -123,6 +125,11 @@ def test_the_highest_feature_level_has_a_fixture() -> None:
     """A new level needs one: ``python -m tests.storage.write_fixture VERSION``."""
     level, *_ = expected_of(RELEASES[-1])["state"]
     assert level == commands.NEWEST_LEVEL == handshake.NEWEST_VERSION - peer_releases._VERSION_OF_LEVEL_0
+
+
+def test_the_newest_fixture_has_packed_and_unpacked_segments():
+    versions = {path.read_bytes()[4] for path in (FIXTURES / RELEASES[-1] / "data" / "log").glob("seg-*")}
+    assert versions == {segment.FORMAT_VERSION, footer.PACKED_VERSION}
 
 
 FROZEN = {"0.1.0": "eb90bd677b52bdf0", "0.2.0": "f4f1da298a9614b2", "0.3.0": "0d444ed18cd6115f"}
@@ -394,3 +401,25 @@ def test_a_run_of_a_later_release_is_refused_by_name(monkeypatch: pytest.MonkeyP
         run = runs.encode_values(1, 0, [b"value"])
     with pytest.raises(CorruptLog, match=f"version {LATER}"):
         runs.Run(run).verify()
+
+
+@pytest.mark.usefixtures("days_of_the_fixtures")
+@pytest.mark.parametrize("release", RELEASES)
+async def test_a_directory_of_any_release_is_packed_in_the_background(release, tmp_path, monkeypatch):
+    monkeypatch.setattr(log_cleaner, "_COLLECT_INTERVAL_S", 0.02)
+    shutil.copytree(FIXTURES / release / "data", tmp_path / "data")
+    expected = expected_of(release)
+    async with living(tmp_path / "data", storage__pack_after_ms=1) as client:
+        store = client.node.broker.store
+        last_index = store.last_index
+        await client.post("/admin/feature-level/raise")
+        await client.post("/admin/snapshot")
+        for _ in range(2):
+            await client.node.cleaner.append_entry()
+            await client.post("/admin/snapshot")
+        await until(lambda: all(info.packed for info in store.segments() if info.first_index <= last_index))
+    assert verify(str(tmp_path / "data")).damages == []
+    shutil.rmtree(tmp_path / "data" / "kv")
+    async with living(tmp_path / "data") as client:
+        await check(client, expected, later=True)
+        await go_on(client, expected)

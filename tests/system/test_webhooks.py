@@ -24,6 +24,7 @@ from standardwebhooks import Webhook
 from tests.http.webhooks.hooks import SECRET, URL_SECRET, entry, inline, secret_file, signed
 from tests.support.ports import free_ports
 from tests.support.server import Server, by_hypercorn, by_serve
+from tests.support.stored_bytes import revealed
 from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster, wait_for
 from tests.system.docs.pages import ROOT, text_of
@@ -99,7 +100,8 @@ def test_an_event_goes_in_and_out_and_no_secret_is_written(tmp_path, launch):
             assert backup.status == 200
             server.terminate()
     assert sorted(Webhook(SECRET).verify(body, headers) for _, body, headers in calls) == [[1], [2]]
-    written = b"".join([backup.body, *(path.read_bytes() for path in (tmp_path / "node").rglob("*") if path.is_file())])
+    files = [backup.body, *(path.read_bytes() for path in (tmp_path / "node").rglob("*") if path.is_file())]
+    written = b"".join(map(revealed, files))
     assert URL_SECRET.encode() not in written and SECRET.removeprefix("whsec_").encode() not in written
 
 

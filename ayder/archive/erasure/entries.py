@@ -22,7 +22,9 @@ from ayder.kv.erasure import Renamed, command_without, name_for
 from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE, KV_TAGS, RUN, Erase, decode_block, encode_block
 from ayder.model.entries import EntryKind, LogIndex
 from ayder.model.erasure import DIGEST_BYTES, digest_of, emptied
+from ayder.model.records import topic_of
 from ayder.model.runs import KEYS, Run
+from ayder.storage.segments.chunk import Chunk
 
 __all__ = ["ArchivedErasure", "EntryMask", "EntryMasks"]
 
@@ -154,7 +156,7 @@ class EntryMask:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
                 if flags & KEYS and topic_id in self._topics:
                     run = Run(payload[at : at + length])
-                    named = self._named_in(run)
+                    named = self._named_in(run.keys(0, run.count))
                     if named and (erased := self._meant(named, topic_id, (index, log_time_ms), passed)):
                         changed[at] = emptied(run, erased)
             elif tag in KV_TAGS and tag != KV_CLOCK_TICK and self._keys:
@@ -168,9 +170,25 @@ class EntryMask:
             return payload
         return encode_block([(tag, changed.get(at) or payload[at : at + length]) for tag, at, length, _ in decode_block(payload)])
 
-    def _named_in(self, run: Run) -> list[tuple[int, list[_Limit]]]:
+    def erased_in(self, chunk: Chunk, last_index: LogIndex) -> set[int]:
+        """Return the positions of the erased records in a chunk of a packed segment that ends with entry ``last_index``.
+
+        An erasure inside that segment was applied when the segment was packed (``interface.Packing``), so in the erasure's own
+        history only later ones count.
+        """
+        topic_id = topic_of(chunk.uid)
+        if topic_id not in self._topics:
+            return set()
+        self._on_scanned(chunk.decoded_bytes)
+        return {
+            place
+            for place, limits in self._named_in(chunk.keys())
+            if any(topic_id in limit.topics and limit.counts(last_index + 1, chunk.log_times[place]) for limit in limits)
+        }
+
+    def _named_in(self, keys: list[bytes]) -> list[tuple[int, list[_Limit]]]:
         """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""
-        keys, found = run.keys(0, run.count), []
+        found = []
         for salt, digests in self._records.items():
             for place, key in enumerate(keys):
                 if key and (limits := digests.get(digest_of(salt, key))):

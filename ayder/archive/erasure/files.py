@@ -13,8 +13,10 @@ from ayder.archive.erasure.entries import EntryMask
 from ayder.kv.erasure import ViewWithout
 from ayder.kv.exports import ExportReader, export_pieces
 from ayder.storage.files import Files, read_file, write_pieces
+from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.frame import Frame
-from ayder.storage.segments.replacing import is_changed, replace_payloads
+from ayder.storage.segments.replacing import is_changed, replace_chunks, replace_payloads
+from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import LOG
 
@@ -46,8 +48,20 @@ def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace
         return mask.applied(frame.index, frame.log_time_ms, payload)
 
     with opened_segment(source, f"{root}{LOG}", name.removeprefix(f"{LOG}/")) as segment:
-        if not mask.ends_before(segment.trailer.first_index) and is_changed(segment, change):
+        if mask.ends_before(segment.trailer.first_index):
+            return
+        if segment.trailer.packed:
+            _erase_chunks(segment, name, mask, replace)
+        elif is_changed(segment, change):
             replace(name, lambda files, path: replace_payloads(files, path, segment, change))
+
+
+def _erase_chunks(segment: SealedSegment, name: str, mask: EntryMask, replace: Replace) -> None:
+    def erased(chunk: Chunk) -> set[int]:
+        return mask.erased_in(chunk, segment.trailer.last_index)
+
+    if any(map(erased, segment.chunks())):
+        replace(name, lambda files, path: replace_chunks(files, path, segment, lambda chunk: chunk.without(erased(chunk))))
 
 
 def _erase_export(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:

@@ -7,6 +7,7 @@ installing a snapshot. The KV store is asked last, in ``released``, because it m
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -37,6 +38,8 @@ class Eligibility:
         self._kv = kv
         self.archived_index: Callable[[], LogIndex | None] = lambda: None
         """Returns the index of the last archived entry, or ``None`` if this node is not writing an archive."""
+        self.confirmed_in_archive: Callable[[], LogIndex] | None = None
+        """Returns the index up to which the log is known to be archived, also on a follower. ``None`` without an archive."""
         self._kept_starts: LogStarts = {}
         """Log start offsets from which records must stay on disk while ``keeping_records`` is active."""
 
@@ -80,24 +83,37 @@ class Eligibility:
         """Return the log index at or before which a segment must end to be eligible."""
         if self._broker.driver.alone:
             return self.erasure_limit()
-        return min(self.erasure_limit(), self._follower_limit())
+        return min(self.erasure_limit(), self._follower_limit(self._snapshot_bytes()))
 
     def erasure_limit(self) -> LogIndex:
         """Return the ``limit`` for an erasure, which does not keep entries for lagging followers."""
         limit, pinned_index = min(self._sealer.covered_index, self._archive_limit()), self.pinned_index()
         return limit if pinned_index is None else min(limit, pinned_index)
 
+    def packing_limit(self) -> LogIndex:
+        """Return the ``limit`` for packing a segment that no other reason requires to be rewritten.
+
+        Packing can wait, so it never leaves a gap in the archive, and a leader keeps ``storage.follower_lag_bytes`` for a
+        follower that needs them even if a snapshot would be smaller. It keeps nothing that every voter already has.
+        """
+        limit, driver = self.erasure_limit(), self._broker.driver
+        if self.confirmed_in_archive is not None:
+            limit = min(limit, self.confirmed_in_archive())
+        if not driver.alone and driver.consensus.leadership is not None:
+            limit = min(limit, max(driver.consensus.everywhere_index, self._follower_limit(math.inf)))
+        return limit
+
     def pinned_index(self) -> LogIndex | None:
         """Return the index of the snapshot that is being kept for a follower, which will need the entries after it."""
         snapshots = self._broker.driver.snapshots
         return None if snapshots is None else snapshots.sender.pinned_index
 
-    def _follower_limit(self) -> LogIndex:
+    def _follower_limit(self, snapshot_bytes: float) -> LogIndex:
         """Return the index that leaves ``storage.follower_lag_bytes`` of log to followers, or less if a snapshot is smaller."""
-        kept_bytes, snapshot_bytes = 0, self._snapshot_bytes()
+        kept_bytes = 0
         for info in reversed(self._store.segments()):
             has_enough = kept_bytes >= self._broker.config.storage.follower_lag_bytes
-            if has_enough or kept_bytes + info.size_bytes > snapshot_bytes:
+            if has_enough or info.packed or kept_bytes + info.size_bytes > snapshot_bytes:
                 return info.end_index
             kept_bytes += info.size_bytes
         return 0

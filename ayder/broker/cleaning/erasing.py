@@ -6,7 +6,7 @@ One attempt takes these steps, and gives up at the first that cannot be complete
 2. Both checkpoints are moved past the erasure, so that no restart needs the original entries.
 3. Lagging followers get a moment to fetch those entries.
 4. The segments are searched for erased records, and those that have any are rewritten. Searching a long log
-   takes hours, so the results are kept for the next attempt.
+   can take a long time, so the results are kept for the next attempt.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.broker.cleaning.packing import Packer
 from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import by_uid
 from ayder.model.entries import LogIndex
@@ -43,13 +44,14 @@ class SegmentEraser:
 
     def __init__(
         self, broker: Broker, kv: LogDependent | None, *, sealer: Sealer, eligibility: Eligibility, disk: DiskSpace,
-        collecting: trio.Lock, supervisor: Supervisor,
+        packer: Packer, collecting: trio.Lock, supervisor: Supervisor,
     ) -> None:  # fmt: skip
         self._broker = broker
         self._kv = kv
         self._sealer = sealer
         self._eligibility = eligibility
         self._disk = disk
+        self._packer = packer
         self._collecting = collecting
         self._supervisor = supervisor
         self._holds_erased: dict[SegmentInfo, bool] = {}
@@ -115,6 +117,8 @@ class SegmentEraser:
         async with self._collecting, self._disk.using_reserve():
             if self._broker.erased.replacements != replacements:
                 return False  # a snapshot was installed, and its segments reuse the same ids
+            await self._packer.check_level()
+            self._packer.prepare_store()
             log_starts, released_ids = by_uid(self._eligibility.log_starts()), {info.segment_id for info in released}
             for info in await self._search(store, mask, until):  # segments may have been merged since the first search
                 if info.segment_id in released_ids:

@@ -77,8 +77,7 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
     offset, partition = page.start_offset, partition_of(page.uid)
     for piece in page.slices:
         run, first, last = piece.cached.run, piece.first, piece.last
-        # The timestamp column of a merged run holds the times at which its records were appended.
-        times = (None if piece.cached.is_merged else run.timestamps(first, last)) or [-1] * (last - first)
+        times = piece.cached.producer_timestamps(first, last)
         columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), times, strict=True)
         for value, key, headers, time_ms in columns:
             own_ms = None if time_ms < 0 else time_ms

@@ -224,12 +224,12 @@ def has_constraints(page: Page, records: InFlightRecords) -> bool:
 def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
     for piece in page.slices:
         cached = piece.cached
-        log_time_ms = cached.timestamp_ms - cached.correction_ms
+        log_times = cached.log_times_of(piece.first, piece.last)
         for at, headers in enumerate(cached.run.headers(piece.first, piece.last), piece.first):
             if _is_erased(piece, at, headers):
                 yield _FOR_NO_GROUP
             else:
-                yield delivery_of(headers, log_time_ms, correction_ms) if headers else _NOT_DELAYED
+                yield delivery_of(headers, log_times[at - piece.first], correction_ms) if headers else _NOT_DELAYED
 
 
 def erased_prefix(page: Page) -> tuple[int, bool]:

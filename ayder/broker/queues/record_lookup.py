@@ -30,10 +30,10 @@ async def look_up(
         while count < _PAGE_RECORDS and at + count < len(offsets) and offsets[at + count] == first + count:
             count += 1
         page = await fetcher.fetch(partition, first, count, _PAGE_BYTES)
-        times = [piece.cached.timestamp_ms for piece in page.slices for _ in range(piece.first, piece.last)]
+        times = [time_ms for piece in page.slices for time_ms in piece.cached.timestamps_of(piece.first, piece.last)]
         for record, time_ms, is_erased in zip(leased_records(page, 0), times, erased_flags(page), strict=True):
             if record.offset < first + count and not is_erased:
-                results[record.offset] = convert(record, time_ms if record.timestamp_ms is None else record.timestamp_ms)
+                results[record.offset] = convert(record, time_ms)
         at += min(count, max(1, page.next_offset - first))
         if time_slice.is_over:
             await time_slice.next()

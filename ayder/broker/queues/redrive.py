@@ -314,6 +314,4 @@ class _Redrive:
 
 
 def _log_times(page: Page) -> list[int]:
-    return [
-        piece.cached.timestamp_ms - piece.cached.correction_ms for piece in page.slices for _ in range(piece.first, piece.last)
-    ]
+    return [time_ms for piece in page.slices for time_ms in piece.cached.log_times_of(piece.first, piece.last)]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import islice, repeat
 
@@ -13,6 +14,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.state.in_flight import Chunk
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
+from ayder.model.errors import CorruptLog
 from ayder.model.records import partition_of
 from ayder.storage.interface import RunEntry
 
@@ -65,8 +67,12 @@ async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
 
 
 def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
-    found = (find(uid, offset) for uid, offset in places)
-    return min((entry.log_time_ms for entry in found if entry is not None), default=None)
+    times = []
+    for uid, offset in places:
+        with suppress(CorruptLog):  # reading the record reports the damage
+            if (entry := find(uid, offset)) is not None:
+                times.append(entry.log_time_ms)
+    return min(times, default=None)
 
 
 async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[tuple[int, int]]]:

@@ -240,11 +240,7 @@ def _text_message(offset: int, partition: int, value: bytes, key: bytes, headers
 
 def timestamps_of(piece: Slice) -> list[int]:
     """Return each record's timestamp in milliseconds: its own, or else the time at which it was stored."""
-    cached = piece.cached
-    own = cached.run.timestamps(piece.first, piece.last)
-    if own is None:
-        return [cached.timestamp_ms] * (piece.last - piece.first)
-    return [cached.timestamp_ms if stamp < 0 else stamp for stamp in own]
+    return piece.cached.timestamps_of(piece.first, piece.last)
 
 
 def record_headers(blob: bytes) -> dict[str, str] | None:
@@ -292,7 +288,7 @@ def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
                 length,
                 partition_of(run.uid),
                 cached.base_offset + first,
-                cached.timestamp_ms,
+                cached.written_ms(first),
                 last - first,
                 run.flags,
                 run.gap,

@@ -35,7 +35,8 @@ ADMIN_RESPONSES: Final[dict[str, Schema]] = {
     "SealedStatus": fields({
         **OK, "last_synced_batch_id": integer("Highest `batch_id` that is on disk", minimum=0), "commit_index": integer(),
         "applied_index": integer(), "first_index": integer(), "segments": integer(), "sealed_segments": integer(),
-        "sealed_bytes": integer(),
+        "sealed_bytes": integer("Size of all segments"), "packed_bytes": integer("Size of the packed segments"),
+        "payload_bytes": integer("Size of the retained keys and values"),
     }),
     "Checkup": fields({
         **OK, "node_id": text(), "release": text(),

@@ -48,8 +48,7 @@ def event_of(cluster_name: str, page: Page, lease: int) -> Event:
     The timestamp is part of the id because a restored or recreated cluster reuses topic ids and offsets for other records.
     """
     (record,), piece = leased_records(page, lease), page.slices[0]
-    own = piece.cached.run.timestamps(piece.first, piece.last)
-    parts = (cluster_name, topic_of(page.uid), record.partition, record.offset, own[0] if own else piece.cached.timestamp_ms)
+    parts = (cluster_name, topic_of(page.uid), record.partition, record.offset, piece.cached.identifying_ms(piece.first))
     return Event(record, b"msg_" + hashlib.blake2b("/".join(map(str, parts)).encode(), digest_size=16).hexdigest().encode())
 
 

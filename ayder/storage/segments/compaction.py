@@ -1,6 +1,7 @@
 """Compaction: rewrites one or more sealed segments as a single segment, without the records that retention removed.
 
-Records are kept or dropped in whole *runs*, each a batch of one partition's records.
+The new segment is packed (``packing.py``) unless packing is off and no source is packed. In that case it keeps the frames of
+its sources, which every release can read, and records are kept or dropped in whole *runs*.
 
 The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
@@ -13,9 +14,10 @@ import struct
 import time
 from array import array
 from bisect import bisect_right
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from heapq import merge
+from typing import NamedTuple
 
 import attrs
 
@@ -33,19 +35,30 @@ from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import Run
 from ayder.storage.files import Files, write_exactly
-from ayder.storage.segments.footer import BLOCKS, COMPACTED, DIRECTORY, ELEMENT_BYTES, RUNS, TRAILER_BYTES, FooterWriter, Trailer
+from ayder.storage.interface import Packing
+from ayder.storage.segments.footer import (
+    BLOCKS,
+    COMPACTED,
+    DIRECTORY,
+    ELEMENT_BYTES,
+    PACKED,
+    RUNS,
+    TRAILER_BYTES,
+    FooterWriter,
+    Trailer,
+)
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
+from ayder.storage.segments.packing import PackedBody, pack_records
 from ayder.storage.segments.retained import Retained, count_retained
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
 from ayder.storage.segments.segment import PAUSE_S, SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment
 
-__all__ = ["compacted_bytes", "dead_bytes", "holds_erased", "live_bytes", "rewrite_into"]
-
 _BLOCK_HEADER = struct.Struct("<B3xI")
 _COMMAND_HEADER = struct.Struct("<BBHI")
 _STEP = RUN_ENTRY_WORDS
 _NO_MASK = Mask()
+_NO_PACKING = Packing()
 _PAUSE_BYTES = 256 << 10
 assert (_BLOCK_HEADER.size, _COMMAND_HEADER.size) == (BLOCK_HEADER_BYTES, COMMAND_HEADER_BYTES)
 
@@ -62,7 +75,10 @@ def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> 
 
 
 def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained, partitions: int) -> int:
-    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write on a node with ``partitions``."""
+    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write on a node with ``partitions``.
+
+    What compression would save is not known beforehand, so for a segment that is not packed yet this is an upper bound.
+    """
     if not retained.runs:
         return 0
     blocks = segment.trailer.parts[BLOCKS].count if isinstance(segment, SealedSegment) else segment.blocks
@@ -102,6 +118,9 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
 
     If the erasure deletes KV keys, any KV command counts as a match, whichever key it names.
     """
+    if segment.trailer.packed:
+        chunks = (chunk for chunk in segment.chunks() if mask.covers(chunk.uid, chunk.base_offset)) if mask else ()
+        return any(mask.erased_among(chunk.uid, chunk.base_offset, chunk.keys()) for chunk in chunks)
     indexed = _IndexedRuns(segment)
     since_pause = 0
     for frame in segment.frames():
@@ -222,56 +241,89 @@ class _LiveRuns:
         return found
 
 
+class _Body(NamedTuple):
+    """What the footer says about the frames or chunks of a new segment."""
+
+    end: int
+    chain: int
+    entries: Callable[[int], bytes]
+    """Returns the offset index of the partition with a given uid."""
+    blocks: bytes = b""
+    terms: bytes = b""
+
+
 def rewrite_into(
     files: Files, path: str, segments: Sequence[SealedSegment], log_starts: Mapping[int, int], mask: Mask = _NO_MASK,
-    preallocate: int = 0,
+    preallocate: int = 0, packing: Packing = _NO_PACKING,
 ) -> tuple[Trailer, int]:  # fmt: skip
     """Write adjacent segments, oldest first, to the new file ``path`` and sync it. Returns its trailer and size.
 
-    Unretained runs are dropped, and records that match ``mask`` are erased. ``preallocate`` bytes are allocated up front,
+    Unretained records are dropped, and those that match ``mask`` are erased. ``preallocate`` bytes are allocated up front,
     because on a full disk that loses less space to other programs than many small writes do. Raises ``OSError``, or
-    ``CorruptLog`` if a retained run is corrupt.
+    ``CorruptLog`` if a retained record is corrupt.
     """
     old = segments[0].trailer
-    header = SegmentHeader(old.segment_id, old.first_index, old.chain_in, old.cluster_id, old.first_time_ms, COMPACTED)
-    frames = _NewFrames(header.seed)
-    sources = [_LiveRuns.of(segment, log_starts, mask) for segment in segments]
+    is_packed = packing.is_on or any(segment.trailer.packed for segment in segments)
+    flags = COMPACTED | PACKED if is_packed else COMPACTED
+    header = SegmentHeader(old.segment_id, old.first_index, old.chain_in, old.cluster_id, old.first_time_ms, flags)
     ends = [end for end in segments[-1].directory() if end.uid in log_starts]
     fd = files.open(path, create=True)
+    write = partial(write_exactly, files, fd)
     try:
         if preallocate:
             files.fallocate(fd, 0, preallocate)
-        write_exactly(files, fd, header.encode(), 0)
-        for source in sources:
-            for data, at in source.copy_frames(frames):
-                write_exactly(files, fd, data, at)
-        parts = FooterWriter(partial(write_exactly, files, fd), frames.position, frames.seed)
-        parts.add([frames.blocks.tobytes()])
-        parts.add([frames.terms.tobytes()])
-        parts.add(source.entries(end.uid).tobytes() for end in ends for source in sources)
-        parts.add([_directory(ends, sources)])
+        write(header.encode(), 0)
+        if is_packed:
+            packed = PackedBody(write, header.seed, segments)
+            pack_records(packed, segments, [end.uid for end in ends], log_starts, {mask, packing.mask}, packing.pause)
+            body = _Body(packed.position, packed.chain, lambda uid: bytes(packed.entries.get(uid, b"")))
+        else:
+            body = _copy_frames(write, header.seed, [_LiveRuns.of(segment, log_starts, mask) for segment in segments])
+        footer = _write_indexes(write, body, ends)
         trailer = attrs.evolve(
             _span([segment.trailer for segment in segments]),
-            flags=old.flags | COMPACTED, frames_end=frames.position, parts=parts.parts, own_chain=frames.seed,
+            flags=flags, frames_end=body.end, parts=footer.parts, own_chain=body.chain,
         )  # fmt: skip
-        write_exactly(files, fd, trailer.encode(), parts.position)
+        write(trailer.encode(), footer.position)
         if preallocate:
-            files.ftruncate(fd, parts.position + TRAILER_BYTES)
+            files.ftruncate(fd, footer.position + TRAILER_BYTES)
         files.fsync(fd)
     finally:
         files.close(fd)
-    return trailer, parts.position + TRAILER_BYTES
+    return trailer, footer.position + TRAILER_BYTES
 
 
-def _directory(ends: Sequence[PartitionEnd], sources: Sequence[_LiveRuns]) -> bytes:
-    """Build the new footer's DIRECTORY part, which gives each remaining partition's state after the newest segment."""
+def _copy_frames(write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns]) -> _Body:
+    frames = _NewFrames(seed)
+    for source in sources:
+        for data, position in source.copy_frames(frames):
+            write(data, position)
+
+    def entries(uid: int) -> bytes:
+        return b"".join([source.entries(uid) for source in sources])
+
+    return _Body(frames.position, frames.seed, entries, frames.blocks.tobytes(), frames.terms.tobytes())
+
+
+def _write_indexes(write: Callable[[bytes, int], None], body: _Body, ends: Sequence[PartitionEnd]) -> FooterWriter:
+    """Write the footer's four parts. ``ends`` gives each remaining partition's state after the newest source."""
     directory = array("q")
-    first = 0
-    for end in ends:
-        count = sum(len(source.live.get(end.uid, ())) for source in sources)
-        directory.extend((end.uid, end.end_offset, first, count, end.last_bytes_before, end.last_time_ms))
-        first += count
-    return directory.tobytes()
+
+    def offset_indexes() -> Iterator[bytes]:
+        first = 0
+        for end in ends:
+            entries = body.entries(end.uid)
+            count = len(entries) // ELEMENT_BYTES[RUNS]
+            directory.extend(end._replace(first_run=first, runs=count))
+            first += count
+            yield entries
+
+    footer = FooterWriter(write, body.end, body.chain)
+    footer.add([body.blocks])
+    footer.add([body.terms])
+    footer.add(offset_indexes())
+    footer.add([directory.tobytes()])
+    return footer
 
 
 def _span(trailers: Sequence[Trailer]) -> Trailer:

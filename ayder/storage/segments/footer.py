@@ -4,7 +4,8 @@ Each index, or *part*, is an array of fixed-size elements made of little-endian 
 
 * ``BLOCKS``: the log index and position of each frame that is still part of the log, in ascending order.
 * ``TERMS``: the first log index and the term, for each change of term.
-* ``RUNS``: the offset index entries (``run_index.py``), grouped by partition in directory order.
+* ``RUNS``: the offset index entries (``run_index.py``), grouped by partition in directory order. A packed segment has one
+  for each chunk, and nothing in the two parts above.
 * ``DIRECTORY``: one element per partition that existed when the segment was sealed, in ascending uid order: uid, end_offset,
   number of its first entry in RUNS, entry count, last_bytes_before, last_time_ms. If the partition has no run in this
   segment, the last two are carried over from older segments (-1 if it never had a run). As a result, every column except the
@@ -27,14 +28,13 @@ from crc32c import crc32c
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
 
-__all__ = [
-    "BLOCKS", "COMPACTED", "DIRECTORY", "ELEMENT_BYTES", "RUNS", "TERMS", "TRAILER_BYTES", "FooterWriter", "Part", "Trailer",
-    "decode_page", "page_of", "page_span", "read_trailer",
-]  # fmt: skip
-
 FORMAT_VERSION = 1
 COMPACTED = 1
 """Flag of a segment that was rewritten with only its retained records. It can no longer be read as log entries."""
+PACKED = 2
+"""Flag of a compacted segment that holds chunks instead of frames (``packing.py``)."""
+PACKED_VERSION = 2
+"""The format version in the header and trailer of a packed segment, which makes earlier releases refuse it."""
 
 BLOCKS, TERMS, RUNS, DIRECTORY = range(4)
 ELEMENT_BYTES = (16, 16, 48, 48)
@@ -78,13 +78,14 @@ class Trailer:
     first_time_ms: int
     last_time_ms: int
     frames_end: int
+    """The position at which the frames or chunks end and the footer begins."""
     parts: tuple[Part, ...]
     chain_in: int
     """The checksum of the log's last frame before this segment."""
     chain_out: int
     """The checksum of the log's last frame in this segment, as it was before any compaction."""
     own_chain: int
-    """The checksum of the last frame that is in the file."""
+    """The checksum of the last frame that is in the file. In a packed segment, it covers the checksums of all chunks too."""
     cluster_id: str
 
     @property
@@ -93,14 +94,20 @@ class Trailer:
         return bool(self.flags & COMPACTED)
 
     @property
+    def packed(self) -> bool:
+        """Whether the segment holds its records in chunks."""
+        return bool(self.flags & PACKED)
+
+    @property
     def end_index(self) -> int:
         """The log's last index at the end of this segment. Unlike ``last_index``, it is also valid for an empty segment."""
         return self.last_index or self.first_index - 1
 
     def encode(self) -> bytes:
         """Return the encoded trailer, including its checksum."""
+        version = PACKED_VERSION if self.packed else FORMAT_VERSION
         body = _TRAILER.pack(
-            _MAGIC, FORMAT_VERSION, self.flags, self.segment_id, self.first_index, self.last_index,
+            _MAGIC, version, self.flags, self.segment_id, self.first_index, self.last_index,
             self.first_term, self.last_term, self.first_time_ms, self.last_time_ms, self.frames_end,
             *(field for part in self.parts for field in part),
             self.chain_in, self.chain_out, self.own_chain, bytes.fromhex(self.cluster_id), 0,
@@ -118,9 +125,9 @@ class Trailer:
         ) = _TRAILER.unpack_from(data)  # fmt: skip
         if magic != _MAGIC:
             return None
-        if version != FORMAT_VERSION:
+        if version != (PACKED_VERSION if flags & PACKED else FORMAT_VERSION):
             raise CorruptLog(
-                f"segment {segment_id} has footer version {version}, but this release reads version {FORMAT_VERSION}"
+                f"segment {segment_id} has footer version {version}, but this release reads versions 1 and {PACKED_VERSION}"
             )
         return cls(
             segment_id=segment_id, flags=flags, first_index=first_index, last_index=last_index, first_term=first_term,

@@ -6,12 +6,15 @@ contains an offset, a time or a byte count. It also skips segments without runs 
 After an interrupted merge, the merged segment precedes some segments whose runs it duplicates. A column then drops once and
 rises again to the merged segment's value. Bisection ends at a segment whose value is above the target while its predecessor's
 is not, and every such segment contains the target, so lookups need no special case for this.
+
+In a packed segment, an index entry describes a chunk, whose records were written at different times. ``find_run``,
+``find_time`` and ``find_bytes`` therefore look inside it, and return an entry for a single record.
 """
 
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from operator import attrgetter
 from threading import Condition, Lock
@@ -21,14 +24,12 @@ import attrs
 
 from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.model.runs import Run
-from ayder.storage.interface import RunEntry, RunRead, SegmentInfo
+from ayder.storage.interface import JoinedRead, RunEntry, RunRead, SegmentInfo
+from ayder.storage.segments.chunk import UNSIZED
 from ayder.storage.segments.frame import decode_entry
 from ayder.storage.segments.run_index import BASE_OFFSET, RunTable, first_after, first_at_time, last_at_bytes
 from ayder.storage.segments.sealed import PagedRuns, SealedSegment, SegmentReader
 from ayder.storage.segments.segment import UnsealedSegment
-
-__all__ = ["View", "Views", "find_bytes", "find_run", "find_time", "read_from", "read_runs"]
 
 _Result = TypeVar("_Result")
 
@@ -212,8 +213,26 @@ def _sealed_runs_from(sealed: tuple[SealedSegment, ...], uid: int, offset: int) 
         k = bisect_right(sealed, _end_offset(segment, uid), lo=k + 1, key=lambda segment: _end_offset(segment, uid))
 
 
+def _narrowed(segment: Segment, uid: int, entry: RunEntry, choose: Callable[[Sequence[int], Sequence[int]], int]) -> RunEntry:
+    """Return ``entry``, or if it describes a chunk, an entry for one of its records.
+
+    ``choose(log times, byte positions)`` returns that record's index in the chunk.
+    """
+    if not isinstance(segment, SealedSegment) or not segment.trailer.packed:
+        return entry
+    chunk = segment.chunk(uid, entry, segment.read(entry.length, entry.position))
+    if chunk.flags & UNSIZED:
+        return entry
+    positions = chunk.positions(entry.bytes_before)
+    index = choose(chunk.log_times, positions)
+    return RunEntry(entry.base_offset + index, 1, positions[index], chunk.log_times[index], entry.position, entry.length)
+
+
 def find_run(view: View, uid: int, offset: int) -> RunEntry | None:
-    return next((entry for _, entry in _runs_from(view, uid, offset)), None)
+    segment, entry = next(_runs_from(view, uid, offset), (None, None))
+    if segment is None or entry is None:
+        return None
+    return _narrowed(segment, uid, entry, lambda _times, _positions: max(0, offset - entry.base_offset))
 
 
 def find_time(view: View, uid: int, time_ms: int) -> RunEntry | None:
@@ -222,7 +241,7 @@ def find_time(view: View, uid: int, time_ms: int) -> RunEntry | None:
     while k < len(sealed):
         table = _sealed_table(sealed[k], uid)
         if table is not None and (i := first_at_time(table, time_ms)) < table.count:
-            return table.entry(i)
+            return _narrowed(sealed[k], uid, table.entry(i), lambda times, _: bisect_left(times, time_ms))
         end = _end_offset(sealed[k], uid)
         k = bisect_right(sealed, end, lo=k + 1, key=lambda segment: _end_offset(segment, uid))
     for _, open_table in _open_tables(view, uid):
@@ -240,7 +259,7 @@ def find_bytes(view: View, uid: int, bytes_before: int) -> RunEntry | None:
     while k >= 0:
         table = _sealed_table(sealed[k], uid)
         if table is not None and (i := last_at_bytes(table, bytes_before)) >= 0:
-            return table.entry(i)
+            return _narrowed(sealed[k], uid, table.entry(i), lambda _, positions: bisect_right(positions, bytes_before) - 1)
         if k == 0 or not (end := _end_offset(sealed[k - 1], uid)):
             return None
         # Continue in the newest older segment that has runs of the partition.
@@ -259,13 +278,32 @@ def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_reco
         records += entry.base_offset + entry.count - max(offset, entry.base_offset)
         if records >= max_records:
             break
-    found: list[RunRead] = []
+    reads: list[RunRead] = []
+    size = 0
+    for segment, entry, data in _stored(reader, chosen):
+        if isinstance(segment, SealedSegment) and segment.trailer.packed:
+            chunk = segment.chunk(uid, entry, data)
+            size += chunk.decoded_bytes
+            if reads and size > max_bytes:  # the index knows only the compressed size
+                break
+            reads.append(JoinedRead(entry._replace(log_time_ms=chunk.log_times[0]), chunk.run(), chunk.log_times))
+        else:
+            size += entry.length
+            reads.append(RunRead(entry, reader.run(segment, uid, entry, data).data))
+    return reads
+
+
+def _stored(reader: SegmentReader, chosen: list[tuple[Segment, RunEntry]]) -> Iterator[tuple[Segment, RunEntry, bytes]]:
+    """Yield each of the ``chosen`` index entries with its stored bytes, reading those that are close together at once."""
     at = 0
     while at < len(chosen):
         stop = _together(chosen, at)
-        found += _read_together(reader, chosen[at][0], uid, [entry for _, entry in chosen[at:stop]])
+        (segment, first), (_, last) = chosen[at], chosen[stop - 1]
+        data = reader.read(segment, last.position + last.length - first.position, first.position)
+        for _, entry in chosen[at:stop]:
+            start = entry.position - first.position
+            yield segment, entry, data[start : start + entry.length]
         at = stop
-    return found
 
 
 def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
@@ -279,24 +317,6 @@ def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
             return stop
         end = entry.position + entry.length
     return len(chosen)
-
-
-def _read_together(reader: SegmentReader, segment: Segment, uid: int, entries: list[RunEntry]) -> list[RunRead]:
-    start = entries[0].position
-    data = reader.read(segment, entries[-1].position + entries[-1].length - start, start)
-    return [RunRead(entry, _verified(reader, segment, uid, entry, data, entry.position - start)) for entry in entries]
-
-
-def _verified(reader: SegmentReader, segment: Segment, uid: int, entry: RunEntry, together: bytes, at: int) -> bytes:
-    data = together[at : at + entry.length]
-    try:
-        run = Run(data)
-        run.verify()
-        if run.uid != uid or run.count != entry.count:
-            raise CorruptLog(f"expected {entry.count} records of partition {uid}, but found {run.count} of partition {run.uid}")
-    except CorruptLog as error:
-        raise CorruptLog(f"{reader.directory}/{segment.name}, byte {entry.position}: {error}") from error
-    return data
 
 
 # -- entries --------------------------------------------------------------------------------------------------------

@@ -1,7 +1,7 @@
 """Rewrites a sealed segment with modified payloads, keeping every entry readable as part of the log.
 
 Compaction keeps only retained runs, but an archived copy of a node's files may also need the commands: KV commands after the
-KV export, and entries that a follower lacks.
+KV export, and entries that a follower lacks. A packed segment has no entries, and its chunks are replaced instead.
 
 The header and the checksum that the next segment continues from (``chain_out``) are preserved, so no other segment has to
 change.
@@ -18,13 +18,13 @@ import attrs
 from ayder.model.commands import RUN, decode_block
 from ayder.model.entries import EntryKind
 from ayder.storage.files import Files, write_exactly
+from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import BLOCKS, DIRECTORY, ELEMENT_BYTES, RUNS, TERMS, FooterWriter
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
-from ayder.storage.segments.run_index import LENGTH, POSITION, RUN_ENTRY_WORDS
+from ayder.storage.segments.packing import PackedBody
+from ayder.storage.segments.run_index import BYTES_BEFORE, LENGTH, LOG_TIME_MS, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
-
-__all__ = ["Change", "is_changed", "replace_payloads"]
 
 Change = Callable[[Frame, bytes], bytes]
 """A function that returns a frame's new payload. It may change command bodies, but not their number or order."""
@@ -61,6 +61,28 @@ def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Ch
             parts.add([part.tobytes()])
         trailer = attrs.evolve(segment.trailer, frames_end=moved.position, parts=parts.parts, own_chain=moved.seed)
         write_exactly(files, fd, trailer.encode(), parts.position)
+        files.fsync(fd)
+    finally:
+        files.close(fd)
+
+
+def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Callable[[Chunk], Chunk]) -> None:
+    """Like ``replace_payloads``, for a packed segment. ``change`` must keep the offsets, times and sizes of the records."""
+    header = segment.read(SEGMENT_HEADER_BYTES, 0)
+    runs = segment.part(RUNS)
+    places = zip(runs[BYTES_BEFORE::RUN_ENTRY_WORDS], runs[LOG_TIME_MS::RUN_ENTRY_WORDS], strict=True)
+    fd = files.open(path, create=True)
+    write = partial(write_exactly, files, fd)
+    try:
+        write(header, 0)
+        body = PackedBody(write, int.from_bytes(header[-4:], "little"), [segment])
+        for chunk, (bytes_before, last_time_ms) in zip(segment.chunks(), places, strict=True):
+            body.add(change(chunk), bytes_before, last_time_ms)
+        parts = FooterWriter(write, body.position, body.chain)
+        for part in (b"", b"", b"".join(body.entries.values()), segment.part(DIRECTORY).tobytes()):
+            parts.add([part])
+        trailer = attrs.evolve(segment.trailer, frames_end=body.position, parts=parts.parts, own_chain=body.chain)
+        write(trailer.encode(), parts.position)
         files.fsync(fd)
     finally:
         files.close(fd)

@@ -7,24 +7,25 @@ from __future__ import annotations
 
 import errno
 from bisect import bisect_left
-from collections.abc import Iterator
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from itertools import count
 from typing import NamedTuple, Protocol
 
 import attrs
 
 from ayder.model.errors import CorruptLog
+from ayder.model.runs import Run
 from ayder.storage.files import Files, pread_exactly
 from ayder.storage.interface import RunEntry, SegmentInfo
 from ayder.storage.segments import footer
+from ayder.storage.segments.chunk import Chunk, scan_chunks
 from ayder.storage.segments.footer import BLOCKS, DIRECTORY, ELEMENT_BYTES, RUNS, TERMS, Trailer
 from ayder.storage.segments.frame import Frame, scan_frames
 from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.run_index import LENGTH, RUN_ENTRY_WORDS
-from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
-
-__all__ = ["PagedRuns", "PartitionEnd", "SealedSegment", "SegmentReader", "StoredSegment"]
+from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, SegmentHeader
 
 _generations = count(1)
 _PAGES_PER_READ = 64
@@ -57,14 +58,36 @@ class SegmentReader:
     def read(self, segment: StoredSegment, length: int, position: int) -> bytes:
         """Read from a segment file. Raises ``CorruptLog`` if it is too short, or ``FileNotFoundError`` if it is gone."""
         with self.handles.borrow(segment.name, segment.generation) as fd:
-            try:
-                return pread_exactly(self.files, fd, length, position)
-            except EOFError as error:
-                raise CorruptLog(f"{self.directory}/{segment.name}: {error}") from error
-            except OSError as error:
-                if error.errno != errno.EIO:
-                    raise
-                raise CorruptLog(f"{self.directory}/{segment.name}, byte {position}: {error}") from error
+            return self._read(segment, fd, length, position)
+
+    @contextmanager
+    def opened(self, segment: StoredSegment) -> Iterator[Callable[[int, int], bytes]]:
+        """Keep a segment file open, and yield a function that takes the ``length`` and ``position`` of ``read``."""
+        with self.handles.borrow(segment.name, segment.generation) as fd:
+            yield partial(self._read, segment, fd)
+
+    def _read(self, segment: StoredSegment, fd: int, length: int, position: int) -> bytes:
+        try:
+            return pread_exactly(self.files, fd, length, position)
+        except EOFError as error:
+            raise CorruptLog(f"{self.directory}/{segment.name}: {error}") from error
+        except OSError as error:
+            if error.errno != errno.EIO:
+                raise
+            raise CorruptLog(f"{self.directory}/{segment.name}, byte {position}: {error}") from error
+
+    def run(self, segment: StoredSegment, uid: int, entry: RunEntry, data: bytes) -> Run:
+        """Return the run that was read for an index entry. Raises ``CorruptLog`` unless it is intact and matches the entry."""
+        try:
+            run = Run(data)
+            run.verify()
+            if run.uid != uid or run.count != entry.count:
+                raise CorruptLog(
+                    f"expected {entry.count} records of partition {uid}, but found {run.count} of partition {run.uid}"
+                )
+        except CorruptLog as error:
+            raise CorruptLog(f"{self.directory}/{segment.name}, byte {entry.position}: {error}") from error
+        return run
 
 
 class PartitionEnd(NamedTuple):
@@ -105,12 +128,34 @@ class SealedSegment:
         self.size_bytes = size_bytes
         self.info = SegmentInfo(
             trailer.segment_id, trailer.first_index, trailer.last_index, size_bytes, True, trailer.first_time_ms,
-            trailer.last_time_ms,
+            trailer.last_time_ms, trailer.packed,
         )  # fmt: skip
 
     def read(self, length: int, position: int) -> bytes:
         """Read bytes from the segment file."""
         return self._reader.read(self, length, position)
+
+    def opened(self) -> AbstractContextManager[Callable[[int, int], bytes]]:
+        """Return a context manager that provides a faster ``read``, for many calls in a row."""
+        return self._reader.opened(self)
+
+    def run(self, uid: int, entry: RunEntry, data: bytes) -> Run:
+        """See ``SegmentReader.run``."""
+        return self._reader.run(self, uid, entry, data)
+
+    def chunk(self, uid: int, entry: RunEntry, data: bytes) -> Chunk:
+        """Return the chunk that was read for an index entry of a packed segment. Raises ``CorruptLog`` unless it is that one."""
+        try:
+            chunk = Chunk(data)
+            if (chunk.uid, chunk.base_offset, chunk.count) != (uid, entry.base_offset, entry.count):
+                raise CorruptLog(f"expected {entry.count} records of partition {uid} from offset {entry.base_offset}")
+        except CorruptLog as error:
+            raise CorruptLog(f"{self._reader.directory}/{self.name}, byte {entry.position}: {error}") from error
+        return chunk
+
+    def chunks(self) -> Iterator[Chunk]:
+        """Yield all chunks of a packed segment, in the order of its offset index. Raises ``CorruptLog``."""
+        return scan_chunks(self.read, CHUNKS_START, self.trailer.frames_end, self.name)
 
     def page(self, part: int, element: int) -> tuple[memoryview, int]:
         """Return the verified footer page that contains an element of index ``part``, and the page's first element number."""
@@ -213,14 +258,14 @@ class SealedSegment:
     # -- entries --------------------------------------------------------------------------------------------------
     def frames(self) -> Iterator[Frame]:
         """Yield all frames, verifying each. Raises ``CorruptLog`` if the checksum chain ends early."""
-        end = SEGMENT_HEADER_BYTES
+        end, frames_end = SEGMENT_HEADER_BYTES, CHUNKS_START if self.trailer.packed else self.trailer.frames_end
         header = SegmentHeader.decode(self.read(end, 0))
         if header is None:
             raise CorruptLog(f"{self.name}: the header fails its checksum")
-        for frame, _ in scan_frames(self.read, end, self.trailer.frames_end, header.seed):
+        for frame, _ in scan_frames(self.read, end, frames_end, header.seed):
             yield frame
             end = frame.end
-        if end != self.trailer.frames_end:
+        if end != frames_end:
             raise CorruptLog(f"{self.name}: the frame at byte {end} fails its checksum")
 
     def position_of(self, index: int) -> int:

@@ -23,6 +23,8 @@ from crc32c import crc32c
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import NO_SPACE, Files, Poison
 from ayder.storage.interface import RunEntry, SegmentInfo, StorageFull
+from ayder.storage.segments.footer import PACKED, PACKED_VERSION
+from ayder.storage.segments.frame import FRAME_HEADER_BYTES
 from ayder.storage.segments.run_index import (
     LENGTH,
     RUN_ENTRY_BYTES,
@@ -33,16 +35,13 @@ from ayder.storage.segments.run_index import (
     pack_entry,
 )
 
-__all__ = [
-    "PAUSE_PARTITIONS", "PAUSE_S", "SEGMENT_HEADER_BYTES", "SegmentHeader", "SegmentWriter", "UnsealedSegment", "segment_id_of",
-    "segment_name",
-]  # fmt: skip
-
 FORMAT_VERSION = 1
 _MAGIC = int.from_bytes(b"AYSG", "little")
 _HEADER = struct.Struct("<IHHQQI4x16sq4x")
 SEGMENT_HEADER_BYTES = _HEADER.size + 4
 assert SEGMENT_HEADER_BYTES == 64
+CHUNKS_START = SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES
+"""The position of the first chunk in a packed segment."""
 _UNLIMITED = 1 << 62
 """The value of ``allocated`` when preallocation is not in use."""
 _SMALL_BYTES = 256 << 10
@@ -85,8 +84,9 @@ class SegmentHeader:
 
     def encode(self) -> bytes:
         """Return the encoded header. Its last four bytes are the checksum, which seeds the first frame."""
+        version = PACKED_VERSION if self.flags & PACKED else FORMAT_VERSION
         body = _HEADER.pack(
-            _MAGIC, FORMAT_VERSION, self.flags, self.segment_id, self.next_index, self.chain_in, bytes.fromhex(self.cluster_id),
+            _MAGIC, version, self.flags, self.segment_id, self.next_index, self.chain_in, bytes.fromhex(self.cluster_id),
             self.log_time_ms,
         )  # fmt: skip
         return body + crc32c(body).to_bytes(4, "little")
@@ -105,9 +105,9 @@ class SegmentHeader:
         magic, version, flags, segment_id, next_index, chain_in, cluster, time_ms = _HEADER.unpack_from(data)
         if magic != _MAGIC:
             return None
-        if version != FORMAT_VERSION:
+        if version != (PACKED_VERSION if flags & PACKED else FORMAT_VERSION):
             raise CorruptLog(
-                f"segment {segment_id} has format version {version}, but this release reads version {FORMAT_VERSION}"
+                f"segment {segment_id} has format version {version}, but this release reads versions 1 and {PACKED_VERSION}"
             )
         return cls(segment_id, next_index, chain_in, cluster.hex(), time_ms, flags)
 

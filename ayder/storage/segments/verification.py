@@ -2,7 +2,7 @@
 
 An incremental verification, or scrub, is an iterator. Each step reads about 1 MiB and yields the number of bytes read, so the
 caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum
-covers all the runs in it.
+covers all the runs in it, and a chunk's checksum covers its compressed bytes, so nothing is decompressed.
 
 See guarantee R-16, and Bairavasundaram et al. (SIGMETRICS'07) on latent sector errors.
 """
@@ -16,10 +16,11 @@ from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files, FreshReads
+from ayder.storage.segments.chunk import scan_chunks
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.segments.frame import scan_frames
 from ayder.storage.segments.sealed import SealedSegment
-from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
+from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, SegmentHeader
 
 __all__ = ["scrub_segment", "verify_sealed", "verify_unsealed"]
 
@@ -31,6 +32,8 @@ def verify_sealed(segment: SealedSegment) -> list[str]:
         last = None
         for frame in segment.frames():
             last = frame.crc
+        for chunk in segment.chunks() if segment.trailer.packed else ():
+            last = chunk.chained(last or 0)
         if last is not None and last != segment.trailer.own_chain:
             found.append(f"{segment.name}: the last frame's checksum does not match the trailer")
     except (CorruptLog, OSError) as error:
@@ -90,8 +93,12 @@ def _scrub_frames(reads: FreshReads, trailer: Trailer, path: str) -> Iterator[in
     if header is None:
         raise CorruptLog(f"{path}: the header fails its checksum")
     end, chain = SEGMENT_HEADER_BYTES, header.seed
-    for frame, _ in scan_frames(reads.read, end, trailer.frames_end, header.seed):
+    for frame, _ in scan_frames(reads.read, end, CHUNKS_START if trailer.packed else trailer.frames_end, header.seed):
         end, chain = frame.end, frame.crc
+        if fresh := reads.taken():
+            yield fresh
+    for chunk in scan_chunks(reads.read, end, trailer.frames_end, path) if trailer.packed else ():
+        end, chain = end + len(chunk.data), chunk.chained(chain)
         if fresh := reads.taken():
             yield fresh
     if end != trailer.frames_end or chain != trailer.own_chain:

@@ -17,6 +17,7 @@ from tests.broker.test_erasure import KEY, SHOWN, VALUE, fill, holding, values
 from tests.broker.test_retention_sizes import Model
 from tests.support.in_process import Client
 from tests.support.lives import living
+from tests.support.stored_bytes import revealed
 
 BODY: dict[str, Any] = {"keys": [KEY.decode()], "topics": "*", "stored": [{"namespace": "app", "key": KEY.decode()}]}
 
@@ -52,7 +53,7 @@ def left_in(archive: Path, *texts: bytes) -> list[str]:
     for path in archive.rglob("*"):
         if path.is_file() and path.parent.name != "heads":  # an idle node may be writing one
             name = str(path.relative_to(archive))
-            content = Envelope().open(name, path.read_bytes())
+            content = revealed(Envelope().open(name, path.read_bytes()))
             found += [name] if any(text in content for text in texts) else []
     return found
 

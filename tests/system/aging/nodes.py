@@ -11,6 +11,7 @@ from ayder.http.connection.listener import HttpServer
 from ayder.http.serve import ServedNode
 from ayder.node.node import Node, open_node
 from tests.support.ports import free_ports
+from tests.support.stored_bytes import revealed
 
 ENTRY = "n1"
 """The node that the client connects to. It is only ever down briefly."""
@@ -134,7 +135,7 @@ class Nodes:
         found = []
         for path in (self.directory / "data").rglob("*"):
             try:
-                content = path.read_bytes()
+                content = revealed(path.read_bytes())
             except (FileNotFoundError, IsADirectoryError):
                 continue
             found += [(marker, path) for marker in markers if marker in content]

@@ -34,6 +34,8 @@ CHOICES = {
     "storage.read_cache_bytes": (0, 20_000, 200_000),
     "storage.follower_lag_bytes": (1, 100_000, 256 << 20),
     "storage.gc_live_ratio": (0.1, 0.5, 0.95),
+    "storage.pack": (True, True, True, False),
+    "storage.pack_after_ms": (1, 600_000),
     "storage.scrub_interval_hours": (0, 0.02, 24),
     "raft.max_block_bytes": (64 << 10, 4 << 20),
     "cluster.write_mode": ("sync-majority", "sync-majority", "sync-all"),

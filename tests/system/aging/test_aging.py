@@ -31,6 +31,7 @@ EVERYTHING = Plan(
     settings={
         "topics.idempotency_window_entries": SMALL_WINDOW, "kv.export_bytes": 1 << 20, "storage.scrub_interval_hours": 24,
         "storage.follower_lag_bytes": 1, "cluster.write_mode": "sync-majority", "cluster.forward": True,
+        "storage.pack": True,
     },
     takes_each_step=True,
 )  # fmt: skip

@@ -12,6 +12,7 @@ import pytest
 import trio
 
 from tests.support.server import Server
+from tests.support.stored_bytes import revealed
 from tests.system.chaos.checker import check
 from tests.system.chaos.history import Page, Produce, Read, Receipt, Recorder, RunReceipt, Sent, fingerprint
 from tests.system.chaos.http_client import Blocking, Connection, NotSent, Unanswered
@@ -130,7 +131,7 @@ def test_rk5_a_node_with_rocket_as_default_leaves_the_sealed_directory_alone(tmp
             client.post("/broker/topics/fresh/produce?partition=0", b"secret-of-the-rocket")
         assert client.get("/broker/topics/s/0/records?limit=1000")["count"] == 501
         again.kill()
-        written = b"".join(path.read_bytes() for path in again.segments)
+        written = b"".join(revealed(path.read_bytes()) for path in again.segments)
         assert b"sealed 499" in written and b"secret-of-the-rocket" not in written
         again.start()
         client = Blocking(again.port)

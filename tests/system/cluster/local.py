@@ -26,6 +26,7 @@ from ayder.model.entries import HardState
 from ayder.storage.aof import AofLogStore
 from tests.support.ports import free_ports
 from tests.support.server import Launch, Server, by_serve
+from tests.support.stored_bytes import revealed
 from tests.system.chaos.disks import Disk
 from tests.system.chaos.http_client import Blocking, Reply
 from tests.system.chaos.volatile_disk import Lost
@@ -315,7 +316,7 @@ class Cluster:
 
     def holders(self, value: bytes) -> list[str]:
         """Return the nodes whose log segments contain these bytes."""
-        return [name for name in self.names if any(value in path.read_bytes() for path in self.nodes[name].segments)]
+        return [name for name in self.names if any(value in revealed(path.read_bytes()) for path in self.nodes[name].segments)]
 
 
 _MAIN = "\nimport sys\nfrom ayder.__main__ import main\nsys.exit(main(sys.argv[1:]))\n"

@@ -7,6 +7,8 @@ restore its backup and its archive. Once the feature level is 3, older releases 
 import shutil
 import subprocess
 import sys
+from contextlib import suppress
+from http.client import HTTPException
 
 import pytest
 
@@ -175,3 +177,52 @@ def test_an_older_release_refuses_a_log_a_checkpoint_and_a_backup_of_level_3(rel
         server.terminate()
         assert "version 7" in refusal("serve", "--bind", "127.0.0.1:0", "--data", server.data)
         assert "version 7" in refusal("restore", backup, "--data", tmp_path / "restored", "--new-cluster")
+
+
+def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_damaged_chunk(tmp_path):
+    (tmp_path / "old").mkdir()
+    old = old_code(released_source("0.3.0", tmp_path / "old"))
+
+    def packed_bytes(name):
+        cluster.client(name).request("POST", "/admin/compact")
+        return cluster.client(name).metric("ayder_log_packed_bytes")
+
+    def local_values(name):
+        page = cluster.client(name).request("GET", "/broker/topics/t/0/records?offset=0&limit=100&consistency=local")
+        return page.status == 200 and [message["value"] for message in page.json["messages"]]
+
+    values = [f"{number} " * 3000 for number in range(10, 50)]
+    with Cluster(tmp_path) as cluster, client_of(cluster) as client:
+        cluster.mistakes = dict.fromkeys(cluster.names, old)
+        cluster.start()
+        cluster.wait_founded()
+        for value in values:
+            client.topic("t").send(value, partition=0)
+        with Load(cluster) as load:
+            for name in cluster.names:
+                replace(cluster, name, "")
+                load.wait_for_progress()
+                assert not packed_bytes(name)
+            cluster.insist("POST", RAISE)
+            wait_for(lambda: all(map(packed_bytes, cluster.names)) or None, "a node did not pack its log", 60)
+            load.wait_for_progress()
+        load.check()
+
+        name = next(name for name in cluster.names if name != cluster.wait_leader())
+        cluster.stop(name)
+        oldest = cluster.nodes[name].segments[0]
+        data = bytearray(oldest.read_bytes())
+        assert data[4] == 2, "format version 2"
+        data[200] ^= 1
+        oldest.write_bytes(data)
+        cluster.start(name)
+
+        def has_stopped():
+            with suppress(OSError, HTTPException):
+                assert not local_values(name)
+            return not cluster.nodes[name].running or None
+
+        wait_for(has_stopped, "the node did not notice the damage", 30)
+        cluster.nodes[name].wait()
+        cluster.start(name)
+        wait_for(lambda: local_values(name) == values or None, "the node was not repaired", 60)

@@ -24,6 +24,7 @@ from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record
 from ayder.model.runs import Run, encode_records
+from tests.support.stored_bytes import revealed
 from tests.system.sim.aof_disk import AofDisk
 
 if TYPE_CHECKING:
@@ -213,7 +214,7 @@ class ErasingClients:
                 swept = where == "disk" and name.split("/")[2] in ("incoming", "outgoing")  # removed at startup
                 if swept or name.endswith(".lost") or (but and but in name):
                     continue
-                content = bytes(inodes.get(inode, b""))
+                content = revealed(bytes(inodes.get(inode, b"")))
                 left = [value for value in gone if value in content] if PERSON in content else []
                 assert not left, ("T-3: erased data remains in a file after completion", node, where, name, left)
 

@@ -57,7 +57,7 @@ def run(options: Options) -> int:
         print_json(found)
     else:
         newest = max(status.get("commit_index", 0) for status in found)
-        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG"), [_row(status, newest) for status in found])
+        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG", "PAYLOAD"), [_row(s, newest) for s in found])
         for status in found:
             for text in (
                 *status.get("reasons", ()),
@@ -82,17 +82,20 @@ def _node_status(member: Member) -> dict[str, Any]:
     except (NoResponse, ValueError) as error:
         return {**about, "error": f"no answer: {error}"}
     level = metrics.get(("ayder_feature_level", ""))  # releases before 0.3.0 do not report it
+    payload_bytes = metrics.get(("ayder_log_payload_bytes", ""))  # nor do those before 0.4.0 report this
     return {
         **about,
         **state,
         "log_bytes": int(metrics["ayder_log_bytes", ""]),
+        "payload_bytes": None if payload_bytes is None else int(payload_bytes),
         "feature_level": None if level is None else int(level),
     }
 
 
 def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:
     if "error" in status:
-        return status["node"], status["url"], None, "no answer", None, None
+        return status["node"], status["url"], None, "no answer", None, None, None
     state = "ready" if status["ready"] else "not ready"
     lag = amount(newest - status["applied_index"])
-    return status["node"], status["url"], status["role"], state, lag, bytes_text(status["log_bytes"])
+    payload = None if status["payload_bytes"] is None else bytes_text(status["payload_bytes"])
+    return status["node"], status["url"], status["role"], state, lag, bytes_text(status["log_bytes"]), payload

@@ -1,8 +1,8 @@
 """Handlers for operators: health, readiness, metrics, disk usage, snapshots and backups.
 
-``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` are legacy endpoints that all run the same garbage
-collection (``broker/log_cleaner.py``): sealed segments with no retained records are deleted, and those with few are
-rewritten. ``max_age_ms`` (log time since a segment's newest entry) and ``max_bytes`` (total size of all segments) are only
+``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` all run the same garbage collection
+(``broker/log_cleaner.py``): sealed segments with no retained records are deleted, and the others are packed or, if they have
+few, rewritten. ``max_age_ms`` (log time since a segment's newest entry) and ``max_bytes`` (total size of all segments) are only
 targets. No retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep
 less data, lower the retention limits first.
 
@@ -218,6 +218,7 @@ async def _sample(context: Context) -> Sample:
         "ayder_aof_generation": segments[-1].segment_id if segments else 0,
         "ayder_log_segments": len(segments),
         "ayder_log_bytes": sum(segment.size_bytes for segment in segments),
+        "ayder_log_packed_bytes": sum(segment.size_bytes for segment in segments if segment.packed),
         "ayder_log_first_index": broker.store.first_index,
         "ayder_log_last_index": broker.store.last_index,
         "ayder_log_collectable_index": context.cleaner.collectable_index,
@@ -242,6 +243,7 @@ async def _sample(context: Context) -> Sample:
     sample.counters["ayder_schema_mismatches"] = context.schema_check.mismatches
     sample.counters["ayder_kv_changes_sent"] = context.watchers.changes_sent
     context.metrics.forget_topics(catalogue.by_id)
+    sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_lag(context, sample)
     for names, status in (await sample_queues(context.broker, MAX_LABELS)).items():
@@ -284,19 +286,26 @@ async def _add_lag(context: Context, sample: Sample) -> None:
 # -- the log on disk ----------------------------------------------------------------------------------------------
 def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /admin/sealed/status``. Writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
-    consensus = context.broker.driver.consensus
-    segments = context.broker.store.segments()
-    body = {
-        "ok": True,
-        "last_synced_batch_id": consensus.persisted_index,
-        "commit_index": consensus.commit_index,
-        "applied_index": context.broker.applied_index,
-        "first_index": context.broker.store.first_index,
-        "segments": len(segments),
-        "sealed_segments": sum(segment.sealed for segment in segments),
-        "sealed_bytes": _size_bytes(context),
-    }
-    return json_response(body, headers=_NO_STORE)
+
+    async def run() -> Response:
+        payload_bytes = await _payload_bytes(context)
+        consensus = context.broker.driver.consensus
+        segments = context.broker.store.segments()
+        body = {
+            "ok": True,
+            "last_synced_batch_id": consensus.persisted_index,
+            "commit_index": consensus.commit_index,
+            "applied_index": context.broker.applied_index,
+            "first_index": context.broker.store.first_index,
+            "segments": len(segments),
+            "sealed_segments": sum(segment.sealed for segment in segments),
+            "sealed_bytes": _size_bytes(context),
+            "packed_bytes": sum(segment.size_bytes for segment in segments if segment.packed),
+            "payload_bytes": payload_bytes,
+        }
+        return json_response(body, headers=_NO_STORE)
+
+    return Work(run)
 
 
 def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -304,7 +313,7 @@ def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]
     body: CollectBody = decode_json(_decode_collect, request.body or b"{}")
 
     async def run() -> Response:
-        freed = await context.cleaner.reclaim()
+        freed = await context.cleaner.compact()
         size = _size_bytes(context)
         met = _targets_met(context, body, size)
         return json_response({"ok": True, "sealed_bytes_after": size, "freed_bytes": freed, "targets_met": met})
@@ -325,7 +334,7 @@ def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     """Handle ``POST /admin/compact``. The response is sent after garbage collection finishes, so ``async`` is false."""
 
     async def run() -> Response:
-        freed = await context.cleaner.reclaim()
+        freed = await context.cleaner.compact()
         return json_response({"ok": True, "result": "compaction_started", "async": False, "freed_bytes": freed})
 
     return Work(run)
@@ -335,7 +344,7 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
     """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
 
     async def run() -> Response:
-        freed = await context.cleaner.reclaim()
+        freed = await context.cleaner.compact()
         return json_response({"ok": True, "released": 1, "freed_bytes": freed})
 
     return Work(run)
@@ -372,6 +381,17 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)
 
     return Work(run)
+
+
+async def _payload_bytes(context: Context) -> int:
+    """Return the total size of the keys and values that the log retains. Other tasks run between slices of partitions."""
+    total = unyielded = 0
+    for topic in list(context.broker.state.catalogue.by_id.values()):
+        total += sum([partition.retained_bytes for partition in topic.partitions])
+        if (unyielded := unyielded + len(topic.partitions)) >= _ITEMS_PER_SLICE:
+            unyielded = 0
+            await trio.lowlevel.checkpoint()
+    return total
 
 
 def _size_bytes(context: Context) -> int:

@@ -57,6 +57,8 @@ __all__ = ["ROUTES"]
 DEFAULT_QUERY_RECORDS: Final = 200
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _ALL_RECORDS: Final = 1 << 63
+_MIN_UNMERGED_RECORDS: Final = 1000
+"""A scan that reads all of at least this many records counts as large."""
 _SCAN_SCALE: Final = 4
 """Factor by which a long scan enlarges its reads and batches."""
 _RESPONSE_MS: Final = 30_000
@@ -254,8 +256,10 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 
 # -- responses ----------------------------------------------------------------------------------------------------
 async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QueryScheduler, deadline: float, *, is_long: bool) -> None:
-    """Feed a source to the operator. A long scan reads one partition at a time if it can, because merging is slower."""
-    if not is_long or run.depends_on_order:
+    """Feed a source to the operator. A large scan reads one partition at a time if it can, because merging is slower."""
+    available = sum(cursor.end_offset - cursor.next_offset for cursor in opened.cursors)
+    is_large = is_long or _MIN_UNMERGED_RECORDS <= available <= opened.cursors[0].budget.records
+    if not is_large or run.depends_on_order:
         await execute(run, await merge_of(opened.cursors), scheduler, deadline, [run.decoder.codec])
         return
     for cursor in opened.cursors:

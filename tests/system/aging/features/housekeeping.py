@@ -12,7 +12,7 @@ SMALL_WINDOW = 8
 class Housekeeping(Feature):
     def steps(self):
         steps = [self.fill_and_empty, self.outlive_idempotency_keys, self.misconfigure_a_queue, self.set_the_clock, self.idle]
-        return dict.fromkeys(steps, 0.3)
+        return dict.fromkeys([*steps, self.grow_old], 0.3)
 
     async def wait_for_metric(self, name, condition):
         self.note("  waiting for", name)
@@ -28,11 +28,28 @@ class Housekeeping(Feature):
         await self.app.nodes.start()
         before = await self.app.metrics()
         for _ in range(8):
-            await self.api("POST", "/broker/topics/bulk/produce", b"x" * (BULK_BYTES // 8), partition=0)
+            incompressible = self.random.randbytes(BULK_BYTES // 8)
+            await self.api("POST", "/broker/topics/bulk/produce", incompressible, partition=0)
         await self.wait_for_metric("ayder_log_collectable_index", lambda index: index > before["ayder_log_collectable_index"])
         await self.api("DELETE", "/broker/topics/bulk")
         await self.wait_for_metric("ayder_log_bytes", lambda size: size < before["ayder_log_bytes"] + BULK_BYTES * 3 // 4)
         self.app.effects.update(["seal", "log_collection"])
+
+    async def grow_old(self):
+        """Records that stay in a slow log are packed without a request."""
+        if not self.app.nodes.settings["storage.pack"]:
+            return
+        await self.app.nodes.start()
+        for _ in range(8):
+            await self.api("POST", "/broker/topics/aged/produce", b"x" * (BULK_BYTES // 8), partition=0)
+        last_index = (await self.app.metrics())["ayder_log_last_index"]
+        self.note("  waiting for packing")
+        while (await self.app.metrics())["ayder_log_first_index"] < last_index - 1:
+            await self.app.pass_time(1)
+            await trio.sleep(12)
+        assert (await self.app.metrics())["ayder_log_packed_bytes"]
+        assert [len(record.value) async for record in self.client.topic("aged").read()] == [BULK_BYTES // 8] * 8
+        await self.api("DELETE", "/broker/topics/aged")
 
     async def outlive_idempotency_keys(self):
         """The keys of a burst must also expire in a partition and a namespace that nothing writes to any more."""

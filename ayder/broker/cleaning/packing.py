@@ -1,0 +1,251 @@
+"""Decides when segments are packed: rewritten with their records grouped by partition and compressed (ADR 0044).
+
+Packing is *on* if ``storage.pack`` is set and both retained checkpoints are at feature level 3. No restart, snapshot or backup
+can then combine a packed file with a state that an earlier release would accept. While it is on, every rewrite of a segment
+packs it, whether for retention, a merge or an erasure.
+
+The ``Packer`` also rewrites each segment once it is *old*, which means that its last entry is ``storage.pack_after_ms`` old.
+One round takes these steps:
+
+1. It packs the old segments that nothing else needs (``Eligibility.packing_limit``), oldest first.
+2. In a slow log, an old record may still be in the open segment, lack its checkpoints, or be needed to rebuild the KV store.
+   If the segments that *begin* with such records are large enough to pay for it, the KV store is exported and the log is
+   covered early. A later round packs them.
+
+A full disk postpones all of this. Packing that is not urgent yields to writes, as ``Pacer`` describes.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.cleaning.dependent import LogDependent
+from ayder.broker.cleaning.eligibility import Eligibility
+from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.broker.cleaning.sealing import Sealer
+from ayder.broker.collection import TASK, by_uid
+from ayder.broker.state.checkpoint import decode_image
+from ayder.model.errors import CorruptLog
+from ayder.storage.capabilities import packs_records
+from ayder.storage.interface import CheckpointStore, Packing, SegmentInfo, StorageFull
+from ayder.supervision import Supervisor
+
+logger = logging.getLogger("ayder.log_cleaner")
+
+PACKING_LEVEL = 3
+_ROUND_INTERVAL_S = 10.0
+_ROUND_S = 8.0
+"""A background round starts no segment after this many seconds, so that deleted records do not wait for a long backlog."""
+_MIN_EARLY_BYTES = 256 << 10
+"""Less log than this is not worth covering early."""
+_EXPORT_RATIO = 2
+"""Bytes of log that must become packable for each byte of KV export."""
+
+_SLICE_S = 0.0005
+_PAUSE_RATIO = 24
+_BUSY_S = 0.1
+_MAX_PAUSE_S = 0.1
+
+
+class Pacer:
+    """Slows down a rewrite while the log is being written, because Python code in a thread holds up the event loop.
+
+    Inside ``yielding``, the rewrite sleeps ``_PAUSE_RATIO`` times as long as it has worked. It runs at full speed while
+    nothing is written, while anything waits for it inside ``hurried``, when the node stops, and once it has kept deleted
+    records waiting for ``_ROUND_S``.
+    """
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._is_yielding = False
+        self._waiters = 0
+        self._trim_version = 0
+        self._slept_s = 0.0
+        self._slice_start = 0.0
+        self._last_index = 0
+        self._busy_until = 0.0
+
+    @contextmanager
+    def yielding(self) -> Iterator[None]:
+        """Mark the one rewrite inside the context as not urgent."""
+        self._is_yielding, self._slept_s, self._slice_start = True, 0.0, time.perf_counter()
+        self._trim_version, self._last_index = self._broker.state.trim_version, self._broker.store.last_index
+        try:
+            yield
+        finally:
+            self._is_yielding = False
+
+    @contextmanager
+    def hurried(self) -> Iterator[None]:
+        """Let rewrites run at full speed, because the code inside the context may be waiting for them."""
+        self._waiters += 1
+        try:
+            yield
+        finally:
+            self._waiters -= 1
+
+    def pause(self) -> None:
+        """Sleep if it is time to. Called from the rewriting thread."""
+        worked_s = time.perf_counter() - self._slice_start
+        if not self._is_yielding or worked_s < _SLICE_S:
+            return
+        if self._is_busy() and not self._is_urgent():
+            pause_s = min(_PAUSE_RATIO * worked_s, _MAX_PAUSE_S)
+            time.sleep(pause_s)
+            self._slept_s += pause_s
+        self._slice_start = time.perf_counter()
+
+    def _is_busy(self) -> bool:
+        now, last_index = time.monotonic(), self._broker.store.last_index
+        if last_index != self._last_index:
+            self._last_index, self._busy_until = last_index, now + _BUSY_S
+        return now < self._busy_until
+
+    def _is_urgent(self) -> bool:
+        delays_deletion = self._slept_s >= _ROUND_S and self._broker.state.trim_version != self._trim_version
+        return self._waiters > 0 or self._broker.shutting_down or delays_deletion
+
+
+class Packer:
+    """Packs one node's old segments. ``collecting`` is the lock that is held while segments are changed."""
+
+    def __init__(
+        self, broker: Broker, checkpoints: CheckpointStore, kv: LogDependent | None, *, sealer: Sealer, eligibility: Eligibility,
+        disk: DiskSpace, collecting: trio.Lock, clock_ms: Callable[[], int], supervisor: Supervisor,
+    ) -> None:  # fmt: skip
+        self._broker = broker
+        self._store = broker.store if packs_records(broker.store) else None
+        self._checkpoints = checkpoints
+        self._kv = kv
+        self._sealer = sealer
+        self._eligibility = eligibility
+        self._disk = disk
+        self._collecting = collecting
+        self._clock_ms = clock_ms
+        self._supervisor = supervisor
+        self.pacer = Pacer(broker)
+        self.is_on = False
+        self._checked_index = 0
+        """The index of the older checkpoint when its feature level was last read."""
+        self._started_ms = 0
+        """The log time of the first round, which stands in for that of a new log's first entries, since they have none."""
+        self._next_round_at = 0.0
+        self._damaged: set[SegmentInfo] = set()
+        self._lacks_space = False
+
+    # -- every rewrite --------------------------------------------------------------------------------------------
+    @property
+    def _is_wanted(self) -> bool:
+        return self._store is not None and self._broker.config.storage.pack and self._broker.state.level >= PACKING_LEVEL
+
+    async def check_level(self) -> None:
+        """Turn packing on if the feature level has become durable."""
+        index = self._sealer.collectable_index
+        if self._is_wanted and not self.is_on and index != self._checked_index:
+            self._checked_index = index
+            has_packed = any(info.packed for info in self._broker.store.segments())
+            self.is_on = has_packed or await trio.to_thread.run_sync(self._level_at, index) >= PACKING_LEVEL
+
+    def _level_at(self, index: int) -> int:
+        with suppress(CorruptLog, OSError):  # the next checkpoint is examined instead
+            if checkpoint := self._checkpoints.newest_until(index):
+                return decode_image(checkpoint[1]).level
+        return 0
+
+    def prepare_store(self) -> None:
+        """Tell the store how to rewrite. Call this after choosing the segments, so that the mask has all their erasures."""
+        if self._store is not None:
+            self._store.set_packing(Packing(self.is_on, self._broker.erased.mask, self.pacer.pause))
+
+    # -- old segments ---------------------------------------------------------------------------------------------
+    async def pack_old(self) -> int:
+        """Make a background round if one is due, and return the number of segments that it packed."""
+        now, age_ms = trio.current_time(), self._broker.config.storage.pack_after_ms
+        if now < self._next_round_at:
+            return 0
+        packed = await self._round(age_ms, deadline=now + _ROUND_S)
+        self._next_round_at = now if packed else now + min(_ROUND_INTERVAL_S, age_ms / 1000)
+        return len(packed)
+
+    async def pack_all(self) -> int:
+        """Pack the segments whatever their age, and return the number of bytes freed."""
+        return sum(await self._round(0)) + sum(await self._round(0))  # the first round may only have covered the log
+
+    async def _round(self, age_ms: int, deadline: float = math.inf) -> list[int]:
+        """Return the number of bytes freed for each segment that was packed."""
+        if not self._is_wanted or not self._eligibility.may_collect or self._disk.is_full():
+            return []
+        await self.check_level()
+        now_ms = self._clock_ms()
+        self._started_ms = self._started_ms or now_ms
+        old_ms = now_ms - age_ms if age_ms else math.inf
+        unpacked = [info for info in self._broker.store.segments() if not info.packed and info not in self._damaged]
+        old = [info for info in unpacked if info.sealed and info.last_time_ms <= old_ms]
+        covered_index = self._sealer.covered_index
+        waiting = [i for i in unpacked if i.end_index > covered_index and (i.first_time_ms or self._started_ms) <= old_ms]
+        freed: list[int] = []
+        if self.is_on and old:
+            async with self._collecting:
+                limit = self._eligibility.packing_limit()
+                eligible = [info for info in old if info.end_index <= limit]
+                released = await self._eligibility.released(eligible)
+            waiting += set(eligible) - set(released)
+            for info in released:
+                async with self._collecting:
+                    freed += await self.pack([info])
+                if trio.current_time() >= deadline or self._lacks_space:
+                    return freed
+        await self._cover(waiting, for_level=bool(old) and not self.is_on)
+        return freed
+
+    async def pack(self, segments: Sequence[SegmentInfo]) -> list[int]:
+        """Pack those of the segments that are still eligible, and return the bytes freed by each. The caller holds the lock."""
+        freed = []
+        for info in segments:
+            subject = f"segment {info.segment_id}"
+            is_eligible = info in self._broker.store.segments() and info.end_index <= self._eligibility.packing_limit()
+            if is_eligible and info not in self._damaged and not self._disk.is_full() and self._supervisor.is_due(TASK, subject):
+                with self._supervisor.contain(TASK, subject):
+                    freed += await self._pack(info)
+        return freed
+
+    async def _pack(self, info: SegmentInfo) -> list[int]:
+        assert self._store is not None
+        self.prepare_store()
+        log_starts, lacked_space, self._lacks_space = by_uid(self._eligibility.log_starts()), self._lacks_space, False
+        try:
+            with self.pacer.yielding():
+                return [await trio.to_thread.run_sync(self._store.pack_segment, info.segment_id, log_starts)]
+        except StorageFull as full:
+            self._lacks_space = True
+            if not lacked_space:
+                logger.warning("not enough disk space to pack a segment; will retry", extra={"reason": str(full)})
+        except CorruptLog as damage:
+            self._damaged.add(info)
+            logger.error(
+                "cannot pack a damaged segment; leaving it unchanged", extra={"segment": info.segment_id, "damage": str(damage)}
+            )
+        return []
+
+    async def _cover(self, waiting: Sequence[SegmentInfo], *, for_level: bool) -> None:
+        """Make ``waiting`` eligible if that is worth the files that it takes, or if only the feature level is missing."""
+        broker, sealer = self._broker, self._sealer
+        waiting_bytes = sum(info.size_bytes for info in waiting)
+        is_export_cheap = _EXPORT_RATIO * broker.state.kv.live_bytes <= max(waiting_bytes, _MIN_EARLY_BYTES)
+        is_worthwhile = is_export_cheap and waiting_bytes >= max(_MIN_EARLY_BYTES, sealer.freed_bytes_per_cover())
+        if not (is_worthwhile or for_level) or (sealer.awaits_checkpoints and not broker.driver.ready):
+            return
+        if self._kv is not None and is_export_cheap:
+            try:
+                await self._kv.export_changes(sealer.collectable_index)
+            except StorageFull:
+                return
+        sealer.want_covered(broker.applied_index)
+        await sealer.cover_wanted(briefly=not broker.driver.ready)

@@ -1,0 +1,125 @@
+"""Joins consecutive records of one partition that were written at different times, as a packed segment stores them.
+
+A run has one log time, which is kept in the offset index. Joined records each have their own, so those times travel next to
+the run that holds the records. In that run's timestamp column, a record without a producer's timestamp has one of two negative
+values. They are kept apart because the id of a webhook event depends on the difference.
+"""
+
+from __future__ import annotations
+
+import struct
+from array import array
+from collections.abc import Iterable, Sequence
+from typing import Final
+
+from ayder.model.erasure import ERASED_HEADERS
+from ayder.model.records import partition_of, topic_of
+from ayder.model.runs import HEADERS, KEYS, RUN_HEADER_BYTES, TIMESTAMPS, Run, encode_run
+
+NO_TIMESTAMP: Final = -1
+"""The record was written in a run that had no timestamp column."""
+OMITTED_TIMESTAMP: Final = -2
+"""The record was written in a run in which only other records had timestamps."""
+RECORD_OVERHEAD_BYTES: Final = 24
+"""The approximate size of one joined record's entries in the columns, once they are decoded."""
+
+_peek_header = struct.Struct("<4xBBxB8xIIIIH").unpack_from
+_END_BYTES: Final = 4
+
+
+class JoinedRecords:
+    """Consecutive records of one partition, in lists that grow as runs are added."""
+
+    __slots__ = ("_producer_times", "erased_sizes", "header_bytes", "headers", "keys", "log_times", "record_bytes", "values")
+
+    def __init__(self) -> None:
+        self.values: list[bytes] = []
+        self.keys: list[bytes] = []
+        self.headers: list[bytes] = []
+        self.log_times: list[int] = []
+        self._producer_times: list[int] = []
+        """Ends with the last run that had a timestamp column."""
+        self.erased_sizes: dict[int, int] = {}
+        """The original sizes of the erased records, by index."""
+        self.record_bytes = 0
+        """The total size of the records as they were written (``sizes.py``)."""
+        self.header_bytes = 0
+
+    @property
+    def size_bytes(self) -> int:
+        """The approximate size of the records in memory, once they are read back."""
+        return self.record_bytes + self.header_bytes + RECORD_OVERHEAD_BYTES * len(self.values)
+
+    @property
+    def producer_times(self) -> list[int]:
+        """The producer's timestamp of each record, or an empty list if no record has one."""
+        if not self._producer_times:
+            return []
+        return self._producer_times + [NO_TIMESTAMP] * (len(self.values) - len(self._producer_times))
+
+    def add_single(self, data: bytes, log_time_ms: int) -> bool:
+        """Add an encoded run if it has one record and no rare features, and return whether it was added.
+
+        Most runs of a log that grows one record at a time qualify, and this is several times faster than ``add``.
+        """
+        version, flags, erased, count, value_bytes, key_bytes, header_bytes, producer_bytes = _peek_header(data)
+        keys_at = RUN_HEADER_BYTES + producer_bytes + _END_BYTES * (1 + flags.bit_count())
+        headers_at = keys_at + key_bytes
+        value_at = headers_at + header_bytes
+        if count != 1 or version != 1 or erased or flags > KEYS | HEADERS or value_at + value_bytes != len(data):
+            return False
+        self.values.append(data[value_at:])
+        self.keys.append(data[keys_at:headers_at])
+        self.headers.append(data[headers_at:value_at])
+        self.log_times.append(log_time_ms)
+        self.record_bytes += key_bytes + value_bytes
+        self.header_bytes += header_bytes
+        return True
+
+    def add(self, run: Run, first: int, last: int, log_times: int | Sequence[int]) -> None:
+        """Add records ``first..last-1`` of a run.
+
+        ``log_times`` is the log time of a run as it was written, or that of each record if the run is already joined.
+        """
+        start, timestamps = len(self.values), run.timestamps(first, last)
+        if isinstance(log_times, int):
+            self.log_times += [log_times] * (last - first)
+            timestamps = timestamps and [OMITTED_TIMESTAMP if time_ms < 0 else time_ms for time_ms in timestamps]
+        else:
+            self.log_times += log_times[first:last]
+        if timestamps and any(time_ms != NO_TIMESTAMP for time_ms in timestamps):
+            self._producer_times += [NO_TIMESTAMP] * (start - len(self._producer_times)) + timestamps
+        values, keys, headers = run.values(first, last), run.keys(first, last), run.headers(first, last)
+        self.values += values
+        self.keys += keys
+        self.headers += headers
+        self.record_bytes += sum(map(len, values)) + sum(map(len, keys))
+        self.header_bytes += sum(map(len, headers))
+        for index, size in run.erased_sizes().items():
+            if first <= index < last:
+                self.erased_sizes[start + index - first] = size
+                self.record_bytes += size
+
+    def erase(self, indexes: Iterable[int]) -> None:
+        """Replace records with their erased form (``erasure.py``)."""
+        for index in indexes:
+            self.erased_sizes.setdefault(index, len(self.keys[index]) + len(self.values[index]))
+            self.header_bytes += len(ERASED_HEADERS) - len(self.headers[index])
+            self.values[index], self.keys[index], self.headers[index] = b"", b"", ERASED_HEADERS
+
+
+def with_timestamps(run: Run, timestamps: Iterable[int]) -> bytes:
+    """Return a copy of a run with this timestamp column, for readers. It omits the sizes of erased records."""
+    value_ends, values, _ = run.value_columns(0, run.count)
+    columns: list[bytes | memoryview] = [value_ends]
+    blobs = {KEYS: b"", HEADERS: b""}
+    for flag in blobs:
+        if run.flags & flag:
+            ends, blob, _ = run.blob_columns(flag, 0, run.count)
+            columns.append(ends)
+            blobs[flag] = bytes(blob)
+    columns.append(array("q", timestamps).tobytes())
+    return encode_run(
+        topic_of(run.uid), partition_of(run.uid), run.count, b"".join(columns), bytes(values),
+        flags=run.flags | TIMESTAMPS, gap=run.gap, keys=blobs[KEYS], headers=blobs[HEADERS],
+    )  # fmt: skip

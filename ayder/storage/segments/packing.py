@@ -1,0 +1,212 @@
+"""Writes the body of a packed segment: the retained records of its sources, grouped by partition in chunks (``chunk.py``).
+
+The body starts with one frame that has no payload. It repeats the index, term and log time of the oldest entry of the sources,
+by which an archive recognises a log (``archive/histories.py``). The chunks follow in the order of the offset index, which has
+one element for each, with the log time of its *last* record.
+
+Runs and small chunks are joined. Other chunks are copied without being decompressed, unless they have lost records.
+
+Invariant: the records of a chunk are consecutive both in offset and in byte position, so each record's position follows from
+the sizes before it. Only in an ``UNSIZED`` chunk are those sizes unknown.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from typing import Final
+
+from crc32c import crc32c
+
+from ayder.model.entries import EntryKind
+from ayder.model.erasure import Mask
+from ayder.model.errors import CorruptLog
+from ayder.model.joined_runs import RECORD_OVERHEAD_BYTES, JoinedRecords
+from ayder.model.records import partition_of, topic_of
+from ayder.model.runs import Run
+from ayder.model.sizes import RunSizes, lacks_sizes
+from ayder.storage.interface import RunEntry
+from ayder.storage.segments.chunk import UNSIZED, Chunk, encode_chunk
+from ayder.storage.segments.footer import RUNS
+from ayder.storage.segments.frame import HARD_STATE, encode_header
+from ayder.storage.segments.run_index import RUN_ENTRY_WORDS, first_retained
+from ayder.storage.segments.sealed import PagedRuns, SealedSegment
+from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES
+
+_MAX_CHUNK_BYTES: Final = 64 << 10
+_MIN_CHUNK_BYTES: Final = 8 << 10
+_TOPIC_CHUNKS_BYTES: Final = 3 << 20
+"""Chunks are smaller in a wide topic, so that one of each partition fits in a reader's share of the default read cache."""
+
+
+class PackedBody:
+    """Writes the first frame and then chunks, sequentially, and collects their offset index."""
+
+    def __init__(self, write: Callable[[bytes, int], None], seed: int, sources: Sequence[SealedSegment]) -> None:
+        """``seed`` is the checksum of the new segment's header. Raises ``CorruptLog``."""
+        frame, self.chain = encode_header(seed, *_oldest_entry(sources), EntryKind.NOOP, b"")
+        write(frame, SEGMENT_HEADER_BYTES)
+        self._write = write
+        self.position = CHUNKS_START
+        self.entries: dict[int, array[int]] = {}
+        """The words of each partition's offset index, by uid."""
+
+    def add(self, chunk: Chunk, bytes_before: int, last_time_ms: int) -> None:
+        self._write(chunk.data, self.position)
+        entry = RunEntry(chunk.base_offset, chunk.count, bytes_before, last_time_ms, self.position, len(chunk.data))
+        self.entries.setdefault(chunk.uid, array("q")).extend(entry)
+        self.position += len(chunk.data)
+        self.chain = chunk.chained(self.chain)
+
+
+def _oldest_entry(sources: Sequence[SealedSegment]) -> tuple[int, int, int]:
+    """Return the index, term and log time of the first entry that has a log time, or zeros if there is none."""
+    for source in sources:
+        for frame in source.frames():
+            if frame.log_time_ms and frame.kind != HARD_STATE:
+                return frame.index, frame.term, frame.log_time_ms
+    return 0, 0, 0
+
+
+def pack_records(
+    body: PackedBody, sources: Sequence[SealedSegment], uids: Sequence[int], log_starts: Mapping[int, int],
+    masks: Collection[Mask], pause: Callable[[], None],
+) -> None:  # fmt: skip
+    """Add the retained records of the partitions ``uids`` to ``body``, erasing those that match any of the masks.
+
+    ``pause`` is called after every fraction of a millisecond of work. Raises ``CorruptLog`` if a retained record is corrupt.
+    """
+    widths = Counter(map(topic_of, uids))
+    directories = [{end.uid: end for end in source.directory() if end.runs} for source in sources]
+    for uid in uids:
+        chunk_bytes = min(_MAX_CHUNK_BYTES, max(_MIN_CHUNK_BYTES, _TOPIC_CHUNKS_BYTES // widths[topic_of(uid)]))
+        packer = _PartitionPacker(body, uid, log_starts[uid], chunk_bytes, masks)
+        for source, directory in zip(sources, directories, strict=True):
+            end = directory.get(uid)
+            if end is not None and end.end_offset > log_starts[uid]:
+                first = first_retained(PagedRuns(source, end.first_run, end.runs), log_starts[uid])
+                packer.add_from(source, source.slices(RUNS, end.first_run + first, end.runs - first), pause)
+        packer.flush()
+
+
+class _PartitionPacker:
+    """Turns one partition's runs and chunks, given in offset order, into the chunks of a new segment."""
+
+    def __init__(self, body: PackedBody, uid: int, log_start: int, chunk_bytes: int, masks: Collection[Mask]) -> None:
+        self._body = body
+        self._uid = uid
+        self._log_start = log_start
+        self._chunk_bytes = chunk_bytes
+        self._masks = masks
+        self._records = JoinedRecords()
+        """The records that have not been written yet. They start at ``_base_offset`` and ``_bytes_before``."""
+        self._base_offset = self._bytes_before = 0
+        self._small_chunk: tuple[RunEntry, Chunk] | None = None
+        """A small chunk that is copied as it is unless more records join it. While it is set, ``_records`` is empty."""
+
+    def add_from(self, source: SealedSegment, pages: Iterator[memoryview], pause: Callable[[], None]) -> None:
+        """Add what these pages of a segment's offset index list."""
+        with source.opened() as read:
+            for words in pages:
+                numbers = iter(words.tolist())
+                entries = map(RunEntry._make, zip(*[numbers] * RUN_ENTRY_WORDS, strict=True))
+                if source.trailer.packed:
+                    for entry in entries:
+                        self._add_chunk(entry, source.chunk(self._uid, entry, read(entry.length, entry.position)), pause)
+                        pause()
+                else:
+                    self._add_runs(source, read, entries, pause)
+                    pause()
+
+    def _add_runs(
+        self, source: SealedSegment, read: Callable[[int, int], bytes], entries: Iterator[RunEntry], pause: Callable[[], None]
+    ) -> None:
+        self._join_small_chunk(pause)
+        uid_bytes = topic_of(self._uid).to_bytes(4, "little") + partition_of(self._uid).to_bytes(4, "little")
+        for entry in entries:
+            base_offset, count, bytes_before, log_time_ms, position, length = entry
+            data = read(length, position)
+            if crc32c(data[4:]) != int.from_bytes(data[:4], "little") or data[8:16] != uid_bytes:
+                raise CorruptLog(f"{source.name}, byte {position}: a stored batch of {count} records fails its checksum")
+            records = self._records
+            if (
+                base_offset != self._base_offset + len(records.values)
+                or bytes_before != self._bytes_before + records.record_bytes
+            ):
+                records = self._start_at(base_offset, bytes_before)
+            if count != 1 or not records.add_single(data, log_time_ms):
+                self._add_run(entry, source.run(self._uid, entry, data), pause)
+                pause()
+            elif records.size_bytes >= self._chunk_bytes:
+                self.flush()
+                pause()
+
+    def _add_run(self, entry: RunEntry, run: Run, pause: Callable[[], None]) -> None:
+        if run.count > 1 and lacks_sizes(run):
+            self._start_at(entry.base_offset, entry.bytes_before).add(run, 0, run.count, entry.log_time_ms)
+            self.flush(UNSIZED)
+        else:
+            self._join(entry, run, entry.log_time_ms, pause)
+
+    def _add_chunk(self, entry: RunEntry, chunk: Chunk, pause: Callable[[], None]) -> None:
+        if any(mask.covers(self._uid, entry.base_offset) for mask in self._masks):
+            chunk = chunk.without(self._erased(entry.base_offset, chunk.keys()))
+        is_retained = entry.base_offset >= self._log_start
+        is_small = chunk.decoded_bytes < self._chunk_bytes // 2
+        if chunk.flags & UNSIZED or (is_retained and not is_small):
+            self.flush()
+            self._body.add(chunk, entry.bytes_before, entry.log_time_ms)
+        elif is_retained and self._small_chunk is None and not self._records.values:
+            self._small_chunk = entry, chunk
+        else:
+            self._join_small_chunk(pause)
+            self._join(entry, Run(chunk.run()), chunk.log_times, pause)
+
+    def _join_small_chunk(self, pause: Callable[[], None]) -> None:
+        if self._small_chunk is not None:
+            (entry, chunk), self._small_chunk = self._small_chunk, None
+            self._join(entry, Run(chunk.run()), chunk.log_times, pause)
+
+    def _join(self, entry: RunEntry, run: Run, log_times: int | Sequence[int], pause: Callable[[], None]) -> None:
+        """Add a run's retained records, writing each chunk that they fill."""
+        first = max(0, self._log_start - entry.base_offset)
+        offset, position = entry.base_offset + first, entry.bytes_before + (RunSizes(run, 0).until(first) if first else 0)
+        if (offset, position) != (self._base_offset + len(self._records.values), self._bytes_before + self._records.record_bytes):
+            self._start_at(offset, position)
+
+        def size_until(index: int) -> int:
+            return run.weight_until(index) + RECORD_OVERHEAD_BYTES * index
+
+        while first < run.count:
+            limit = size_until(first) + self._chunk_bytes - self._records.size_bytes
+            last = run.count
+            if size_until(last) > limit:
+                last = bisect_left(range(run.count), limit, lo=first + 1, key=size_until)
+            self._records.add(run, first, last, log_times)
+            first = last
+            if self._records.size_bytes >= self._chunk_bytes:
+                self.flush()
+                pause()
+
+    def _start_at(self, offset: int, position: int) -> JoinedRecords:
+        self.flush()
+        self._base_offset, self._bytes_before = offset, position
+        return self._records
+
+    def _erased(self, base_offset: int, keys: list[bytes]) -> set[int]:
+        return {index for mask in self._masks for index in mask.erased_among(self._uid, base_offset, keys)}
+
+    def flush(self, flags: int = 0) -> None:
+        """Write the records that are waiting."""
+        if self._small_chunk is not None:
+            (entry, chunk), self._small_chunk = self._small_chunk, None
+            self._body.add(chunk, entry.bytes_before, entry.log_time_ms)
+        records = self._records
+        if records.values:
+            records.erase(self._erased(self._base_offset, records.keys))
+            self._body.add(encode_chunk(self._uid, self._base_offset, records, flags), self._bytes_before, records.log_times[-1])
+            self._records = JoinedRecords()
+            self._base_offset += len(records.values)
+            self._bytes_before += records.record_bytes
