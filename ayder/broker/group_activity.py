@@ -1,4 +1,5 @@
-"""When each consumer group was last used, so that ``idle_groups.py`` does not remove one that is in use.
+"""When each consumer group was last used, so that ``idle_groups.py`` does not remove one that is in use, and which groups read
+without having committed, so that their lag can be reported.
 
 This is kept only in memory, so a node knows nothing about the time before it became the leader. It therefore counts every
 group as used at that moment. Times are on the boot clock, because log time jumps when a node accounts for its downtime.
@@ -18,6 +19,10 @@ __all__ = ["READING_MS", "GroupActivity"]
 
 READING_MS: Final = 60_000
 """How long after its last read a group still counts as being read."""
+UNCOMMITTED_MS: Final = 86_400_000
+"""How long after its last read a group that has not committed in a topic is still reported."""
+_MAX_UNCOMMITTED: Final = 1000
+"""Maximum number of such groups, because a client can read under any number of names."""
 
 
 def _now_ms() -> int:
@@ -38,10 +43,30 @@ class GroupActivity:
         self._open_reads: Counter[str] = Counter()
         self._commits: deque[tuple[ResultWaiter, Collection[str]]] = deque()
         """Submitted commits, oldest first. Those whose waiters are done have yet to be dropped."""
+        self.uncommitted: dict[str, dict[int, int]] = {}
+        """When each group last read each topic id without having committed in it. The most recent reader is last."""
 
     def became_leader(self) -> None:
         """Count every group as used now."""
         self._since_ms = _now_ms()
+        self.uncommitted.clear()  # another leader may have deleted these groups
+
+    def read_without_commit(self, group: str, topic_id: int) -> None:
+        """Note a read of a topic in which the group has no committed offset."""
+        topics = self.uncommitted[group] = self.uncommitted.pop(group, {})
+        topics[topic_id] = _now_ms()
+        if len(self.uncommitted) > _MAX_UNCOMMITTED:
+            del self.uncommitted[next(iter(self.uncommitted))]
+
+    def forget_uncommitted(self, is_uncommitted: Callable[[str, int], bool], max_idle_ms: int) -> None:
+        """Forget the reads that are older than ``max_idle_ms``, and those for which ``is_uncommitted(group, topic id)`` fails."""
+        oldest_ms = _now_ms() - max_idle_ms
+        for group, topics in list(self.uncommitted.items()):
+            for topic_id, at_ms in list(topics.items()):
+                if (at_ms < oldest_ms and group not in self._open_reads) or not is_uncommitted(group, topic_id):
+                    del topics[topic_id]
+            if not topics:
+                del self.uncommitted[group]
 
     def read(self, group: str) -> None:
         """Note a read. Groups that do not exist are ignored, because a client can read under any number of names."""

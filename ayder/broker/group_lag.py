@@ -1,27 +1,57 @@
-"""Consumer group lag for metrics: exact for the groups that are reported individually, and a running total for the rest.
+"""How far consumer groups are behind, in records and in time.
 
 A group's lag in a topic is the number of records after its committed offsets, including all records of partitions in which it
-has not committed. A node may have millions of committed offsets, too many to visit in one scrape. Each scrape therefore
-visits only the next several thousand partitions of the remaining groups, and their total is published after each complete
+has not committed. Its lag in time is the age of the oldest of them, so it is 0 for a group that is up to date with an idle
+topic. If the group is a queue, the queue's figures apply instead (``queues/lag.py``), because they allow for delays.
+
+A node may have millions of committed offsets, too many to visit in one scrape. Each scrape therefore visits only the next
+several thousand partitions of the groups that are not reported individually, and their total is published after each complete
 pass.
 """
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import Final
 
+import attrs
+
 from ayder.broker.broker import Broker
+from ayder.broker.record_times import Place, append_times
+from ayder.broker.rocket import RocketPartition
 from ayder.broker.rocket_topics import ROCKET, RocketTopics
 from ayder.broker.state.groups import AT_START
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import topic_of
-
-__all__ = ["GroupLag"]
 
 _UIDS_AT_ONCE: Final = 4096
 _REST: Final = 20_000
 """Number of partitions that one scrape visits for the groups that are not reported individually."""
+
+
+@attrs.define(slots=True)
+class Lag:
+    """A group's lag in some partitions."""
+
+    records: int = 0
+    removed: int = 0
+    """Records that were deleted before the group had committed them."""
+    ms: int = 0
+    """Age of the oldest unprocessed record. It is complete only after ``GroupLag.find_ages``."""
+    partitions: int = 0
+    is_queue: bool = False
+    """Whether the group is a queue. If so, ``removed`` and ``ms`` are 0."""
+    oldest: list[Place] = attrs.Factory(list)
+    """The first unprocessed record of each partition, until its age has been looked up."""
+
+    def add(self, other: Lag) -> None:
+        """Include other partitions, whose ages must be known."""
+        self.records += other.records
+        self.removed += other.removed
+        self.ms = max(self.ms, other.ms)
 
 
 class GroupLag:
@@ -32,64 +62,107 @@ class GroupLag:
         self._rocket = rocket
         self._seen = 0
         """Number of groups, among those not reported individually, visited since their total lag was last published."""
-        self._sum = 0
-        self._published: int | None = None
+        self._sum = Lag()
+        self._published: Lag | None = None
 
-    async def sample(self, limit: int) -> tuple[dict[tuple[str, str], int], int | None]:
+    def names(self) -> list[str]:
+        """Return the groups that have committed, and then those that have only read."""
+        sealed, rocket = self._broker.state.groups.committed, self._rocket.committed().committed
+        return list({**sealed, **rocket, **self._broker.group_activity.uncommitted})
+
+    async def commits_by_topic(self, group: str, time_slice: TimeSlice) -> dict[int, int]:
+        """Return the number of partitions in which the group has committed, for the id of each topic that it reads."""
+        counts = dict.fromkeys(self._broker.group_activity.uncommitted.get(group, ()), 0)
+        uids = [*self._broker.state.groups.committed.get(group, ()), *self._rocket.committed().committed.get(group, ())]
+        for start in range(0, len(uids), _UIDS_AT_ONCE):
+            for topic_id in map(topic_of, uids[start : start + _UIDS_AT_ONCE]):
+                counts[topic_id] = counts.get(topic_id, 0) + 1
+            if time_slice.is_over:
+                await time_slice.next()
+        return counts
+
+    def measure(self, group: str, topic: Topic, partitions: Sequence[Partition]) -> Lag:
+        """Return the group's lag in these partitions of ``topic``. For a rocket topic, they must be the live ones."""
+        state = self._broker.state
+        offsets = (self._rocket.groups if topic.storage == ROCKET else state.groups).committed.get(group, {})
+        lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in state.queues.by_name)
+        for partition in partitions:
+            committed = offsets.get(partition.uid, AT_START)
+            records = self._broker.skipped_copies.lag(group, partition, committed)
+            lag.records += records
+            if lag.is_queue:
+                continue
+            lag.removed += state.removed_records.count(group, partition, None if committed == AT_START else committed)
+            if records:
+                first = max(committed + 1, partition.log_start_offset)
+                if isinstance(partition, RocketPartition):
+                    lag.ms = max(lag.ms, self._broker.driver.clock_ms() - partition.log_time_of(first))
+                else:
+                    lag.oldest.append(Place(partition.uid, first))
+        return lag
+
+    async def find_ages(self, lags: Iterable[Lag]) -> None:
+        """Complete the ``ms`` of each lag, with one visit to the log's index."""
+        pending, places, time_slice = [lag for lag in lags if lag.oldest], set[Place](), TimeSlice()
+        for lag in pending:
+            places.update(lag.oldest)
+            if time_slice.is_over:
+                await time_slice.next()
+        times = await append_times(self._broker.store.find_run, places)
+        now_ms = self._broker.driver.clock_ms()
+        for lag in pending:
+            lag.ms = max(lag.ms, now_ms - min(times.get(place, now_ms) for place in lag.oldest))
+            lag.oldest = []
+            if time_slice.is_over:
+                await time_slice.next()
+
+    async def sample(self, limit: int) -> tuple[dict[tuple[str, str], Lag], Lag | None]:
         """Return the lag of up to ``limit`` (group, topic) pairs, and the total for all others or ``None`` if there are none."""
-        shown: dict[tuple[str, str], int] = {}
-        groups, time_slice = self._names(), TimeSlice()
+        shown: dict[tuple[str, str], Lag] = {}
+        groups, time_slice, rest = self.names(), TimeSlice(), None
         for number, group in enumerate(groups):
-            found = await self._lags(group, time_slice)
-            if len(shown) + len(found) > limit:
-                return shown, await self._rest(groups[number:], time_slice)
-            for topic, (lag, _) in found.items():
-                shown[group, topic] = lag
-        self._seen, self._sum, self._published = 0, 0, None
-        return shown, None
+            lags = await self._lags(group, time_slice)
+            if len(shown) + len(lags) > limit:
+                rest = await self._rest(groups[number:], time_slice)
+                break
+            shown |= {(group, topic): lag for topic, lag in lags.items()}
+        else:
+            self._seen, self._sum, self._published = 0, Lag(), None
+        await self.find_ages(shown.values())
+        return shown, rest
 
-    def _names(self) -> list[str]:
-        sealed, rocket = self._broker.state.groups.committed, self._rocket.groups.committed
-        return [*sealed, *(name for name in rocket if name not in sealed)]
-
-    async def _rest(self, groups: list[str], time_slice: TimeSlice) -> int:
+    async def _rest(self, groups: list[str], time_slice: TimeSlice) -> Lag:
         """Add up the lag of the next few groups that are not reported individually, and return the total for all of them.
 
         The total is that of the last complete pass, or a partial sum during the first pass.
         """
-        walked = 0
+        walked, lags = 0, list[Lag]()
         for group in islice(groups, min(self._seen, len(groups)), None):
             if walked >= _REST:
                 break
-            for lag, partitions in (await self._lags(group, time_slice)).values():
-                self._sum += lag
-                walked += partitions
+            for lag in (await self._lags(group, time_slice)).values():
+                lags.append(lag)
+                walked += lag.partitions
             self._seen += 1
+        await self.find_ages(lags)
+        for lag in lags:
+            self._sum.add(lag)
         if self._seen >= len(groups):
-            self._published, self._seen, self._sum = self._sum, 0, 0
-        return self._sum if self._published is None else self._published
+            self._published, self._seen, self._sum = self._sum, 0, Lag()
+        return attrs.evolve(self._sum if self._published is None else self._published)
 
-    async def _lags(self, group: str, time_slice: TimeSlice) -> dict[str, tuple[int, int]]:
-        """Return the group's lag and the partition count, by topic name."""
-        found, lag_of = {}, self._broker.skipped_copies.lag
-        for topic_id in await self._topics(group, time_slice):
+    async def _lags(self, group: str, time_slice: TimeSlice) -> dict[str, Lag]:
+        """Return the group's lag by topic name."""
+        lags = {}
+        for topic_id in await self.commits_by_topic(group, time_slice):
             topic = self._broker.state.catalogue.by_id.get(topic_id)
             if topic is not None:
-                is_rocket = topic.storage == ROCKET
-                offsets = (self._rocket.groups if is_rocket else self._broker.state.groups).committed.get(group, {})
-                live = (self._rocket.live_partition(one.uid) if is_rocket else one for one in topic.partitions)
-                lag = sum(lag_of(group, one, offsets.get(one.uid, AT_START)) for one in live if one is not None)
-                found[topic.name] = lag, len(topic.partitions)
+                lags[topic.name] = self.measure(group, topic, self._live_partitions(topic))
             if time_slice.is_over:
                 await time_slice.next()
-        return found
+        return lags
 
-    async def _topics(self, group: str, time_slice: TimeSlice) -> list[int]:
-        """Return the ids of the topics in which the group has committed offsets."""
-        uids = [*self._broker.state.groups.committed.get(group, ()), *self._rocket.groups.committed.get(group, ())]
-        topic_ids: dict[int, None] = {}
-        for start in range(0, len(uids), _UIDS_AT_ONCE):
-            topic_ids |= dict.fromkeys(map(topic_of, uids[start : start + _UIDS_AT_ONCE]))
-            if time_slice.is_over:
-                await time_slice.next()
-        return list(topic_ids)
+    def _live_partitions(self, topic: Topic) -> Sequence[Partition]:
+        if topic.storage != ROCKET:
+            return topic.partitions
+        return [live for partition in topic.partitions if (live := self._rocket.live_partition(partition.uid)) is not None]

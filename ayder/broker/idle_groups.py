@@ -19,6 +19,7 @@ from typing import Final
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.group_activity import UNCOMMITTED_MS
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.broker.state.groups import AT_START
@@ -158,6 +159,8 @@ class IdleGroups:
         Every node also frees what it remembers about deleted groups and records.
         """
         self._activity.forget_deleted(self._exists)
+        self._activity.forget_uncommitted(self._is_uncommitted, min(self._idle_ms or UNCOMMITTED_MS, UNCOMMITTED_MS))
+        self._broker.state.removed_records.forget_deleted(self._reads_partition)
         self._broker.skipped_copies.forget_deleted(self._broker.state)
         if not self._idle_ms:
             return
@@ -171,6 +174,15 @@ class IdleGroups:
 
     def _exists(self, group: str) -> bool:
         return group in self._broker.state.groups.committed or group in self._rocket.groups.committed
+
+    def _is_uncommitted(self, group: str, topic_id: int) -> bool:
+        topic = self._broker.state.catalogue.by_id.get(topic_id)
+        tables = (self._broker.state.groups.committed.get(group, {}), self._rocket.groups.committed.get(group, {}))
+        return topic is not None and not any(partition.uid in offsets for offsets in tables for partition in topic.partitions)
+
+    def _reads_partition(self, group: str, uid: int) -> bool:
+        is_known = self._exists(group) or group in self._activity.uncommitted
+        return is_known and topic_of(uid) in self._broker.state.catalogue.by_id
 
     def _is_idle(self, group: str) -> bool:
         return self._broker.driver.ready and group != SQS_GROUP and self._activity.idle_ms(group) > self._idle_ms

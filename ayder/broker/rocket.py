@@ -272,6 +272,14 @@ class RocketPartition(Partition):
             return self._view_open()
         return self._chunks[bisect_right(self._chunks, offset, lo=self._first_chunk, key=_base_of) - 1]
 
+    def log_time_of(self, offset: int) -> int:
+        """Return the log time at which a retained record was appended."""
+        chunk = self.find(offset)
+        assert chunk is not None, offset
+        at = offset - chunk.base_offset
+        times = chunk.run.timestamps(at, at + 1) if chunk.stamped else None
+        return chunk.last_ms if times is None else times[0] - chunk.correction_ms
+
     def offset_at_time(self, time_ms: int) -> int:
         """Return the first offset that arrived at or after log time ``time_ms``, or the high watermark if there is none."""
         chunks = self._chunks

@@ -9,8 +9,8 @@ from ayder.config.misplaced_tokens import shown_scope
 
 __all__ = ["SCOPE", "AccessKeyConfig", "AuthConfig", "SqsConfig", "TokenConfig"]
 
-SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
-_SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
+SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|read|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
+_SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
 
 
 def _scopes(values: tuple[str, ...]) -> str | None:
@@ -57,7 +57,7 @@ class AuthConfig:
         (), "accepted tokens, one table each, with name, sha256, scopes and limits", check=_unique_tokens
     )
     anonymous_scopes: tuple[str, ...] = setting(
-        (), "scopes of requests that carry no token, such as `consume:news`; reloaded like tokens", check=_scopes
+        (), "scopes of requests that carry no token, such as `read:news`; reloaded like tokens", check=_scopes
     )
     skip_prefixes: tuple[str, ...] = setting(
         (), "path prefixes that bypass authentication and have full access; prefer `anonymous_scopes`", check=path_prefixes

@@ -12,7 +12,7 @@ from collections.abc import Iterable
 __all__ = ["HIDDEN", "is_secret", "shown_name", "shown_scope", "token_hash"]
 
 HIDDEN = "(not shown: it looks like a token)"
-ACTIONS = ("admin", "metrics", "produce", "consume", "kv", "schemas")
+ACTIONS = ("admin", "metrics", "produce", "consume", "read", "kv", "schemas")
 
 _HEXADECIMAL = re.compile(r"[0-9A-Fa-f-]{32,}")
 _MIN_RANDOM_CHARACTERS = 16

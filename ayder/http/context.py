@@ -31,6 +31,8 @@ if TYPE_CHECKING:
     from ayder.broker.group_lag import GroupLag
     from ayder.broker.log_cleaner import LogCleaner
     from ayder.broker.queues.coordinator import QueueCoordinator
+    from ayder.broker.queues.lag import QueueLag
+    from ayder.broker.queues.sampling import QueueSampler
     from ayder.broker.record_reader import Fetcher
     from ayder.broker.rocket_topics import RocketTopics
     from ayder.http.auth import Authenticator
@@ -140,6 +142,8 @@ class Context:
     queues: QueueCoordinator
     rocket: RocketTopics
     group_lag: GroupLag
+    queue_lag: QueueLag
+    queue_sampler: QueueSampler
     schemas: SchemaRegistry
     schema_check: SchemaCheck
     streams: StreamSupervisor

@@ -13,6 +13,8 @@ from functools import partial
 import trio
 
 from ayder.broker.group_lag import GroupLag
+from ayder.broker.queues.lag import QueueLag
+from ayder.broker.queues.sampling import QueueSampler
 from ayder.config.settings import Config
 from ayder.http import routes
 from ayder.http.access.exposure import prefix_warnings
@@ -88,9 +90,11 @@ class ServedNode:
         exposed = prefix_warnings(config.auth.skip_prefixes, table)
         for warning in exposed:
             logger.warning("%s", warning)
+        queue_lag = QueueLag(broker)
         context = Context(
             config=config, broker=broker, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
             group_lag=GroupLag(broker, node.rocket), cleaner=node.cleaner,
+            queue_lag=queue_lag, queue_sampler=QueueSampler(broker, queue_lag),
             claims=DurabilityClaims(survives_restart=broker.store.survives_restart),
             kv=node.kv, watchers=Watchers(broker, node.kv), streams=node.streams, schedules=node.schedules,
             schemas=node.schemas, schema_check=SchemaCheck(node.schemas),

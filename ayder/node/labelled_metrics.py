@@ -21,6 +21,10 @@ class LabelledMetric(NamedTuple):
 
 LABELLED: Final = {
     "ayder_background_failures": LabelledMetric("Unexpected exceptions in background work that the node survived", ("task",)),
+    "ayder_group_lag_seconds": LabelledMetric(
+        "Age of the oldest record that a group has not processed", ("group", "topic"), is_counter=False
+    ),
+    "ayder_group_removed_records": LabelledMetric("Records deleted before a group had committed them", ("group", "topic")),
     "ayder_webhook_events": LabelledMetric("Events accepted by inbound webhooks", ("hook", "result")),
     "ayder_webhook_rejections": LabelledMetric("Requests to inbound webhooks that got an error", ("hook", "reason")),
     "ayder_webhook_deliveries": LabelledMetric("Requests of outbound webhooks", ("topic", "group", "result")),

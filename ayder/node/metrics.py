@@ -79,7 +79,7 @@ class PeerSample:
 
 @attrs.frozen(slots=True)
 class QueueSample:
-    """A queue's record counts, and the age in seconds of its oldest unacknowledged record."""
+    """A queue's record counts, and the ages in seconds of its oldest record, its oldest due record and its oldest lease."""
 
     ready: int
     in_flight: int
@@ -88,6 +88,8 @@ class QueueSample:
     removed: int
     oldest_s: float
     paused: bool = False
+    lag_s: float = 0.0
+    lease_s: float = 0.0
 
 
 @attrs.define(slots=True)
@@ -299,7 +301,7 @@ class Metrics:
         sample.requests = {key: histogram.copy() for key, histogram in self._requests.items()}
         sample.append = self._append.copy()
         sample.block_bytes = self._block_bytes.copy()
-        sample.series = {name: read() for name, read in self._series_suppliers.items()}
+        sample.series |= {name: read() for name, read in self._series_suppliers.items()}
         for name, read in self._suppliers.items():
             values = sample.gauges if name in GAUGES else sample.counters
             values[name] = read()
@@ -440,6 +442,8 @@ class _Families(Collector):
                 labels=labels,
             ),
             "oldest_s": GaugeMetricFamily("ayder_queue_oldest_seconds", "Age of the oldest unacknowledged record", labels=labels),
+            "lag_s": GaugeMetricFamily("ayder_queue_lag_seconds", "Longest time that a due record has waited", labels=labels),
+            "lease_s": GaugeMetricFamily("ayder_queue_lease_seconds", "Time the oldest leased record is held", labels=labels),
             "paused": GaugeMetricFamily("ayder_queue_paused", "1 while the queue is paused", labels=labels),
             "dead": CounterMetricFamily("ayder_queue_dead_records", "Records that were dead-lettered", labels=labels),
             "removed": CounterMetricFamily(

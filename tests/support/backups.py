@@ -72,6 +72,7 @@ async def everything(client: Client) -> Everything:
     groups = [
         await client.get(f"/broker/groups/{group['group']}") for group in (await client.get("/broker/groups"))["groups"]
     ]  # fmt: skip
+    groups = [{name: group[name] for name in ("group", "lag", "partitions")} for group in groups]  # the rest changes with time
     keys = keys_of(client)
     lock = keys.get("ns", b"lock")
     assert lock is not None

@@ -2,28 +2,22 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import suppress
-from functools import partial
+from collections.abc import Iterator, Sequence
 from itertools import islice, repeat
 
 import attrs
-import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.queues.lag import QueueLag
 from ayder.broker.state.in_flight import Chunk
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
-from ayder.model.errors import CorruptLog
 from ayder.model.records import partition_of
-from ayder.storage.interface import RunEntry
-
-__all__ = ["InFlightRecord", "QueueStats", "due_records", "queue_stats", "records_in_flight", "sample"]
 
 
 @attrs.frozen(slots=True)
 class QueueStats:
-    """A queue's record counts by state. The field names are also JSON fields of the status response."""
+    """A queue's record counts by state. Except for ``lag_ms``, the field names are also JSON fields."""
 
     ready: int
     """Records that the queue has not read yet."""
@@ -36,6 +30,8 @@ class QueueStats:
     oldest_ms: int | None
     """Age of the oldest unacknowledged record in milliseconds, or ``None`` if there is none."""
     paused: bool = False
+    lag_ms: int = 0
+    """How long the longest-waiting due record has waited for a worker."""
 
 
 @attrs.frozen(slots=True)
@@ -50,29 +46,21 @@ class InFlightRecord:
     """Log time at which the lease or the delay expires."""
 
 
-async def queue_stats(broker: Broker, queue: Queue) -> QueueStats:
-    """Return a queue's statistics. Finding the age of the oldest record may require a disk read."""
-    state, ready, floors = broker.state, 0, list[tuple[int, int]]()
-    for uid, records in queue.in_flight.items():
-        partition = state.catalogue.partition(uid)
-        if partition is not None:
-            ready += records.unread(partition.next_offset)
-            if records.floor < partition.next_offset:
-                floors.append((uid, records.floor))
-    leased = sum(records.leased for records in queue.in_flight.values())
-    waiting = sum(records.size for records in queue.in_flight.values()) - leased
-    oldest = await trio.to_thread.run_sync(partial(_first_time, broker.store.find_run, floors)) if floors else None
-    age_ms = None if oldest is None else max(0, broker.driver.clock_ms() - oldest)
-    return QueueStats(ready, leased, waiting, queue.dead, queue.removed, age_ms, queue.is_paused)
-
-
-def _first_time(find: Callable[[int, int], RunEntry | None], places: Sequence[tuple[int, int]]) -> int | None:
-    times = []
-    for uid, offset in places:
-        with suppress(CorruptLog):  # reading the record reports the damage
-            if (entry := find(uid, offset)) is not None:
-                times.append(entry.log_time_ms)
-    return min(times, default=None)
+async def queue_stats(broker: Broker, lag: QueueLag, queues: Sequence[Queue]) -> dict[Queue, QueueStats]:
+    """Return each queue's statistics. Finding the ages may require disk reads."""
+    stats, time_slice = {}, TimeSlice()
+    for queue, ages in (await lag.measure(queues)).items():
+        ready = leased = size = 0
+        for uid, records in queue.in_flight.items():
+            partition = broker.state.catalogue.partition(uid)
+            ready += 0 if partition is None else records.unread(partition.next_offset)
+            leased, size = leased + records.leased, size + records.size
+        stats[queue] = QueueStats(
+            ready, leased, size - leased, queue.dead, queue.removed, ages.oldest_ms, queue.is_paused, ages.lag_ms
+        )
+        if time_slice.is_over:
+            await time_slice.next()
+    return stats
 
 
 async def due_records(queue: Queue, now_ms: int, limit: int) -> tuple[int, set[tuple[int, int]]]:
@@ -123,15 +111,3 @@ def _each(queue: Queue) -> Iterator[InFlightRecord]:
         for chunk in records.chunks:
             for offset, until_ms, lease, attempts in zip(chunk.offsets, chunk.until, chunk.leases, chunk.attempts, strict=True):
                 yield InFlightRecord(partition_of(uid), offset, attempts, lease > 0, until_ms)
-
-
-async def sample(broker: Broker, limit: int) -> dict[tuple[str, str], QueueStats]:
-    """Return the statistics of the first ``limit`` queues, keyed by group and topic name."""
-    found, time_slice = {}, TimeSlice()
-    for queue in list(islice(broker.state.queues.by_id.values(), limit)):
-        topic = broker.state.catalogue.by_id.get(queue.topic_id)
-        if topic is not None:
-            found[queue.group, topic.name] = await queue_stats(broker, queue)
-        if time_slice.is_over:
-            await time_slice.next()
-    return found

@@ -34,7 +34,7 @@ def _warning(prefix: str, exposed: dict[Route, str]) -> str:
     for route, names in exposed.items():
         by_names.setdefault(names, []).append(f"{route.method} {route.template}")
     groups = "; ".join(f"{', '.join(endpoints)} (for {names})" for names, endpoints in by_names.items())
-    advice = 'To open a single topic, use auth.anonymous_scopes = ["consume:TOPIC"] instead'
+    advice = 'To open a single topic, use auth.anonymous_scopes = ["read:TOPIC"] instead'
     return f'auth.skip_prefixes: "{prefix}" lets anyone call these endpoints without a token, with all rights: {groups}. {advice}'
 
 

@@ -85,6 +85,11 @@ _MESSAGE_EXTRAS: Final = {
     "value_b64": text("Base64"), "key_b64": text("Base64"),
     "headers": {"type": "object", "additionalProperties": {"type": "string"}},
 }  # fmt: skip
+_GROUP_LAG: Final = {
+    "lag": integer("Records not yet processed", minimum=0),
+    "lag_seconds": {"type": "number", "minimum": 0, "description": "Age of the oldest of them; for a queue, the queue's lag"},
+    "removed": integer("Records that were deleted before the group had committed them", minimum=0),
+}
 _GROUP_PARTITION: Final = {
     "topic": text(), "partition": integer(minimum=0),
     "committed_offset": nullable(integer("Offset of the last processed record; null if there is none", minimum=0)),
@@ -99,6 +104,7 @@ _RECORDS_LEFT: Final = {
     "removed": integer("Total number of unacknowledged records that retention removed", minimum=0),
     "oldest_ms": nullable(integer("Age of the oldest unacknowledged record; null if there is none", minimum=0)),
     "paused": boolean("Whether delivery is paused"),
+    "lag_seconds": {"type": "number", "minimum": 0, "description": "Longest time that a due record has waited for a worker"},
     "dead_letters": nullable(integer("Dead letters that can still be redriven; null while they are being counted", minimum=0)),
 }  # fmt: skip
 _JOB: Final = {"partition": integer(minimum=0), "offset": _OFFSET}
@@ -266,7 +272,7 @@ RESPONSES: Final[dict[str, Schema]] = {
     ),
     "GroupList": fields({
         **OK, "groups": array(fields(
-            {"group": text(), "partitions": integer(minimum=1)}, {"lag": integer("Lag in the requested topic", minimum=0)}
+            {"group": text(), "partitions": integer(minimum=0)}, _GROUP_LAG
         )), "next_after": _NEXT_AFTER,
     }),
     "GroupReset": fields({
@@ -277,7 +283,10 @@ RESPONSES: Final[dict[str, Schema]] = {
         {**OK, "group": text(), "deleted": boolean(), "batch_id": integer()},
         {"queues": integer("Number of queues that were deleted with the group", minimum=0)},
     ),
-    "Group": fields({**OK, "group": text(), "lag": integer(minimum=0), "partitions": array(fields(_GROUP_PARTITION))}),
+    "Group": fields({
+        **OK, "group": text(), **_GROUP_LAG, "topics": array(fields({"topic": text(), **_GROUP_LAG})),
+        "partitions": array(fields(_GROUP_PARTITION)),
+    }),
     "Received": fields({
         "messages": array(fields(
             {

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import argparse
 import time
+from typing import Any
 
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
+from ayder.cli.output.ages import lag_text
 from ayder.cli.output.progress import amount, records_text
 from ayder.cli.parsing.values import position
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
@@ -16,6 +18,8 @@ from ayder.cli.runner import Action, Options, value_of
 __all__ = ["ACTIONS"]
 
 _GROUPS = path_of("broker", "groups")
+_BEHIND_S = 60
+"""The lag from which a list shows the time by which groups are behind."""
 
 
 def _list(options: Options) -> int:
@@ -27,11 +31,15 @@ def _list(options: Options) -> int:
         print("".join(f"{one['group']}\n" for one in groups), end="")
     else:
         shown = [node.json(Call("GET", path_of("broker", "groups", one["group"]))) for one in groups]
-        rows = [
-            (one["group"], ",".join(sorted({part["topic"] for part in one["partitions"]})), amount(one["lag"])) for one in shown
-        ]
-        print_table(("GROUP", "TOPICS", "LAG"), rows)
+        rows = [(group["group"], _topics(group), amount(group["lag"]), lag_text(group)) for group in shown]
+        columns = 4 if any(group.get("lag_seconds", 0) >= _BEHIND_S for group in shown) else 3
+        print_table(("GROUP", "TOPICS", "LAG", "BEHIND")[:columns], [row[:columns] for row in rows])
     return DONE
+
+
+def _topics(group: dict[str, Any]) -> str:
+    """Return the names of a group's topics. Nodes before release 0.4.0 report only its partitions."""
+    return ",".join(sorted({part["topic"] for part in group.get("topics", group["partitions"])}))
 
 
 def _show(options: Options) -> int:
@@ -39,7 +47,10 @@ def _show(options: Options) -> int:
     if options.output == "json":
         print_json([response])
         return DONE
-    print(f"{options.group}: {records_text(response['lag'])} to process")
+    behind = f", {lag_text(response)} behind" if response.get("lag_seconds", 0) >= 1 else ""
+    print(f"{options.group}: {records_text(response['lag'])} to process{behind}")
+    if response.get("removed"):
+        print(f"deleted before the group had committed them: {records_text(response['removed'])}")
     rows = [
         (one["topic"], one["partition"], _next(one["committed_offset"]), one["high_watermark"], one["lag"])
         for one in response["partitions"]

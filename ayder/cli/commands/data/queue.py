@@ -10,6 +10,7 @@ from itertools import islice
 from typing import Any, Final
 
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.output.ages import age_text, lag_text
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.values import duration_ms, duration_text
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
@@ -42,11 +43,12 @@ def _list(options: Options) -> int:
     rows = [
         (
             queue["topic"], queue["group"], *[amount(queue[name]) for name in ("ready", "in_flight", "delayed")],
-            _dead_letters(queue), None if queue["oldest_ms"] is None else _age(queue["oldest_ms"]), _state(queue),
+            _dead_letters(queue), None if queue["oldest_ms"] is None else age_text(queue["oldest_ms"]),
+            lag_text(queue), _state(queue),
         )
         for queue in queues
     ]  # fmt: skip
-    print_table(("TOPIC", "GROUP", "READY", "IN FLIGHT", "DELAYED", "DEAD", "OLDEST", "STATE"), rows)
+    print_table(("TOPIC", "GROUP", "READY", "IN FLIGHT", "DELAYED", "DEAD", "OLDEST", "LAG", "STATE"), rows)
     for queue in queues if options.problems else ():
         for problem in queue.get("problems", ()):
             print(f"{queue['topic']}, {queue['group']}: {problem['message']}")
@@ -65,12 +67,6 @@ def _state(queue: dict[str, Any]) -> str:
     return ", ".join(states) or "ok"
 
 
-def _age(ms: int) -> str:
-    """Format a duration, rounded down to its largest unit."""
-    unit_ms = next((unit for unit in (86_400_000, 3_600_000, 60_000) if ms >= unit), 1000)
-    return duration_text(ms // unit_ms * unit_ms) if ms >= unit_ms else "0s"
-
-
 def _show(options: Options) -> int:
     response = Node(options).json(Call("GET", _path(options), {"limit": options.count}))
     if options.output == "json":
@@ -82,6 +78,8 @@ def _show(options: Options) -> int:
         f" delayed {amount(response['delayed'])}{due}, dead-lettered {_dead_letters(response)}"
     )
     print(_settings(response))
+    if response.get("lag_seconds", 0) >= 1:
+        print(f"lag: a due record has waited {lag_text(response)} for a worker")
     if response.get("paused"):
         print(f"paused: no records are delivered until `ayder queue resume {options.topic} {options.group}`")
     if hook := response.get("webhook"):
@@ -117,7 +115,7 @@ def _shortened(text: str | None) -> str | None:
 
 
 def _workers(polls: list[dict[str, Any]]) -> str:
-    names = [f"{poll['worker'] or 'unnamed'} ({_age(poll['polled_ms_ago'])} ago)" for poll in polls[:_SHOWN_WORKERS]]
+    names = [f"{poll['worker'] or 'unnamed'} ({age_text(poll['polled_ms_ago'])} ago)" for poll in polls[:_SHOWN_WORKERS]]
     if len(polls) > _SHOWN_WORKERS:
         names.append(f"and {len(polls) - _SHOWN_WORKERS} more")
     return f"workers that polled in the last 5 minutes: {', '.join(names) or 'none'}"

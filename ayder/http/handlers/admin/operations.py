@@ -17,7 +17,7 @@ from typing import Annotated, Final
 import msgspec
 import trio
 
-from ayder.broker.queues.stats import sample as sample_queues
+from ayder.broker.group_lag import Lag
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -246,11 +246,7 @@ async def _sample(context: Context) -> Sample:
     sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_lag(context, sample)
-    for names, status in (await sample_queues(context.broker, MAX_LABELS)).items():
-        oldest_s = (status.oldest_ms or 0) / 1000
-        sample.queues[names] = QueueSample(
-            status.ready, status.in_flight, status.delayed, status.dead, status.removed, oldest_s, status.paused
-        )
+    await _add_queues(context, sample)
     return context.metrics.sample(sample)
 
 
@@ -277,10 +273,26 @@ def _traffic(context: Context, topic: Topic) -> TopicTraffic:
 
 
 async def _add_lag(context: Context, sample: Sample) -> None:
-    """Add each group's lag per topic to ``sample``. Series beyond ``MAX_LABELS`` are summed under ``_other``."""
-    sample.group_lag, others = await context.group_lag.sample(MAX_LABELS)
+    """Add each group's lag per topic to ``sample``. Series beyond ``MAX_LABELS`` are combined under ``_other``."""
+    lags, others = await context.group_lag.sample(MAX_LABELS)
     if others is not None:
-        sample.group_lag[OTHER, OTHER] = others + sample.group_lag.get((OTHER, OTHER), 0)
+        others.add(lags.get((OTHER, OTHER), Lag()))
+        lags[OTHER, OTHER] = others
+    sample.group_lag = {names: lag.records for names, lag in lags.items()}
+    sample.series["ayder_group_lag_seconds"] = {names: lag.ms / 1000 for names, lag in lags.items() if not lag.is_queue}
+    sample.series["ayder_group_removed_records"] = {names: lag.removed for names, lag in lags.items() if not lag.is_queue}
+
+
+async def _add_queues(context: Context, sample: Sample) -> None:
+    """Add each queue's figures to ``sample``. Series beyond ``MAX_LABELS`` are combined under ``_other``."""
+    queues, others = await context.queue_sampler.sample(MAX_LABELS)
+    if others is not None:
+        queues[OTHER, OTHER] = others
+    for names, (stats, lease_ms) in queues.items():
+        sample.queues[names] = QueueSample(
+            stats.ready, stats.in_flight, stats.delayed, stats.dead, stats.removed, (stats.oldest_ms or 0) / 1000, stats.paused,
+            stats.lag_ms / 1000, lease_ms / 1000,
+        )  # fmt: skip
 
 
 # -- the log on disk ----------------------------------------------------------------------------------------------

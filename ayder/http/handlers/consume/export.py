@@ -260,9 +260,9 @@ def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]
     return read_with_consistency(context, Query(request.query), lambda: Work(describe))
 
 
-_CONSUME: Final = Scope("consume", 0)
+_READ: Final = Scope("read", 0)
 ROUTES = (
     # Data frame libraries and DuckDB do not look for the leader.
-    Route("GET", "/broker/topics/{topic}/export", export, _CONSUME, summary="Export a topic as NDJSON", always_forward=True),
-    Route("GET", "/broker/topics/{topic}/value-type", value_type, _CONSUME, summary="Get the type of a topic's decoded values"),
+    Route("GET", "/broker/topics/{topic}/export", export, _READ, summary="Export a topic as NDJSON", always_forward=True),
+    Route("GET", "/broker/topics/{topic}/value-type", value_type, _READ, summary="Get the type of a topic's decoded values"),
 )

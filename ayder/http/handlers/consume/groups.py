@@ -1,18 +1,19 @@
 """Handlers that list, describe, reset and delete consumer groups. Commits are handled in ``commit.py``.
 
 A group exists as long as it has a committed offset or has been reset to the start. In a topic where a group has committed,
-its lag also includes the partitions without a commit. See guarantees G-1 to G-4.
+its lag also includes the partitions without a commit. The leader also reports the groups that have read without committing
+(``broker/group_activity.py``). See guarantees G-1 to G-4.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable
 from functools import partial
-from itertools import filterfalse
 from typing import Annotated, Final
 
 import msgspec
 
+from ayder.broker.group_lag import Lag
 from ayder.broker.idle_groups import removal, remove_groups
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
@@ -20,7 +21,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.auth import Principal
-from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.context import Context, linearizable, require_ready, topic_cursors
 from ayder.http.handlers.consume.commit import enable_start_commits
 from ayder.http.handlers.consume.partition import position_of
 from ayder.http.handlers.name_scans import scan_names
@@ -35,7 +36,6 @@ from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_o
 __all__ = ["ROUTES", "ResetBody"]
 
 _MAX_PARTITION: Final = (1 << 31) - 1
-_UIDS_PER_SLICE: Final = 4096
 
 
 class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
@@ -66,36 +66,55 @@ async def _group_list(context: Context, principal: Principal, page: NamePage) ->
     time_slice = TimeSlice()
     topic_ids = await _describable(context, principal, context.broker.state.catalogue.by_id, time_slice)
 
-    async def visible_partitions(group: str) -> int:
-        counts = await _commits_by_topic(context, group, time_slice)
-        return sum(count for topic_id, count in counts.items() if topic_id in topic_ids)
+    async def visible_commits(group: str) -> list[int]:
+        counts = await context.group_lag.commits_by_topic(group, time_slice)
+        return [count for topic_id, count in counts.items() if topic_id in topic_ids]
 
     async def is_listed(group: str) -> bool:
-        return principal.everything or await visible_partitions(group) > 0
+        return principal.everything or bool(await visible_commits(group))
 
-    names, next_after = await scan_names(page, _group_names(context), is_listed)
-    groups = [{"group": name, "partitions": count} for name in names if (count := await visible_partitions(name))]
+    names, next_after = await scan_names(page, context.group_lag.names(), is_listed)
+    groups = [{"group": name, "partitions": sum(counts)} for name in names if (counts := await visible_commits(name))]
     return json_response({"ok": True, "groups": groups, "next_after": next_after})
 
 
 async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Response:
-    """Return a page of the groups that have committed in ``topic``, each with its lag in that topic."""
-    partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
+    """Return a page of the groups that read ``topic``, each with its lag in that topic."""
+    partitions = topic_cursors(context, topic).partitions
     committed = (context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups).committed
+    uncommitted = context.broker.group_activity.uncommitted
     uids, time_slice = dict.fromkeys(partition.uid for partition in partitions).keys(), TimeSlice()
 
     def is_listed(group: str) -> bool:
-        return not committed.get(group, {}).keys().isdisjoint(uids)  # iterates over the shorter of the two key views
+        has_committed = not committed.get(group, {}).keys().isdisjoint(uids)  # iterates over the shorter of the two key views
+        return has_committed or topic.topic_id in uncommitted.get(group, ())
 
-    names, next_after = await scan_names(page, committed, is_listed)
-    groups = []
+    names, next_after = await scan_names(page, context.group_lag.names(), is_listed)
+    lags = {}
     for name in names:
-        offsets = committed.get(name, {})
-        lag = sum(context.broker.skipped_copies.lag(name, one, offsets.get(one.uid, AT_START)) for one in partitions)
-        groups.append({"group": name, "partitions": len(offsets.keys() & uids), "lag": lag})
+        lags[name] = context.group_lag.measure(name, topic, partitions)
+        if time_slice.is_over:
+            await time_slice.next()
+    await context.group_lag.find_ages(lags.values())
+    await _use_queue_figures(context, [(topic, name, lag) for name, lag in lags.items()])
+    groups = []
+    for name, lag in lags.items():
+        groups.append({"group": name, "partitions": len(committed.get(name, {}).keys() & uids), **_lag_fields(lag)})
         if time_slice.is_over:
             await time_slice.next()
     return json_response({"ok": True, "groups": groups, "next_after": next_after})
+
+
+def _lag_fields(lag: Lag) -> dict[str, object]:
+    return {"lag": lag.records, "lag_seconds": lag.ms / 1000, "removed": lag.removed}
+
+
+async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, Lag]]) -> None:
+    """Complete the lags of the groups that are queues."""
+    by_name = context.broker.state.queues.by_name
+    of_queue = {queue: lag for topic, group, lag in lags if (queue := by_name.get((topic.topic_id, group))) is not None}
+    for queue, ages in (await context.queue_lag.measure(list(of_queue))).items():
+        of_queue[queue].ms, of_queue[queue].removed = ages.lag_ms, queue.removed
 
 
 def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -106,47 +125,25 @@ def describe_group(context: Context, request: Request, parameters: tuple[bytes, 
 
 async def _group(context: Context, principal: Principal, name: str) -> Response:
     time_slice = TimeSlice()
-    topic_ids = await _describable(context, principal, await _commits_by_topic(context, name, time_slice), time_slice)
-    total, encoded = 0, []
+    topic_ids = await _describable(context, principal, await context.group_lag.commits_by_topic(name, time_slice), time_slice)
+    lags, encoded = list[tuple[Topic, str, Lag]](), []
     for topic_id in sorted(topic_ids):
         if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
-            status, lag = _topic_status(context, name, topic)
-            total += lag
+            status = _topic_status(context, name, topic)
+            lags.append((topic, name, context.group_lag.measure(name, topic, topic_cursors(context, topic).partitions)))
             encoded += [msgspec.json.encode(status)[1:-1]] if status else []
         if time_slice.is_over:
             await time_slice.next()
-    if not encoded:
+    if not lags:
         raise AyderError(ErrorCode.GROUP_NOT_FOUND, f"group {name!r} has no committed offset", group=name)
-    encoded[0] = b'{"ok":true,"group":%b,"lag":%d,"partitions":[%b' % (msgspec.json.encode(name), total, encoded[0])
-    encoded[-1] += b"]}"
-    return Response(200, b",".join(encoded))
-
-
-def _tables(context: Context) -> tuple[dict[str, dict[int, int]], ...]:
-    """Return the committed offsets (group name → partition uid → offset) of sealed topics and of rocket topics."""
-    return context.broker.state.groups.committed, context.rocket.committed().committed
-
-
-def _group_names(context: Context) -> list[str]:
-    sealed, rocket = _tables(context)
-    return [*sealed, *filterfalse(sealed.__contains__, rocket)]
-
-
-def _committed_uids(context: Context, group: str) -> list[int]:
-    sealed, rocket = _tables(context)
-    return [*sealed.get(group, ()), *rocket.get(group, ())]
-
-
-async def _commits_by_topic(context: Context, group: str, time_slice: TimeSlice) -> dict[int, int]:
-    """Return the number of partitions in which the group has committed, by topic id."""
-    counts: dict[int, int] = {}
-    uids = _committed_uids(context, group)
-    for start in range(0, len(uids), _UIDS_PER_SLICE):
-        for topic_id in map(topic_of, uids[start : start + _UIDS_PER_SLICE]):
-            counts[topic_id] = counts.get(topic_id, 0) + 1
-        if time_slice.is_over:
-            await time_slice.next()
-    return counts
+    await context.group_lag.find_ages(lag for _, _, lag in lags)
+    await _use_queue_figures(context, lags)
+    total = Lag()
+    for _, _, lag in lags:
+        total.add(lag)
+    topics = [{"topic": topic.name, **_lag_fields(lag)} for topic, _, lag in lags]
+    head = msgspec.json.encode({"ok": True, "group": name, **_lag_fields(total), "topics": topics})
+    return Response(200, b'%b,"partitions":[%b]}' % (head[:-1], b",".join(encoded)))
 
 
 async def _describable(context: Context, principal: Principal, topic_ids: Iterable[int], time_slice: TimeSlice) -> set[int]:
@@ -163,16 +160,15 @@ async def _describable(context: Context, principal: Principal, topic_ids: Iterab
     return allowed
 
 
-def _topic_status(context: Context, group: str, topic: Topic) -> tuple[list[dict[str, object]], int]:
-    """Return the group's position in each partition, and its total lag. Empty partitions without a commit are omitted."""
+def _topic_status(context: Context, group: str, topic: Topic) -> list[dict[str, object]]:
+    """Return the group's position in each partition. Empty partitions without a commit are omitted."""
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
-    offsets, shown, total = groups.committed.get(group, {}), [], 0
+    offsets, shown = groups.committed.get(group, {}), []
     for number in range(len(topic.partitions)):
         status, lag = _partition_status(context, group, topic, number)
-        total += lag
         if lag or partition_uid(topic.topic_id, number) in offsets:
             shown.append(status)
-    return shown, total
+    return shown
 
 
 def _partition_status(context: Context, group: str, topic: Topic, number: int) -> tuple[dict[str, object], int]:
@@ -239,13 +235,16 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
     require_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     topics = context.broker.state.catalogue.by_id
-    committed = _committed_uids(context, group)
+    uncommitted = context.broker.group_activity.uncommitted
+    committed = [*context.broker.state.groups.committed.get(group, ()), *context.rocket.committed().committed.get(group, ())]
+    only_read = uncommitted.get(group, {}).keys() & topics.keys()
     queues = [queue for queue in context.broker.state.queues.by_id.values() if queue.group == group]
-    is_known = bool(committed or queues)
-    for topic_id in {*map(topic_of, committed), *(queue.topic_id for queue in queues)}:
+    is_known = bool(committed or queues or only_read)
+    for topic_id in {*map(topic_of, committed), *(queue.topic_id for queue in queues), *only_read}:
         request.principal.require("consume", topics[topic_id].name)
 
     async def run() -> Response:
+        uncommitted.pop(group, None)
         in_memory = context.rocket.committed().committed.get(group, {})
         context.rocket.commit(tuple(removal(group, in_memory)))
         log_index = await remove_groups(context.broker, [group])

@@ -148,7 +148,8 @@ def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: b
 
     def read() -> Response | Work:
         answer = _read_here(context, request, options, raw_topic, raw_partition, group)
-        return as_group_read(context, request, raw_topic.decode(), group, answer)
+        uses_commits = options.offset is None and not options.start
+        return as_group_read(context, request, raw_topic.decode(), group, answer, uses_commits=uses_commits)
 
     return read() if options.local else linearizable(context, read)
 
@@ -439,8 +440,8 @@ ROUTES = (
         "GET",
         "/broker/consume/{topic}/{group}/{partition}",
         consume,
-        Scope("consume", 0),
+        Scope("read", 0),
         summary="Read a partition as a consumer group",
     ),
-    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("consume", 0), summary="Read a partition"),
+    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("read", 0), summary="Read a partition"),
 )

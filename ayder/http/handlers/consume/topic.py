@@ -91,7 +91,7 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
         else:
             start = None if options.start else _committed_position(context, topic, cursors, group)
         reader = _Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group)
-        return as_group_read(context, request, name, group, _respond(reader))
+        return as_group_read(context, request, name, group, _respond(reader), uses_commits=not options.start)
 
     return read() if options.local else linearizable(context, read)
 
@@ -196,5 +196,5 @@ def _header(value: object) -> bytes:
 
 
 ROUTES = (
-    Route("GET", "/broker/topics/{topic}/records", topic_records, Scope("consume", 0), summary="Read all partitions of a topic"),
+    Route("GET", "/broker/topics/{topic}/records", topic_records, Scope("read", 0), summary="Read all partitions of a topic"),
 )

@@ -181,7 +181,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
         topic, queue = _queue_of(context, parameters)
         if state == DEAD:
             if queue.settings.dead_letter:
-                request.principal.require("consume", queue.settings.dead_letter)
+                request.principal.require("read", queue.settings.dead_letter)
             listed = context.queues.dead_letters.topic_of(queue) or topic
             start = _parse_cursor(cursor, listed)
             jobs, following = await dead_jobs(context.fetcher, context.queues.dead_letters, queue, topic, start, limit)
@@ -233,7 +233,7 @@ _QUEUE: Final = "/broker/queue/{topic}/{group}"
 ROUTES = (
     Route("POST", f"{_QUEUE}/pause", pause, _CONSUME, summary="Stop delivering a queue's records"),
     Route("POST", f"{_QUEUE}/resume", resume, _CONSUME, summary="Deliver a paused queue's records again"),
-    Route("GET", f"{_QUEUE}/jobs", list_jobs, _CONSUME, summary="List a queue's jobs by state"),
+    Route("GET", f"{_QUEUE}/jobs", list_jobs, Scope("read", 0), summary="List a queue's jobs by state"),
     Route("POST", f"{_QUEUE}/cancel", cancel, _CONSUME, summary="Cancel jobs that no worker is processing"),
     Route("POST", f"{_QUEUE}/run-now", run_now, _CONSUME, summary="End the delay or backoff of jobs"),
     Route("POST", f"{_QUEUE}/dead-letter", dead_letter, _CONSUME, summary="Dead-letter leased jobs without retrying them"),

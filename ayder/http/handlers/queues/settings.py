@@ -22,7 +22,7 @@ from ayder.broker.queues.health import problems_of
 from ayder.broker.queues.job_list import failure_reasons
 from ayder.broker.queues.redrive import RedriveCursor, RedriveOptions
 from ayder.broker.queues.redrive import redrive as redrive_letters
-from ayder.broker.queues.stats import due_records, queue_stats, records_in_flight
+from ayder.broker.queues.stats import QueueStats, due_records, queue_stats, records_in_flight
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
@@ -214,18 +214,20 @@ async def _list(context: Context, principal: Principal, page: NamePage, only_top
     names, next_after = await scan_names(
         page, by_name, lambda name: not with_problems or bool(problems_of(broker, by_name[name][1]))
     )
+    stats = await queue_stats(broker, context.queue_lag, [by_name[name][1] for name in names])
     found = []
-    for name in names:
-        found.append(await _summary(context, *by_name[name]))
+    for topic, queue in map(by_name.__getitem__, names):
+        found.append(await _summary(context, topic, queue, stats[queue]))
         if time_slice.is_over:
             await time_slice.next()
     return json_response({"ok": True, "queues": found, "next_after": next_after})
 
 
-async def _summary(context: Context, topic: Topic, queue: Queue) -> dict[str, object]:
+async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueStats) -> dict[str, object]:
     """Return a queue's name, settings and counts, and its problems if it has any."""
-    stats = await queue_stats(context.broker, queue)
     summary = {"topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats)}
+    summary["lag_seconds"] = stats.lag_ms / 1000
+    del summary["lag_ms"]
     summary["dead_letters"] = await context.queues.dead_letters.count(queue, topic)
     problems = [problem._asdict() for problem in problems_of(context.broker, queue)]
     return {**summary, "problems": problems} if problems else summary
@@ -243,12 +245,13 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, principal: Principal, topic: Topic, queue: Queue, limit: int) -> Response:
-    summary = await _summary(context, topic, queue)
+    stats = await queue_stats(context.broker, context.queue_lag, [queue])
+    summary = await _summary(context, topic, queue, stats[queue])
     now_ms = context.broker.driver.clock_ms()
     summary["due"], due = await due_records(queue, now_ms, limit)
     listed = {Position(record.partition, record.offset): record for record in records_in_flight(queue, limit)}
     reasons = dict[Position, str]()
-    if principal.allows("consume", topic.name):  # a reason may quote the record
+    if principal.allows("read", topic.name):  # a reason may quote the record
         with suppress(AyderError):  # the counts are needed most when records cannot be read
             reasons = await failure_reasons(context.fetcher, queue, topic, list(listed), now_ms)
     records = []

@@ -154,7 +154,7 @@ class _ResolvedSource:
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
         """Resolve a source. Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range)."""
         broker = context.broker
-        request.principal.require("consume", source.topic)
+        request.principal.require("read", source.topic)
         topic = broker.topic(source.topic)
         numbers = _numbers(source, len(topic.partitions))
         for name in source.offsets or ():
@@ -392,13 +392,13 @@ def _response(pieces: list[bytes]) -> Response:
     return Response(200, stream=send)
 
 
-_CONSUME: Final = Scope("consume")
+_READ: Final = Scope("read")
 ROUTES = (
     Route(
         "POST",
         "/broker/query",
         query,
-        _CONSUME,
+        _READ,
         summary="Filter, group and aggregate records",
         read_only=True,
         time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
@@ -407,7 +407,7 @@ ROUTES = (
         "POST",
         "/broker/join",
         join,
-        _CONSUME,
+        _READ,
         summary="Join two sources by key within a time window",
         read_only=True,
         time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,

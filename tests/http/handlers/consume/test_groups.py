@@ -202,8 +202,10 @@ async def test_a_group_reports_its_lag() -> None:
         found = await client.get("/broker/groups/g")
         times = [one.pop("committed_at_ms") for one in found["partitions"]]
         assert times[0] is None and times[1] == times[2] > 1_700_000_000_000
+        assert found.pop("lag_seconds") >= 0
+        assert [(topic["topic"], topic["lag"], topic["removed"]) for topic in found.pop("topics")] == [("a", 3, 2), ("b", 0, 0)]
         assert found == {
-            "ok": True, "group": "g", "lag": 3,
+            "ok": True, "group": "g", "lag": 3, "removed": 2,
             "partitions": [
                 {"topic": "a", "partition": 0, "committed_offset": None, "log_start_offset": 0, "high_watermark": 1, "lag": 1},
                 {"topic": "a", "partition": 1, "committed_offset": 1, "log_start_offset": 4, "high_watermark": 6, "lag": 2},
@@ -290,6 +292,7 @@ async def test_the_groups_of_a_topic_are_listed_with_their_lag() -> None:
         await client.produce("other", b"0")
         await client.post("/broker/commit", commit(offset=0))
         await client.post("/broker/commit", commit(topic="other", group="elsewhere", offset=0))
-        assert (await client.get("/broker/groups?topic=t"))["groups"] == [{"group": "g", "partitions": 1, "lag": 4}]
+        (listed,) = (await client.get("/broker/groups?topic=t"))["groups"]
+        assert listed.pop("lag_seconds") >= 0 and listed == {"group": "g", "partitions": 1, "lag": 4, "removed": 0}
         assert [one["group"] for one in (await client.get("/broker/groups"))["groups"]] == ["elsewhere", "g"]
         assert (await client.call("GET", "/broker/groups?topic=none")).json()["error"] == "topic_not_found"

@@ -1,0 +1,250 @@
+"""A queue's lag in time: how long its longest-waiting due record has waited for a worker.
+
+A record becomes due when it is appended, or later when its delay, its backoff or its lease ends. It is not due while a worker
+holds it, or while it must wait for an earlier record of its key or partition. The lag is therefore 0 for a queue whose workers
+keep up, however many records are delayed, and grows steadily once they stop.
+
+The delays of unread records are in their headers, which a worker thread reads, up to the first record without a delay. The
+result is remembered until the queue moves past it, and one measurement reads a limited amount, so a long run of delayed records
+is read once, over several measurements. A partition for which nothing could be read yet is assumed to have no delays.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from itertools import repeat
+from typing import Final, NamedTuple
+
+import attrs
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues.dead_letters import is_redrive_queue
+from ayder.broker.queues.delays import delivery_of
+from ayder.broker.record_times import PAUSE_S, Place, append_times
+from ayder.broker.state.in_flight import Chunk, InFlightRecords
+from ayder.broker.state.queues import BY_PARTITION, Queue
+from ayder.broker.time_slices import TimeSlice
+from ayder.model.errors import CorruptLog
+from ayder.model.runs import HEADERS, Run
+from ayder.storage.interface import LogStore, RunRead
+
+_SCAN_BYTES: Final = 32 << 20
+"""Number of bytes of unread records that one measurement reads, over all queues."""
+_RECORD_COST: Final = 512
+"""Decoding a record's headers counts as reading this many bytes."""
+_PAGE_RECORDS: Final = 500
+_PAGE_BYTES: Final = 256 << 10
+_MAX_DUE_CHUNKS: Final = 4
+"""Number of chunks with due records that are examined in a partition. Later ones rarely hold an older one."""
+
+
+class QueueAges(NamedTuple):
+    """A queue's ages in milliseconds."""
+
+    oldest_ms: int | None
+    """Age of the oldest unacknowledged record, due or not, or ``None`` if there is none."""
+    lag_ms: int
+
+
+class _UnreadScan(NamedTuple):
+    """What is known about a partition's unread records from ``start`` up to ``end``."""
+
+    start: int
+    end: int
+    marks: tuple[int, int]
+    """The numbers of cancelled and expedited records when the scan began."""
+    due_ms: int | None = None
+    """The log time at which the first of the records becomes due."""
+    due_offset: int = 0
+    is_final: bool = False
+    """Whether no later record can become due before ``due_ms``."""
+
+    def is_valid(self, records: InFlightRecords) -> bool:
+        last_valid = self.end if self.due_ms is None else self.due_offset
+        return self.start <= records.frontier <= last_valid and self.marks == _marks(records)
+
+
+def _marks(records: InFlightRecords) -> tuple[int, int]:
+    return len(records.cancelled), len(records.expedited)
+
+
+@attrs.define(slots=True, eq=False)
+class _PartitionLag:
+    """The measurement of one partition of a queue."""
+
+    queue: Queue
+    uid: int
+    records: InFlightRecords
+    """A worker thread may test its marks for membership, and must not use anything else."""
+    next_offset: int
+    floor: int
+    due_ms: int | None = None
+    """The earliest time at which a record that has been read became due."""
+    untimed: int | None = None
+    """The first due record whose due time is not stored, so that its append time stands in for it."""
+    scan: _UnreadScan | None = None
+    """``None`` if no unread record can be delivered."""
+
+    def note_due(self, offset: int, until_ms: int) -> None:
+        if until_ms > 0:
+            self.due_ms = until_ms if self.due_ms is None else min(self.due_ms, until_ms)
+        elif self.untimed is None:
+            self.untimed = offset
+
+    def places(self) -> Iterator[Place]:
+        """Yield the due records for which the append time is needed."""
+        if self.untimed is not None:
+            yield Place(self.uid, self.untimed)
+        if self.scan is not None and self.scan.end == self.scan.start:
+            yield Place(self.uid, self.scan.start)
+
+    def due_times(self, appended: dict[Place, int]) -> Iterator[int]:
+        yield from (appended[place] for place in self.places() if place in appended)
+        if self.due_ms is not None:
+            yield self.due_ms
+        if self.scan is not None and self.scan.due_ms is not None:
+            yield self.scan.due_ms
+
+
+class QueueLag:
+    """Measures the ages of queues. Other tasks run meanwhile, so the figures for a busy queue are approximate."""
+
+    def __init__(self, broker: Broker) -> None:
+        self._broker = broker
+        self._scans: dict[int, dict[int, _UnreadScan]] = {}
+        """By queue id and partition uid."""
+
+    async def measure(self, queues: Sequence[Queue]) -> dict[Queue, QueueAges]:
+        """Return the ages of each queue."""
+        broker, time_slice, parts = self._broker, TimeSlice(), list[_PartitionLag]()
+        for queue in queues:
+            parts += await self._unfinished_partitions(queue, time_slice)
+            if time_slice.is_over:
+                await time_slice.next()
+        if unscanned := [part for part in parts if _needs_scan(part)]:
+            await trio.to_thread.run_sync(_Scanner(broker.store, broker.state.timestamps.correction_ms).scan_all, unscanned)
+        places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
+        appended = await append_times(broker.store.find_run, places)
+        now_ms, ages = broker.driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))
+        for part in parts:
+            oldest_ms, lag_ms = ages[part.queue]
+            if (floor_ms := appended.get(Place(part.uid, part.floor))) is not None:
+                oldest_ms = max(oldest_ms or 0, now_ms - floor_ms)
+            ages[part.queue] = QueueAges(oldest_ms, max(lag_ms, now_ms - min(part.due_times(appended), default=now_ms)))
+            if part.scan is not None:
+                self._scans.setdefault(part.queue.queue_id, {})[part.uid] = part.scan
+            if time_slice.is_over:
+                await time_slice.next()
+        for deleted in self._scans.keys() - broker.state.queues.by_id.keys():
+            del self._scans[deleted]
+        return ages
+
+    async def _unfinished_partitions(self, queue: Queue, time_slice: TimeSlice) -> list[_PartitionLag]:
+        parts, scans = [], self._scans.pop(queue.queue_id, {})
+        for uid, records in list(queue.in_flight.items()):
+            partition = self._broker.state.catalogue.partition(uid)
+            if partition is None or records.floor >= partition.next_offset:
+                continue
+            part = _PartitionLag(queue, uid, records, partition.next_offset, records.floor)
+            parts.append(part)
+            if is_redrive_queue(queue):
+                continue
+            now_ms = self._broker.driver.clock_ms()
+            if queue.settings.order == BY_PARTITION and records.chunks:
+                _note_head(part, records.chunks[0], now_ms)
+                continue
+            await _note_due_records(part, now_ms, time_slice)
+            if records.unread(part.next_offset):
+                known = scans.get(uid)
+                is_known = known is not None and known.is_valid(records)
+                part.scan = known if is_known else _UnreadScan(records.frontier, records.frontier, _marks(records))
+        return parts
+
+
+def _note_head(part: _PartitionLag, chunk: Chunk, now_ms: int) -> None:
+    """Examine a partition that is delivered in order, where every other record waits for the first."""
+    if chunk.until[0] <= now_ms:
+        part.note_due(chunk.offsets[0], chunk.until[0])
+
+
+async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSlice) -> None:
+    """Examine the records that have been read. Chunks in which nothing has expired cost next to nothing."""
+    keys, passed_over, due_chunks = set[int](), list[Chunk](), 0
+    for chunk in list(part.records.chunks):
+        if chunk.has_expired(now_ms):
+            while passed_over:
+                keys.update(passed_over.pop().keys or ())
+                if time_slice.is_over:
+                    await time_slice.next()
+            has_due = False
+            for offset, until_ms, key in zip(chunk.offsets, chunk.until, chunk.keys or repeat(0), strict=False):
+                if until_ms <= now_ms and not (key and key in keys):
+                    part.note_due(offset, until_ms)
+                    has_due = True
+                keys.add(key)
+            due_chunks += has_due
+            if due_chunks == _MAX_DUE_CHUNKS:
+                return
+        elif chunk.keys is not None:
+            passed_over.append(chunk)  # its keys matter only if a later chunk has due records
+        if time_slice.is_over:
+            await time_slice.next()
+
+
+def _needs_scan(part: _PartitionLag) -> bool:
+    return part.scan is not None and not part.scan.is_final and part.scan.end < part.next_offset
+
+
+class _Scanner:
+    """Reads the headers of unread records for one measurement. Runs in a worker thread."""
+
+    def __init__(self, store: LogStore, correction_ms: int) -> None:
+        self._store = store
+        self._correction_ms = correction_ms
+        self._budget = _SCAN_BYTES
+
+    def scan_all(self, parts: list[_PartitionLag]) -> None:
+        """Advance the scans in turns, so that a partition with many delayed records does not starve the others."""
+        max_records = 1  # most records have no delay, so the first one usually settles it
+        while parts:
+            unfinished = []
+            for part in parts:
+                if self._budget <= 0:
+                    return
+                with suppress(CorruptLog, OSError):  # reading the record reports the damage
+                    if self._advance(part, max_records) and _needs_scan(part):
+                        unfinished.append(part)
+            parts, max_records = unfinished, _PAGE_RECORDS
+
+    def _advance(self, part: _PartitionLag, max_records: int) -> bool:
+        """Scan the next page of records, and return whether there was one."""
+        assert part.scan is not None
+        runs = self._store.read_runs(part.uid, part.scan.end, max_records=max_records, max_bytes=_PAGE_BYTES)
+        for run in runs:
+            self._budget -= len(run.data)
+            part.scan = self._scan_run(part, part.scan, run)
+            if part.scan.is_final:
+                break
+        return bool(runs)
+
+    def _scan_run(self, part: _PartitionLag, scan: _UnreadScan, read: RunRead) -> _UnreadScan:
+        run, base_offset, appended_ms = Run(read.data), read.entry.base_offset, read.entry.log_time_ms
+        first = max(scan.end - base_offset, 0)
+        headers = run.headers(first, run.count) if run.flags & HEADERS else repeat(b"", run.count - first)
+        for offset, encoded in enumerate(headers, base_offset + first):
+            self._budget -= _RECORD_COST
+            if offset % _PAGE_RECORDS == _PAGE_RECORDS - 1:
+                time.sleep(PAUSE_S)
+            until_ms, only_for = delivery_of(encoded, appended_ms, self._correction_ms) if encoded else (0, "")
+            if offset in part.records.cancelled or only_for not in ("", part.queue.group):
+                continue
+            due_ms = appended_ms if offset in part.records.expedited else max(appended_ms, until_ms)
+            if scan.due_ms is None or due_ms < scan.due_ms:
+                scan = scan._replace(due_ms=due_ms, due_offset=offset)
+            assert scan.due_ms is not None
+            if scan.due_ms <= appended_ms or part.queue.settings.order == BY_PARTITION:
+                return scan._replace(end=offset + 1, is_final=True)
+        return scan._replace(end=base_offset + run.count)

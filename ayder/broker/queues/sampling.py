@@ -1,0 +1,111 @@
+"""Samples all queues for a metrics scrape, at a cost that does not grow with their number.
+
+The first queues are reported individually. Of the others, each scrape measures the next ``_REST`` in rotation, and reports the
+total of the latest measurements of all of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues.dead_letters import is_redrive_queue
+from ayder.broker.queues.lag import QueueLag
+from ayder.broker.queues.stats import QueueStats, queue_stats
+from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.queues import Queue
+from ayder.broker.time_slices import TimeSlice
+
+_REST: Final = 1000
+
+
+class SampledQueue(NamedTuple):
+    """The figures of one queue, or of several together."""
+
+    stats: QueueStats
+    lease_ms: int
+    """How long the oldest record that is leased has been held. It may be too high by the time between two measurements."""
+
+
+class _Measured(NamedTuple):
+    sampled: SampledQueue
+    at_ms: int
+    leases: dict[int, int]
+    """The first lease of each partition, with the earliest log time at which it can have begun."""
+
+
+class QueueSampler:
+    """Remembers each queue's last measurement. Only one ``sample`` may run at a time."""
+
+    def __init__(self, broker: Broker, lag: QueueLag) -> None:
+        self._broker = broker
+        self._lag = lag
+        self._measured: dict[int, _Measured] = {}
+        self._next = 0
+        """The position of the rotation among the queues that are not reported individually."""
+        self._dead = 0
+        self._removed = 0
+        """Increases of the counters of those queues. A plain sum would fall when one is deleted, which looks like a restart."""
+
+    async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
+        """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
+        state = self._broker.state
+        queues = list(state.queues.by_id.values())
+        shown, rest = queues[:limit], [queue for queue in islice(queues, limit, None) if not is_redrive_queue(queue)]
+        start = self._next if self._next < len(rest) else 0
+        self._next = start + _REST
+        await self._measure(shown, rest[start : self._next])
+        by_name = {
+            (queue.group, topic.name): self._measured[queue.queue_id].sampled
+            for queue in shown
+            if (topic := state.catalogue.by_id.get(queue.topic_id)) is not None
+        }
+        total = await self._total(rest) if rest else None
+        for deleted in self._measured.keys() - state.queues.by_id.keys():
+            del self._measured[deleted]
+        return by_name, total
+
+    async def _measure(self, shown: list[Queue], rest: list[Queue]) -> None:
+        measured, time_slice, is_summed = await queue_stats(self._broker, self._lag, shown + rest), TimeSlice(), set(rest)
+        for queue, stats in measured.items():
+            now_ms, last = self._broker.driver.clock_ms(), self._measured.get(queue.queue_id)
+            if last is not None and queue in is_summed:
+                self._dead += max(0, stats.dead - last.sampled.stats.dead)
+                self._removed += max(0, stats.removed - last.sampled.stats.removed)
+            begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
+            leases = {lease: known.get(lease, begun_ms) for lease in _first_leases(queue.in_flight.values(), now_ms)}
+            sampled = SampledQueue(stats, now_ms - min(leases.values(), default=now_ms))
+            self._measured[queue.queue_id] = _Measured(sampled, now_ms, leases)
+            if time_slice.is_over:
+                await time_slice.next()
+
+    async def _total(self, queues: list[Queue]) -> SampledQueue:
+        """Return the sums of the counts and the greatest ages. Paused queues do not contribute to the lag."""
+        ready = in_flight = delayed = oldest_ms = lag_ms = lease_ms = 0
+        time_slice = TimeSlice()
+        for queue in queues:
+            if (measured := self._measured.get(queue.queue_id)) is not None:
+                stats = measured.sampled.stats
+                ready, in_flight, delayed = ready + stats.ready, in_flight + stats.in_flight, delayed + stats.delayed
+                oldest_ms = max(oldest_ms, stats.oldest_ms or 0)
+                if not queue.is_paused:
+                    lag_ms, lease_ms = max(lag_ms, stats.lag_ms), max(lease_ms, measured.sampled.lease_ms)
+            if time_slice.is_over:
+                await time_slice.next()
+        return SampledQueue(QueueStats(ready, in_flight, delayed, self._dead, self._removed, oldest_ms, lag_ms=lag_ms), lease_ms)
+
+
+def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[int]:
+    """Return the lease of the first leased record of each partition, unless it has expired."""
+    leases = []
+    for records in partitions:
+        for chunk in records.chunks if records.leased else ():
+            column = chunk.leases.tobytes()  # much faster than visiting each record
+            if column != bytes(len(column)):
+                at = (len(column) - len(column.lstrip(b"\0"))) // chunk.leases.itemsize
+                if chunk.until[at] > now_ms:
+                    leases.append(chunk.leases[at])
+                break
+    return leases

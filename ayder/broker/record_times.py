@@ -1,0 +1,42 @@
+"""Looks up when records were appended, in the log's index and in a worker thread, without reading the records."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Collection
+from contextlib import suppress
+from typing import Final, NamedTuple
+
+import trio
+
+from ayder.model.errors import CorruptLog
+from ayder.storage.interface import RunEntry
+
+_LOOKUPS_PER_PAUSE: Final = 200
+PAUSE_S: Final = 0.0002
+"""A pause of a worker thread, in which the event loop can take the GIL."""
+
+FindRun = Callable[[int, int], RunEntry | None]
+
+
+class Place(NamedTuple):
+    """A record, identified by its partition's uid and its offset."""
+
+    uid: int
+    offset: int
+
+
+async def append_times(find_run: FindRun, places: Collection[Place]) -> dict[Place, int]:
+    """Return the log time of each record. One that was just deleted, or whose index is damaged, is left out."""
+    return await trio.to_thread.run_sync(_look_up, find_run, places) if places else {}
+
+
+def _look_up(find_run: FindRun, places: Collection[Place]) -> dict[Place, int]:
+    times = {}
+    for number, place in enumerate(places, 1):
+        with suppress(CorruptLog, OSError):
+            if (entry := find_run(*place)) is not None:
+                times[place] = entry.log_time_ms
+        if number % _LOOKUPS_PER_PAUSE == 0:
+            time.sleep(PAUSE_S)
+    return times

@@ -1,0 +1,72 @@
+"""Counts the records that were deleted before a consumer group had committed them.
+
+The count for a partition is the current gap between the group's position and the log start, plus the gaps that the group's
+earlier commits passed over. The current gap follows from the replicated state. The rest is kept only in this node's memory, so
+it starts from 0 with the process, like other counters. Records that were gone before a group began to read, or before it was
+moved back to them, are not counted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from ayder.broker.state.groups import AT_START
+from ayder.broker.state.partition import Partition
+
+_MAX_ENTRIES: Final = 100_000
+"""Beyond this number of groups and partitions, further ones report only their current gap."""
+
+
+class _Count(NamedTuple):
+    removed: int
+    counted_to: int
+    """Records before this offset are included in ``removed``, or do not count."""
+
+
+class RemovedRecords:
+    """The counts by group and partition. ``committed`` is always the group's committed offset, or ``None`` if it has none."""
+
+    def __init__(self) -> None:
+        self._counts: dict[tuple[str, int], _Count] = {}
+
+    def start(self, group: str, partition: Partition) -> None:
+        """Count from the current log start, for a group that begins to read."""
+        self._store(group, partition, 0)
+
+    def count(self, group: str, partition: Partition, committed: int | None) -> int:
+        """Return the count. Without a commit, the first call takes the current log start as the group's position."""
+        known = self._counts.get((group, partition.uid))
+        if known is not None:
+            position = known.counted_to if committed is None else max(known.counted_to, committed + 1)
+            return known.removed + max(0, partition.log_start_offset - position)
+        if committed is None:
+            self.start(group, partition)
+            return 0
+        return max(0, partition.log_start_offset - committed - 1)
+
+    def committed(self, group: str, partition: Partition, previous: int | None, offset: int) -> None:
+        """Note that the committed offset has moved from ``previous`` to ``offset``. A reset to the start clears the count."""
+        if offset == AT_START:
+            self.forget(group, partition.uid)
+            return
+        log_start = partition.log_start_offset
+        if previous is not None and min(previous, offset) + 1 >= log_start:
+            return
+        removed = self.count(group, partition, previous)
+        if removed or offset + 1 < log_start:
+            self._store(group, partition, removed)
+        else:
+            self.forget(group, partition.uid)
+
+    def forget(self, group: str, uid: int) -> None:
+        """Drop the count of a group that no longer reads the partition."""
+        self._counts.pop((group, uid), None)
+
+    def forget_deleted(self, exists: Callable[[str, int], bool]) -> None:
+        """Drop the counts for which ``exists(group, uid)`` is false."""
+        self._counts = {key: count for key, count in self._counts.items() if exists(*key)}
+
+    def _store(self, group: str, partition: Partition, removed: int) -> None:
+        if len(self._counts) < _MAX_ENTRIES or (group, partition.uid) in self._counts:
+            self._counts[group, partition.uid] = _Count(removed, partition.log_start_offset)
