@@ -1,4 +1,4 @@
-"""The examples in docs/reference/cli.md run in order on a fresh node and print what the page shows."""
+"""The examples of the command line run in order on a fresh node and print what their page shows."""
 
 from __future__ import annotations
 
@@ -15,17 +15,18 @@ from tests.system.docs.test_http_api_examples import text_fits
 
 
 @pytest.mark.slow
-def test_the_documented_examples_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize(("page", "min_blocks"), [("reference/cli.md", 11), ("guides/schedules.md", 2)])
+def test_the_documented_examples_run(page: str, min_blocks: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     program = tmp_path / "bin" / "ayder"
     program.parent.mkdir()
     program.write_text(f'#!/bin/sh\nPYTHONPATH="{ROOT}" exec "{sys.executable}" -m ayder "$@"\n')
     program.chmod(0o755)
-    blocks = list(examples(text_of("reference/cli.md")))
-    assert len(blocks) > 10
+    blocks = list(examples(text_of(page)))
+    assert len(blocks) >= min_blocks
     with running_node() as node:
         environment = {"PATH": f"{program.parent}:{os.environ['PATH']}", "AYDER_URL": node.url, "HOME": str(tmp_path)}
         for block in blocks:
             done = subprocess.run(["sh", "-eu", "-c", block.code], cwd=tmp_path, env=environment, capture_output=True, text=True)
-            where = f"reference/cli.md line {block.line}"
+            where = f"{page} line {block.line}"
             assert done.returncode == 0, f"{where}: {done.stderr}"
             assert text_fits(block.shown, done.stdout), f"{where} printed\n{done.stdout}{done.stderr}"
