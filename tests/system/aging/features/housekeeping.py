@@ -85,6 +85,8 @@ class Housekeeping(Feature):
         for change_ms in (50 * HOUR_MS, -50 * HOUR_MS):
             self.app.clocks.wall_ms += change_ms
             await self.wait_for_metric("ayder_log_clock_behind_seconds", lambda behind: behind == 0)
+            for feature in self.app.features:
+                await feature.clock_set(change_ms)
         self.app.effects.add("clocks")
 
     async def idle(self):

@@ -11,7 +11,11 @@ EVERY_MS = 5 * HOUR_MS + 7 * 60_000 + 123
 class Schedules(Feature):
     async def start(self):
         await self.api("POST", "/broker/topics", {"name": "reminders", "partitions": 1})
-        self.value, self.earlier = "first", 0
+        self.value = "first"
+        self.first_offset = 0
+        """The offset of the current schedule's first record."""
+        self.before_restart = 0
+        """The number of its occurrences before the clock was last set back."""
         await self.put()
 
     def steps(self):
@@ -26,7 +30,8 @@ class Schedules(Feature):
         await self.put()
 
     async def recreate(self):
-        self.earlier += (await self.caught_up())["occurrences"]
+        self.first_offset += (await self.caught_up())["occurrences"]
+        self.before_restart = 0
         assert await self.client.schedule("reminder").delete()
         await self.put()
 
@@ -44,11 +49,18 @@ class Schedules(Feature):
     async def time_passed(self):
         await self.caught_up()
 
+    async def clock_set(self, change_ms):
+        if change_ms < 0:
+            status = await self.app.wait_for(PATH, lambda status: status["next_at_ms"] <= self.now + EVERY_MS)
+            self.before_restart = status["occurrences"]
+        await self.check()
+
     async def check(self):
         status = await self.caught_up()
         assert await self.client.schedules() == ["reminder"]
         assert (status["value"], status["missed"], status["problem"]) == (self.value, 0, None)
-        page = await self.api("GET", "/broker/topics/reminders/0/records", offset=self.earlier, limit=10_000)
+        offset = self.first_offset + self.before_restart
+        page = await self.api("GET", "/broker/topics/reminders/0/records", offset=offset, limit=10_000)
         times = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in page["messages"]]
-        first_ms = status["next_at_ms"] - status["occurrences"] * EVERY_MS
+        first_ms = status["next_at_ms"] - (status["occurrences"] - self.before_restart) * EVERY_MS
         assert times == list(range(first_ms, status["next_at_ms"], EVERY_MS)), "an occurrence is missing or repeated"
