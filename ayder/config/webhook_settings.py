@@ -1,9 +1,10 @@
-"""The ``[webhooks]`` section of the settings. It holds the paths of secret files, never the secrets.
+"""The ``[webhooks]`` section of the settings. It holds the paths of secret files, not the secrets.
 
 Error messages do not repeat values, because a failed reload is reported by the public ``/ready`` endpoint.
 """
 
 import re
+from functools import cached_property
 from urllib.parse import urlsplit
 
 import attrs
@@ -11,14 +12,19 @@ import attrs
 from ayder.config.declaration import count, milliseconds, setting
 from ayder.model.records import NAME, TOPIC_NAME
 
-__all__ = ["HEADER_NAME", "InboundHookConfig", "OutboundHookConfig", "WebhooksConfig"]
-
 HEADER_NAME = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}"
 """Pattern for an HTTP field name (RFC 9110 section 5.1) that is short enough to name a record header."""
+
+SCHEME_NAMES = ("github", "stripe", "standard", "url", "hmac", "token", "slack")
 
 _MAX_HOOKS = 1000
 _MAX_SECRETS = 4
 _NEVER_KEPT = re.compile(r"(proxy-)?authorization|(set-)?cookie|ayder-.*", re.IGNORECASE)
+_NEVER_SET = re.compile(
+    r"authorization|connection|content-length|expect|host|keep-alive|te|trailer|transfer-encoding|upgrade"
+    r"|webhook-(id|signature|timestamp)",
+    re.IGNORECASE,
+)
 _ORIGIN = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(?=[/?]|\Z)")
 
 
@@ -42,6 +48,31 @@ def _kept_headers(names: tuple[str, ...]) -> str | None:
     return "must not list credentials, cookies or ayder-* headers" if any(map(_NEVER_KEPT.fullmatch, names)) else None
 
 
+def _optional_header(name: str) -> str | None:
+    return None if not name or re.fullmatch(HEADER_NAME, name) else "must be an HTTP header name"
+
+
+def _prefix(value: str) -> str | None:
+    return None if re.fullmatch(r"([!-~][ -~]*)?", value) else "must be printable ASCII, and must not start with a space"
+
+
+def _sent_header(name: str) -> str | None:
+    if _NEVER_SET.fullmatch(name):
+        return (
+            "must not name a header that the node sets or that controls the connection; for Authorization, use authorization_file"
+        )
+    return _optional_header(name)
+
+
+def _fixed_headers(lines: tuple[str, ...]) -> str | None:
+    if not all(re.fullmatch(f"{HEADER_NAME}:[ -~]*", line) for line in lines):
+        return 'must list headers as "Name: value", in printable ASCII'
+    names = [line.partition(":")[0].lower() for line in lines]
+    if len(set(names)) < len(names):
+        return "must not list a header twice"
+    return next(filter(None, map(_sent_header, names)), None)
+
+
 def _receiver_url(value: str) -> str | None:
     if re.match(r"https?://[^/?]*@", value):
         return "must not contain a user name or password; use authorization_file"
@@ -61,11 +92,35 @@ class InboundHookConfig:
 
     name: str = setting(attrs.NOTHING, "name of the hook in its URL", check=_hook_name)
     topic: str = setting(attrs.NOTHING, "topic that receives the events", check=_topic_or_group)
-    scheme: str = setting(attrs.NOTHING, "how requests are authenticated", one_of=("github", "stripe", "standard", "url"))
+    scheme: str = setting(attrs.NOTHING, "how requests are authenticated", one_of=SCHEME_NAMES)
     secret_files: tuple[str, ...] = setting(
         attrs.NOTHING, "files with one secret each; a request may use any of the secrets", check=_secret_files
     )
     keep_headers: tuple[str, ...] = setting((), "additional request headers to store as record headers", check=_kept_headers)
+    header: str = setting("", "`hmac` and `token`: header with the signature or the token", check=_optional_header)
+    prefix: str = setting("", "`hmac` and `token`: text before the signature or the token, such as `sha256=`", check=_prefix)
+    encoding: str = setting("hex", "`hmac`: encoding of the body's HMAC-SHA256", one_of=("hex", "base64"))
+    id_header: str = setting("", "`hmac` and `token`: header with the delivery id, if there is one", check=_optional_header)
+    form_as_json: bool = setting(False, "store the JSON in a form's `payload` field, as GitHub sends it, instead of the form")
+
+    def __attrs_post_init__(self) -> None:
+        if self.scheme != "hmac" and self.encoding != "hex":
+            raise ValueError("encoding applies only to the scheme hmac")
+        if self.scheme not in ("hmac", "token"):
+            if self.header or self.prefix or self.id_header:
+                raise ValueError("header, prefix and id_header apply only to the schemes hmac and token")
+        elif not self.header:
+            raise ValueError("the schemes hmac and token need the setting header")
+        elif self.scheme == "token" and (self.keeps(self.header.lower()) or self.header.lower() == self.id_header.lower()):
+            raise ValueError("the token's header must not be one that is stored with the record")
+
+    def keeps(self, name: str) -> bool:
+        """Return whether a request header, named in lower case, is stored with the record."""
+        return name in self._kept_names or name.startswith("ce-")
+
+    @cached_property
+    def _kept_names(self) -> frozenset[str]:
+        return frozenset(("content-type", "x-github-delivery", "x-github-event", *map(str.lower, self.keep_headers)))
 
 
 @attrs.frozen(kw_only=True)
@@ -79,8 +134,25 @@ class OutboundHookConfig:
         attrs.NOTHING, "files with one secret each; every request is signed with all of the secrets", check=_secret_files
     )
     authorization_file: str = setting("", "file with the value of an `Authorization` header to send")
+    headers: tuple[str, ...] = setting(
+        (), 'fixed headers to send, each as `"Name: value"`; they are never shown', check=_fixed_headers, shown=False
+    )
+    key_header: str = setting("", "header in which to send the record's key, percent-encoded", check=_sent_header)
     concurrency: int = count(8, "maximum requests in progress", at_most=256)
     timeout_ms: int = milliseconds(15_000, "time allowed for one request, including connecting", at_most=600_000)
+    max_unavailable_ms: int = milliseconds(
+        900_000, "total pause that 429, 502 and 503 responses to one record may cause before they use its attempts"
+    )
+
+    def __attrs_post_init__(self) -> None:
+        if self.key_header.lower().encode() in self.fixed_headers:
+            raise ValueError("key_header must not also be listed in headers")
+
+    @property
+    def fixed_headers(self) -> dict[bytes, bytes]:
+        """The values of ``headers``, by name in lower case."""
+        fields = (line.encode().partition(b":") for line in self.headers)
+        return {name.lower(): value.strip() for name, _, value in fields}
 
     @property
     def origin(self) -> str:

@@ -119,7 +119,9 @@ def test_the_guide(tmp_path, monkeypatch):
             ("http://127.0.0.1:1109", server.url),
         ):
             text = text.replace(shown, str(real))
-        toml, secrets, receive, deliver, status = re.findall(r"^```\w+\n(.*?)^```$", text, re.MULTILINE | re.DOTALL)
+        toml, secrets, receive, _other_senders, deliver, status = re.findall(
+            r"^```\w+\n(.*?)^```$", text, re.MULTILINE | re.DOTALL
+        )
         shell(secrets + deliver, AYDER_URL=server.url)
         config.write_text(toml)
         server.signal(signal.SIGHUP)

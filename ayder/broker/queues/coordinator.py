@@ -40,7 +40,8 @@ from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
 from ayder.model.commands import LEVEL_3, QUEUES_LEVEL, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind
+from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind, coalesced
+from ayder.model.records import partition_of
 from ayder.supervision import Policy, Supervisor, Task
 
 __all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
@@ -355,6 +356,18 @@ class QueueCoordinator:
         if worker and queue.settings.order == BY_PARTITION:
             await dispatcher.ownership.resign(worker)
         return found
+
+    async def take_back(self, queue: Queue, topic: Topic, last_lease: int) -> None:
+        """Release all leases numbered up to ``last_lease``, whose workers are known to be gone. Raises ``AyderError``."""
+        abandoned = [
+            (partition_of(uid), offset, 1, lease)
+            for uid, records in queue.in_flight.items()
+            for chunk in records.chunks
+            if any(chunk.leases)
+            for offset, lease in zip(chunk.offsets, chunk.leases, strict=True)
+            if 0 < lease <= last_lease
+        ]
+        await self.release(queue, topic, coalesced(abandoned))
 
     def release_nowait(self, queue: Queue, topic: Topic, ranges: Sequence[Range]) -> None:
         """Release records that could not be handed to their worker. If that fails, their leases expire as usual."""

@@ -24,7 +24,7 @@ export async function webhooksView({ page, signal }) {
       number("Stored", "stored"),
       number("Duplicates", "duplicates"),
       { title: "Errors", of: rejections },
-      { title: "Error", kind: "long", of: ({ error }) => error ?? "–" },
+      { title: "Error", kind: "long", of: ({ error, hint }) => error ?? hint ?? "–" },
     ],
     { key: ({ name }) => name, empty: "No inbound webhooks. Add them to webhooks.in in the settings." },
   );

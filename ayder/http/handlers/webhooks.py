@@ -1,6 +1,7 @@
 """Webhook endpoints: ``POST /hooks/{name}`` verifies an event and produces it, and ``GET /broker/webhooks`` reports status.
 
 Every node verifies a request before it forwards it or waits for a leader, so unauthenticated requests never get that far.
+Validation handshakes store nothing, so any node answers them itself.
 """
 
 from __future__ import annotations
@@ -9,7 +10,8 @@ import hashlib
 from collections.abc import Sequence
 from functools import lru_cache, partial
 from time import monotonic_ns
-from typing import Final
+from typing import Final, NamedTuple
+from urllib.parse import unquote_to_bytes
 
 import attrs
 
@@ -28,12 +30,11 @@ from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Match, Route, Scope
 from ayder.http.threads import parse_in_thread
 from ayder.http.webhooks.registry import Inbound
-from ayder.http.webhooks.signatures import SCHEMES, Message
+from ayder.http.webhooks.requests import is_json
+from ayder.http.webhooks.signatures import SCHEMES, Message, Unverified, slack_event
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_headers
 from ayder.runtime import clocks
-
-__all__ = ["ROUTES"]
 
 _TIME_LIMIT_MS: Final = 9000
 """GitHub waits 10 seconds for a response and does not retry."""
@@ -41,26 +42,82 @@ _MIN_COMMIT_NS: Final = 500_000_000
 _LARGE_BODY_BYTES: Final = 256 << 10
 """Body size above which the signature is verified in a worker thread."""
 _KEY_BYTES: Final = 16
+_FORM_START: Final = b"payload="
+_SCHEMES_WITH_STORED_ID: Final = ("stripe", "standard", "hmac", "token", "slack")
+"""The schemes whose delivery id is stored as ``webhook-id``. The others have it in headers that are kept anyway."""
+
+
+class _Event(NamedTuple):
+    """A verified event. ``delivery_id`` is empty if the sender gave none."""
+
+    delivery_id: bytes
+    value: bytes
+    is_form: bool
+    """Whether the request's body is a form whose only field is ``payload``."""
 
 
 def receive_webhook(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /hooks/{name}``."""
-    inbound = context.webhooks.inbound.get(parameters[0].decode("latin-1"))
-    url_secret = parameters[1] if len(parameters) > 1 else b""
-    if inbound is None or (url_secret and inbound.hook.config.scheme != "url"):
+    inbound = _find_hook(context, parameters)
+    if inbound is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "there is no such hook; hooks are configured in the setting webhooks.in")
     route = ROUTES[len(parameters) - 1]
     request.route = Match(_counting_route(route, inbound, context.config.http.retry_after_s), parameters)
-    message = Message(request.headers, request.body, url_secret, clocks.wall_clock_ms() // 1000)
-    verify = partial(SCHEMES[inbound.hook.config.scheme], inbound.hook.keys, message)
+    url_secret = parameters[1] if len(parameters) > 1 else b""
+    message = Message(inbound.hook.config, request.headers, request.body, url_secret, clocks.wall_clock_ms() // 1000)
+    verify = partial(_verify, inbound.hook.keys, message)
+
+    def respond(verified: _Event | Response) -> Answer:
+        return verified if isinstance(verified, Response) else _produce(context, request, inbound, verified)
+
     if len(request.body) <= _LARGE_BODY_BYTES:
-        return _produce(context, request, inbound, verify())
+        return respond(verify())
 
     async def run() -> Response:
-        delivery_id = await parse_in_thread(lambda _meter: verify(), None)
-        return await response_of(_produce(context, request, inbound, delivery_id))
+        return await response_of(respond(await parse_in_thread(lambda _meter: verify(), None)))
 
     return Work(run)
+
+
+def _find_hook(context: Context, parameters: tuple[bytes, ...]) -> Inbound | None:
+    inbound = context.webhooks.inbound.get(parameters[0].decode("latin-1"))
+    has_secret = len(parameters) > 1
+    return None if inbound is None or (has_secret and inbound.hook.config.scheme != "url") else inbound
+
+
+def _verify(keys: Sequence[bytes], message: Message) -> _Event | Response:
+    """Return a request's event, or the response to Slack's validation handshake. Raises ``AyderError``."""
+    config, body = message.config, message.body
+    delivery_id = SCHEMES[config.scheme](keys, message)
+    if config.scheme == "slack" and not delivery_id and (handshake := slack_event(body)).type == "url_verification":
+        return Response(200, handshake.challenge.encode(), b"text/plain; charset=utf-8")
+    is_form = (
+        body.startswith(_FORM_START)
+        and b"&" not in body
+        and message.headers.get(b"content-type", b"").lower().startswith(b"application/x-www-form-urlencoded")
+    )
+    if is_form and config.form_as_json:
+        body = unquote_to_bytes(body.removeprefix(_FORM_START).replace(b"+", b" "))
+        if not is_json(body):
+            raise AyderError(ErrorCode.INVALID_REQUEST, "the form's payload field is not valid JSON; nothing was stored")
+    return _Event(delivery_id, body, is_form)
+
+
+def cloud_events_consent(context: Context, request: Request, match: Match | tuple[str, ...]) -> Response | None:
+    """Answer the ``OPTIONS`` request with which a CloudEvents sender asks whether it may deliver events to a URL.
+
+    ``match`` is the route that a ``POST`` would take. Return ``None`` unless that is a hook, with its secret if it needs one.
+    """
+    if not isinstance(match, Match) or match.route not in ROUTES or (inbound := _find_hook(context, match.parameters)) is None:
+        return None
+    if inbound.hook.config.scheme == "url":
+        try:
+            SCHEMES["url"](inbound.hook.keys, Message(inbound.hook.config, {}, b"", b"".join(match.parameters[1:]), 0))
+        except Unverified:
+            return None
+    origin = request.headers[b"webhook-request-origin"]
+    headers = (b"allow", b"OPTIONS, POST"), (b"webhook-allowed-origin", origin), (b"webhook-allowed-rate", b"*")
+    return Response(200, headers=headers)
 
 
 def receive_webhook_with_secret(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -79,22 +136,21 @@ def _counting_route(route: Route, inbound: Inbound, retry_after_s: int) -> Route
     return attrs.evolve(route, render_error=render_error)
 
 
-def _produce(context: Context, request: Request, inbound: Inbound, delivery_id: bytes) -> Answer:
+def _produce(context: Context, request: Request, inbound: Inbound, event: _Event) -> Answer:
+    config, delivery_id = inbound.hook.config, event.delivery_id
     request.is_repeatable = bool(delivery_id)
     require_ready(context)
-    config = inbound.hook.config
-    headers = {
-        name.decode("latin-1"): value
-        for name, value in request.headers.items()
-        if name in inbound.kept_headers or name.startswith(b"ce-")
-    }
-    if config.scheme in ("stripe", "standard") and delivery_id:
+    inbound.stores_forms = event.is_form and not config.form_as_json
+    headers = {name: value for raw, value in request.headers.items() if config.keeps(name := raw.decode("latin-1"))}
+    if event.is_form and config.form_as_json:
+        headers["content-type"] = b"application/json"
+    if config.scheme in _SCHEMES_WITH_STORED_ID and delivery_id:
         headers["webhook-id"] = delivery_id
     encoded = encode_headers(checked_headers(headers.items(), context.config.topics.max_headers_per_record))
     # The name keeps the ids of different senders apart if their hooks share a topic.
     key = hashlib.blake2b(b"%b/%b" % (config.name.encode(), delivery_id), digest_size=_KEY_BYTES).digest() if delivery_id else b""
     head = ProduceHead(config.topic, produce_options(context, b""), key, encoded)
-    return _EventSubmission(context, request, head, inbound).respond(None)
+    return _EventSubmission(context, request, head, inbound, event.value).respond(None)
 
 
 class _EventAck(RecordAck):
@@ -111,13 +167,14 @@ class _EventAck(RecordAck):
 class _EventSubmission(Submission):
     """Submits a verified event. Unlike produce, it never responds before the record is durable, whatever the write mode."""
 
-    __slots__ = ("_inbound",)
+    __slots__ = ("_inbound", "_value")
 
     new_topic_storage = "sealed"
 
-    def __init__(self, context: Context, request: Request, head: ProduceHead, inbound: Inbound) -> None:
+    def __init__(self, context: Context, request: Request, head: ProduceHead, inbound: Inbound, value: bytes) -> None:
         super().__init__(context, request, head)
         self._inbound = inbound
+        self._value = value
 
     def submit(self, topic: Topic) -> Deferred:
         context, head = self._context, self._head
@@ -134,18 +191,16 @@ class _EventSubmission(Submission):
         # The digest omits the body: a redelivery may differ from the original, and must still count as a duplicate.
         producer = producer_section(head.idempotency_key, b"")
         if producer:
-            context.broker.produce_idempotent_value(
-                topic.partitions[number].uid, self._request.body, ack, b"", head.headers, producer
-            )
+            context.broker.produce_idempotent_value(topic.partitions[number].uid, self._value, ack, b"", head.headers, producer)
         else:
-            context.broker.produce_value(topic, number, self._request.body, ack, b"", head.headers)
+            context.broker.produce_value(topic, number, self._value, ack, b"", head.headers)
         return ack
 
     def first(self) -> tuple[int | None, bytes]:
         return None, b""
 
     def values(self) -> Sequence[bytes]:
-        return (self._request.body,)
+        return (self._value,)
 
 
 def list_webhooks(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:

@@ -137,6 +137,7 @@ _KV_PUT: Final = OperationSpec(
 )  # fmt: skip
 _HOOK: Final = OperationSpec(
     reply="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
+    other_replies=("text/plain",),
     errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.MEMORY_FULL),
 )  # fmt: skip

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import Final
 
+from ayder.config.webhook_settings import SCHEME_NAMES
 from ayder.http.openapi.json_schema import fields, integer, nullable, text
 
 __all__ = ["WEBHOOK_RESPONSES"]
@@ -22,7 +23,7 @@ _DELIVERY: Final = {
 _INBOUND: Final = {
     "name": text("Name of the hook in its URL"),
     "topic": text(),
-    "scheme": text(choices=("github", "stripe", "standard", "url")),
+    "scheme": text(choices=SCHEME_NAMES),
     "stored": integer("Events stored since this node started", minimum=0),
     "duplicates": integer("Events whose delivery id was already known", minimum=0),
     "rejected": {"type": "object", "additionalProperties": integer(minimum=0), "description": "Error responses by reason"},
@@ -43,7 +44,7 @@ WEBHOOK_RESPONSES: Final = {
         {
             "ok": {"type": "boolean", "const": True},
             "node_id": text("The node whose counts these are"),
-            "in": {"type": "array", "items": fields(_INBOUND)},
+            "in": {"type": "array", "items": fields(_INBOUND, {"hint": text("Advice, if events are stored as forms")})},
             "out": {"type": "array", "items": fields(_OUTBOUND)},
         }
     ),

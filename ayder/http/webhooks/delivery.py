@@ -2,6 +2,7 @@
 
 A delivery is ``concurrency`` ordinary queue workers, each of which leases one record, sends it, and acknowledges or nacks it.
 Ordering, backoff, attempts and dead letters are therefore those of the queue, and the backlog stays in the log.
+``receiver_health.py`` decides when the workers pause. Before the first lease, they take back those of earlier leaders.
 """
 
 from __future__ import annotations
@@ -10,40 +11,39 @@ import logging
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
-from typing import Final
+from typing import Final, NamedTuple
 
-import attrs
 import trio
 
-from ayder.broker.queues.last_attempts import submit_and_wait
+from ayder.broker.queues.last_attempts import Range, submit_and_wait
 from ayder.broker.queues.leased_batch import ReceiveOptions, slice_page
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.http.upstream.pool import ConnectionPool, UpstreamError
+from ayder.http.upstream.connection import UpstreamError
+from ayder.http.upstream.third_party import ThirdPartyClient
 from ayder.http.upstream.trust import client_context
 from ayder.http.webhooks.receiver_health import ReceiverHealth, Result
 from ayder.http.webhooks.requests import Event, event_of, request_headers, result_of
 from ayder.http.webhooks.secret_files import OutboundHook
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
+from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
+from ayder.model.records import partition_uid
 from ayder.node.node import Node
 from ayder.runtime import clocks
-
-__all__ = ["WEBHOOKS_TASK", "Delivery", "subject_of"]
 
 logger = logging.getLogger("ayder.webhooks")
 
 WEBHOOKS_TASK: Final = "webhooks"
-_MAX_RESPONSE_BYTES: Final = 64 << 10
+_WORKER_PREFIX: Final = "webhook-"
 _MAX_LEASED_BYTES: Final = 4 << 20
 _LEASE_MARGIN_MS: Final = 10_000
 """Time by which a lease outlasts the request's timeout, so that the result can still be committed."""
 _WAIT_MS: Final = 5_000
 _PROBE_WAIT_MS: Final = 500
+_PROBE_CANDIDATES: Final = 1000
+"""A probe sends the least attempted of this many records, so that a few that always fail cannot keep the hook down."""
 _RETRY_S: Final = 1.0
-_MAX_BLOCKED_S: Final = 3600.0
-"""Maximum time for which failing records keep their last attempt in an ordered queue, where they may block all others."""
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
 
@@ -53,30 +53,40 @@ def subject_of(hook: OutboundHook) -> str:
     return f"{hook.config.topic}/{hook.config.group}"
 
 
-@attrs.frozen(slots=True)
-class _Lease:
+class _Lease(NamedTuple):
     queue: Queue
     topic: Topic
     event: Event
-    is_probe: bool
+
+
+def _attempts(queue: Queue, held: Range) -> int:
+    partition, offset, _, _ = held
+    records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
+    return 0 if records is None else sum(records.attempts_of(offset, 1))
 
 
 class Delivery:
-    """The workers of one outbound hook, for one leadership term. ``counts`` receives the number of requests by result."""
+    """The workers of one outbound hook, for one leadership term.
 
-    def __init__(self, node: Node, hook: OutboundHook, counts: Counter[str]) -> None:
+    ``counts`` receives the number of requests by result. Leases up to ``last_inherited`` were granted by earlier leaders.
+    """
+
+    def __init__(self, node: Node, hook: OutboundHook, counts: Counter[str], last_inherited: int) -> None:
+        config = hook.config
         self.hook = hook
-        self.health = ReceiverHealth()
+        self.health = ReceiverHealth(config.max_unavailable_ms / 1000)
         self.problem = ""
         """Why the queue cannot be read; empty if it can."""
         self.term = node.driver.consensus.current_term
         self.finished = trio.Event()
         self._node = node
         self._counts = counts
-        config = hook.config
-        # Connecting times out first, which tells an unreachable receiver from a slow one.
-        self._pool = ConnectionPool(config.url, client_context, node.driver.poller, connect_timeout_s=config.timeout_ms / 2000)
-        self._target = b"/" + config.url[len(config.origin) :].removeprefix("/").encode()
+        self.client = ThirdPartyClient(config.url, client_context, config.timeout_ms)
+        # The names are the same on every node, so a new leader's workers own their predecessors' partitions.
+        self._workers = [f"{_WORKER_PREFIX}{number}" for number in range(config.concurrency)]
+        self._last_inherited = last_inherited
+        self._has_taken_over = False
+        self._taking_over = trio.Lock()
         self._labels = {"topic": config.topic, "group": config.group}
         self._probing = trio.Lock()
         self._waits: dict[trio.CancelScope, float] = {}
@@ -85,21 +95,16 @@ class Delivery:
 
     async def run(self) -> None:
         """Deliver records until stopped."""
-        with closing(self._pool):
+        with closing(self.client):
             async with trio.open_nursery() as nursery:
-                for number in range(self.hook.config.concurrency):
-                    # The names are the same on every node, so a new leader takes over the workers' partitions at once.
-                    nursery.start_soon(self._work, f"webhook-{number}")
+                for worker in self._workers:
+                    nursery.start_soon(self._work, worker)
 
     def stop(self) -> None:
         """Lease no more records. Those whose requests do not finish soon return to the queue without using an attempt."""
         self._is_stopping = True
         for scope, grace_s in self._waits.items():
             scope.deadline = min(scope.deadline, trio.current_time() + grace_s)
-
-    def close_idle_connections(self) -> None:
-        """Close the connections that are too old to be reused."""
-        self._pool.close_expired()
 
     @contextmanager
     def _until_stopped(self, grace_s: float = 0.0) -> Iterator[None]:
@@ -165,61 +170,67 @@ class Delivery:
         if topic.storage == ROCKET:
             raise AyderError(ErrorCode.NOT_SUPPORTED, "rocket topics do not support queues; use a sealed topic")
         queue = node.queues.find(topic, config.group) or await node.queues.open(topic, config.group)
-        depth = 1 if queue.settings.order == BY_PARTITION else self.health.depth
-        options = ReceiveOptions(depth, _MAX_LEASED_BYTES, config.timeout_ms + _LEASE_MARGIN_MS, worker)
+        if not self._has_taken_over:
+            await self._take_over(queue, topic)
+        in_order = queue.settings.order == BY_PARTITION
+        limit = _PROBE_CANDIDATES if is_probe and not in_order else 1
+        options = ReceiveOptions(limit, _MAX_LEASED_BYTES, config.timeout_ms + _LEASE_MARGIN_MS, worker)
         batch = await node.queues.receive(queue, topic, options, _PROBE_WAIT_MS if is_probe else _WAIT_MS)
         if not batch.leased:
             return None
-        ranges = batch.ranges  # only the last record is sent; the ones before it are released
-        partition, first, count, number = ranges.pop()
-        page = slice_page(batch.leased[-1].page, first + count - 1, 1)
-        node.queues.release_nowait(queue, topic, ranges + ([(partition, first, count - 1, number)] if count > 1 else []))
-        return _Lease(queue, topic, event_of(node.config.cluster.name, page, number), is_probe)
+        leased = [(number, first + n, 1, lease) for number, first, count, lease in batch.ranges for n in range(count)]
+        partition, offset, _, lease = chosen = min(leased, key=lambda held: _attempts(queue, held))
+        uid = partition_uid(topic.topic_id, partition)
+        if in_order and uid in queue.in_flight and (floor := queue.in_flight[uid].floor) < offset:
+            # This worker still holds an earlier record, whose result could not be committed. That one must go first.
+            await node.queues.release(queue, topic, [(partition, floor, 1, queue.in_flight[uid].lease_of(floor)), chosen])
+            return None
+        node.queues.release_nowait(queue, topic, coalesced([held for held in leased if held != chosen]))
+        page = next(held.page for held in batch.leased if held.lease == lease)
+        return _Lease(queue, topic, event_of(node.config.cluster.name, slice_page(page, offset, 1), lease))
+
+    async def _take_over(self, queue: Queue, topic: Topic) -> None:
+        """Release the leases of earlier leaders, and the partitions of workers that a lower ``concurrency`` has removed."""
+        async with self._taking_over:
+            if self._has_taken_over:
+                return
+            await self._node.queues.take_back(queue, topic, self._last_inherited)
+            for owner in sorted({records.owner for records in queue.in_flight.values()}):
+                if owner.startswith(_WORKER_PREFIX) and owner not in self._workers:
+                    await self._node.queues.release(queue, topic, [], owner)
+            self._has_taken_over = True
 
     async def _send(self, event: Event) -> Result:
         headers = request_headers(self.hook, event, clocks.wall_clock_ms() // 1000)
-        timeout_ms = self.hook.config.timeout_ms
         try:
-            with trio.move_on_after(timeout_ms / 1000):
-                response = await self._pool.request(
-                    "POST", self._target, headers, event.record.value, max_body=_MAX_RESPONSE_BYTES
-                )
-                return result_of(response, clocks.wall_clock_ms() // 1000)
+            return result_of(await self.client.post(headers, event.record.value), clocks.wall_clock_ms() // 1000)
         except UpstreamError as error:
             return Result(None, f"the request failed: {error}", sent=error.was_sent)
-        return Result(None, f"the receiver did not respond within {timeout_ms} ms")
 
     async def _settle(self, lease: _Lease, result: Result | None) -> None:
         """Acknowledge, nack or release a record. ``result`` is ``None`` if its request was cancelled or never started."""
         queues, queue, held = self._node.queues, lease.queue, lease.event.range
-        if result is not None and not result.error:
-            self._succeeded(lease, result)
-            await submit_and_wait(queues.dispatcher(queue, lease.topic), [QueueOp(QueueOpKind.ACK, *held, 0)])
-        elif result is not None and self._failed(lease, result):
-            delay_ms = int(result.retry_after_s * 1000) or BACKOFF_MS
+        if result is None or not self._record(result, lease.event):
+            await queues.release(queue, lease.topic, [held])
+        elif result.error:
+            backoff = queue.settings.backoff_ms or (0,)
+            delay_ms = max(backoff[min(_attempts(queue, held), len(backoff)) - 1], int(result.retry_after_s * 1000))
             await queues.nack(queue, lease.topic, [held], delay_ms, result.error)
         else:
-            await queues.release(queue, lease.topic, [held])
+            self.problem = ""
+            await submit_and_wait(queues.dispatcher(queue, lease.topic), [QueueOp(QueueOpKind.ACK, *held, 0)])
 
-    def _succeeded(self, lease: _Lease, result: Result) -> None:
-        if self.health.is_down:
-            logger.info("a webhook receiver has recovered", extra=self._labels)
-        self._counts["delivered"] += 1
-        self.problem = ""
-        self.health.succeeded(result, lease.event.webhook_id)
-
-    def _failed(self, lease: _Lease, result: Result) -> bool:
-        """Record a failure, and return whether it uses an attempt."""
+    def _record(self, result: Result, event: Event) -> bool:
+        """Count a result and log a change of state. Return whether the request counts as an attempt."""
         health = self.health
-        before = health.is_down, health.is_gone
-        self._counts["failed"] += 1
-        now = trio.current_time()
-        is_blocking = lease.queue.settings.order != "none" and now - health.failing_since > _MAX_BLOCKED_S
-        is_last = not is_blocking and self._node.queues.has_last_attempt(lease.queue, [lease.event.range])
-        uses_attempt = health.failed(result, lease.event.webhook_id, now, is_probe=lease.is_probe, is_last_attempt=is_last)
-        if (health.is_down, health.is_gone) != before:
+        was_down, was_gone = health.is_down, health.is_gone
+        self._counts["failed" if result.error else "delivered"] += 1
+        is_attempt = health.record(result, event.webhook_id, trio.current_time())
+        if was_down and not health.is_down:
+            logger.info("a webhook receiver has recovered", extra=self._labels)
+        elif (health.is_down, health.is_gone) != (was_down, was_gone):
             action = "stopped" if health.is_gone else "slowed down"
             logger.warning(
                 "delivery to a failing webhook receiver has %s", action, extra={**self._labels, "reason": result.error}
             )
-        return uses_attempt
+        return is_attempt

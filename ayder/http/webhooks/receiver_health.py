@@ -1,30 +1,27 @@
-"""A circuit breaker that decides when a receiver is called, and whether a failure uses one of the record's attempts.
+"""Decides when a receiver is called, and whether a failure uses one of the record's attempts.
 
-A failure uses an attempt if the record may be its cause. It does not if the request never reached the receiver, if the receiver
-asked for a pause, or if the receiver is unavailable or down. A record that fails again after another one has succeeded is taken
-to be the cause, whatever the status, and says nothing about the receiver.
+* *Unavailable* (no connection, 429, 502 or 503): the hook pauses, and no attempt is used. Once the responses to one record have
+  caused ``max_unavailable_s`` of pauses, they count as other failures, so that the record cannot block the rest forever.
+* *Rejected* (a 4xx that concerns the record): an attempt is used. The receiver works, so this ends a series of failures.
+* *Gone* (410): the hook stops, and no attempt is used.
+* *Any other failure* uses an attempt.
 
-A 5xx or a timeout is ambiguous until then, so it does not use a record's last attempt, which would create a dead letter. The
-exception is a record that keeps failing while no other does, because there may be no other record to compare it with. Times are
-seconds on any monotonic clock.
+After ten failures in a row the receiver is *down*, and every failure pauses the hook. Times are seconds on a monotonic clock.
 """
 
 from __future__ import annotations
 
-import math
 from typing import Final
 
 import attrs
 
-__all__ = ["MAX_RETRY_AFTER_S", "ReceiverHealth", "Result"]
-
-MAX_RETRY_AFTER_S: Final = 3600
 _OUTAGE_FAILURES: Final = 10
 _FIRST_PAUSE_S: Final = 1.0
 _MAX_PAUSE_S: Final = 30.0
-_PROBE_DEPTHS: Final = (1, 8, 64, 1024)
-_MAX_SUSPECTS: Final = 10_000
-_UNAVAILABLE: Final = (None, 502, 503, 504)
+_MAX_TRACKED_RECORDS: Final = 10_000
+_UNAVAILABLE: Final = (429, 502, 503)
+_REJECTED: Final = frozenset(range(400, 500)) - {401, 403, 404, 405, 407, 408, 410, 429}
+"""The exceptions concern the URL, the credentials or the connection, so every record would get them."""
 
 
 @attrs.frozen(slots=True)
@@ -36,88 +33,50 @@ class Result:
     sent: bool = True
     retry_after_s: float = 0.0
 
-    @property
-    def asks_for_pause(self) -> bool:
-        """Whether the response concerns all requests to the receiver instead of this record."""
-        return self.status == 429 or (self.status == 503 and self.retry_after_s > 0)
-
-    @property
-    def is_ambiguous(self) -> bool:
-        """Whether the failure is as typical of an outage as of a bad record."""
-        return self.status is None or self.status >= 500
-
 
 class ReceiverHealth:
     """The recent results of one receiver."""
 
-    def __init__(self) -> None:
-        self.failures = 0
-        """Number of consecutive failures."""
-        self.failing_since = math.inf
-        """The time of the first of the consecutive failures."""
+    def __init__(self, max_unavailable_s: float) -> None:
         self.is_gone = False
-        """Whether the receiver has responded with 410, which stops delivery."""
         self.paused_until = 0.0
         self.last: Result | None = None
-        self._failed_records: set[bytes] = set()
-        """The ids of the first few records among the consecutive failures."""
-        self._has_kept_attempt = False
-        """Whether a record has kept its last attempt during the consecutive failures."""
-        self._probes = 0
-        self._successes = 0
-        self._suspects: dict[bytes, int] = {}
-        """For each record that has failed, the value of ``_successes`` at its first failure."""
+        self._max_unavailable_s = max_unavailable_s
+        self._failures = 0
+        self._pause_s = 0.0
+        self._paused_for: dict[bytes, float] = {}
+        """The total pause that the responses to each record have caused, by ``webhook-id``."""
 
     @property
     def is_down(self) -> bool:
         """Whether the receiver gets only probes: one request at a time, with growing pauses."""
-        return self.failures >= _OUTAGE_FAILURES
+        return self._failures >= _OUTAGE_FAILURES
 
-    @property
-    def depth(self) -> int:
-        """The position in the queue, counted from 1, of the record for the next request.
-
-        It varies, or a few records that the receiver always rejects would look like an outage and block the queue forever.
-        """
-        if not self.is_down:
-            return len(self._failed_records) + 1 if self._has_kept_attempt else 1
-        return _PROBE_DEPTHS[self._probes % len(_PROBE_DEPTHS)] if self.last is not None and self.last.sent else 1
-
-    def succeeded(self, result: Result, record_id: bytes = b"") -> None:
-        """Record a 2xx response."""
-        self._successes += 1
-        self._suspects.pop(record_id, None)
-        self.last, self.failures, self._probes = result, 0, 0
-        self.failing_since, self._has_kept_attempt = math.inf, False
-        self._failed_records.clear()
-
-    def failed(self, result: Result, record_id: bytes, now: float, *, is_probe: bool, is_last_attempt: bool = False) -> bool:
-        """Record a failure, and return whether it uses one of the record's attempts."""
+    def record(self, result: Result, webhook_id: bytes, now: float) -> bool:
+        """Record a result, and return whether the request counts as one of the record's attempts."""
         self.last = result
-        self.is_gone = self.is_gone or result.status == 410
-        may_be_record = result.sent and not (result.asks_for_pause or self.is_gone)
-        if may_be_record and self._is_known_to_fail(record_id) and not self.is_down:
+        paused_s = self._paused_for.pop(webhook_id, 0.0)
+        if not result.error or result.status in _REJECTED:
+            self._failures, self._pause_s = 0, 0.0
             return True
-        fails_alone = self._failed_records == {record_id}
-        self.failures += 1
-        self.failing_since = min(self.failing_since, now)
-        self._probes += is_probe
-        if len(self._failed_records) < _OUTAGE_FAILURES:
-            self._failed_records.add(record_id)
-        # Repeated rejections of the same few records are more likely caused by those records than by an outage.
-        is_outage = self.is_down and (result.status in _UNAVAILABLE or len(self._failed_records) >= _OUTAGE_FAILURES)
-        uses_attempt = may_be_record and not is_outage and result.status not in (502, 503)
-        if self.is_down or not uses_attempt:
-            pause = min(_FIRST_PAUSE_S * 2 ** min(self._probes, 8), _MAX_PAUSE_S)
-            self.paused_until = max(self.paused_until, now + max(pause, result.retry_after_s))
-        if uses_attempt and is_last_attempt and result.is_ambiguous and not fails_alone:
-            self._has_kept_attempt = True
-            self.paused_until = max(self.paused_until, now + result.retry_after_s)  # a released record has no delay of its own
-            return False
-        return uses_attempt
+        self._failures += 1
+        self.is_gone = self.is_gone or result.status == 410
+        is_unavailable = result.status in _UNAVAILABLE and paused_s < self._max_unavailable_s
+        if is_unavailable:
+            paused_s += self._pause(now, result.retry_after_s)
+        elif self.is_down or not result.sent:
+            self._pause(now, 0)
+        if paused_s:
+            self._paused_for[webhook_id] = paused_s
+            if len(self._paused_for) > _MAX_TRACKED_RECORDS:
+                del self._paused_for[next(iter(self._paused_for))]
+        return result.sent and not is_unavailable and not self.is_gone
 
-    def _is_known_to_fail(self, record_id: bytes) -> bool:
-        """Remember a failed record, and return whether another one has succeeded since it first failed."""
-        if len(self._suspects) >= _MAX_SUSPECTS and record_id not in self._suspects:
-            del self._suspects[next(iter(self._suspects))]
-        return self._suspects.setdefault(record_id, self._successes) < self._successes
+    def _pause(self, now: float, at_least_s: float) -> float:
+        """Pause the hook and return for how long. Requests that fail during a pause were concurrent, and do not double it."""
+        if now >= self.paused_until:
+            self._pause_s = min(2 * self._pause_s, _MAX_PAUSE_S)
+        self._pause_s = max(self._pause_s, _FIRST_PAUSE_S)
+        pause_s = max(self._pause_s, at_least_s)
+        self.paused_until = max(self.paused_until, now + pause_s)
+        return pause_s

@@ -14,12 +14,10 @@ from ayder.http.webhooks.delivery import WEBHOOKS_TASK, Delivery, subject_of
 from ayder.http.webhooks.secret_files import Hooks, InboundHook, OutboundHook
 from ayder.node.node import Node
 
-__all__ = ["Inbound", "Webhooks"]
-
 _INTERVAL_S: Final = 1.0
 _STOP_S: Final = 3.0
-_ALWAYS_KEPT: Final = frozenset((b"content-type", b"x-github-delivery", b"x-github-event"))
 _FAILING: Final = ("down", "gone", "error")
+_FORM_HINT: Final = "events arrive as forms, which queries cannot read; set form_as_json, or have them sent as application/json"
 
 
 @attrs.define(eq=False)
@@ -29,10 +27,8 @@ class Inbound:
     hook: InboundHook
     accepted: Counter[str] = attrs.Factory(lambda: Counter(stored=0, duplicate=0))
     rejected: Counter[str] = attrs.Factory(Counter)
-    kept_headers: frozenset[bytes] = attrs.field(init=False)
-
-    def __attrs_post_init__(self) -> None:
-        self.kept_headers = _ALWAYS_KEPT | {name.lower().encode() for name in self.hook.config.keep_headers}
+    stores_forms: bool = False
+    """Whether the latest event was JSON inside a form, and was stored as the form."""
 
 
 class Webhooks:
@@ -46,6 +42,7 @@ class Webhooks:
         self._deliveries: dict[tuple[str, str], Delivery] = {}
         self._changed = trio.Event()
         self._is_stopping = False
+        self._last_led_term = self._last_inherited_lease = -1
         self.use(hooks)
         node.standing_listeners.append(self._poke)
         node.driver.answerable_listeners.append(self._poke)
@@ -66,7 +63,6 @@ class Webhooks:
         self._poke()
         return is_changed
 
-    # -- deliveries -----------------------------------------------------------------------------------------------
     async def run(self) -> None:
         """Start and stop deliveries as the settings and the node's role change, until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -93,14 +89,17 @@ class Webhooks:
         node = self._node
         is_serving = node.driver.ready and not (self._is_stopping or node.broker.shutting_down)
         wanted = self._hooks.outbound if is_serving else {}
+        if is_serving and self._last_led_term != node.driver.consensus.current_term:
+            self._last_led_term = node.driver.consensus.current_term
+            self._last_inherited_lease = node.broker.state.queues.last_lease
         for key, delivery in self._deliveries.items():
-            delivery.close_idle_connections()
+            delivery.client.close_expired()
             if wanted.get(key) != delivery.hook or delivery.term != node.driver.consensus.current_term:
                 delivery.stop()
         for key, hook in wanted.items():
             if key not in self._deliveries and node.supervisor.is_due(WEBHOOKS_TASK, subject_of(hook)):
                 with node.supervisor.contain(WEBHOOKS_TASK, subject_of(hook)):
-                    self._deliveries[key] = Delivery(node, hook, self._counts[key])
+                    self._deliveries[key] = Delivery(node, hook, self._counts[key], self._last_inherited_lease)
                     nursery.start_soon(self._deliver, key)
 
     async def _deliver(self, key: tuple[str, str]) -> None:
@@ -113,7 +112,6 @@ class Webhooks:
             self._deliveries.pop(key).finished.set()
             self._poke()
 
-    # -- status ---------------------------------------------------------------------------------------------------
     def status(self) -> dict[str, object]:
         """Return the JSON fields that describe all hooks."""
         return {
@@ -129,13 +127,9 @@ class Webhooks:
     def _inbound_status(self, inbound: Inbound) -> dict[str, object]:
         config = inbound.hook.config
         counts = {"stored": inbound.accepted["stored"], "duplicates": inbound.accepted["duplicate"], "rejected": inbound.rejected}
-        return {
-            "name": config.name,
-            "topic": config.topic,
-            "scheme": config.scheme,
-            **counts,
-            "error": self._topic_error(inbound),
-        }
+        names = {"name": config.name, "topic": config.topic, "scheme": config.scheme}
+        hint = {"hint": _FORM_HINT} if inbound.stores_forms and not config.form_as_json else {}
+        return {**names, **counts, "error": self._topic_error(inbound), **hint}
 
     def _topic_error(self, inbound: Inbound) -> str | None:
         topic = self._node.broker.state.catalogue.by_name.get(inbound.hook.config.topic)
@@ -174,24 +168,26 @@ class Webhooks:
         health = delivery.health
         if delivery.problem or health.is_gone:
             return "gone" if health.is_gone else "error"
-        return "down" if health.is_down else "retrying" if health.failures else "active"
+        if health.is_down:
+            return "down"
+        return "retrying" if health.last is not None and health.last.error else "active"
 
     def warnings(self) -> Iterator[str]:
         """Yield the warnings for ``/ready``. Rejected signatures cause none, because anyone can send those."""
         if failing := sum(self._state(key) in _FAILING for key in self._deliveries):
             yield f"outbound webhooks that cannot deliver: {failing}; `ayder webhook ls` shows why"
-        if self._node.driver.ready and (failing := sum(self._topic_error(one) is not None for one in self.inbound.values())):
+        if self._node.driver.ready and (failing := sum(bool(self._topic_error(hook)) for hook in self.inbound.values())):
             yield f"inbound webhooks that cannot store events: {failing}; `ayder webhook ls` shows why"
 
     def _supply_metrics(self) -> None:
         supply = self._node.metrics.supply_series
         supply(
             "ayder_webhook_events",
-            lambda: {(name, result): n for name, one in self.inbound.items() for result, n in one.accepted.items()},
+            lambda: {(name, result): n for name, hook in self.inbound.items() for result, n in hook.accepted.items()},
         )
         supply(
             "ayder_webhook_rejections",
-            lambda: {(name, reason): n for name, one in self.inbound.items() for reason, n in one.rejected.items()},
+            lambda: {(name, reason): n for name, hook in self.inbound.items() for reason, n in hook.rejected.items()},
         )
         supply(
             "ayder_webhook_deliveries",

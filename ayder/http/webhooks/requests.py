@@ -7,25 +7,28 @@ import re
 from datetime import UTC
 from email.utils import parsedate_to_datetime
 from typing import Final
+from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 import attrs
+import h11
 import msgspec
 
 from ayder.broker.queues.dead_letters import LeasedRecord, leased_records
 from ayder.broker.record_reader import Page
 from ayder.config.webhook_settings import HEADER_NAME
 from ayder.formats.json_depth import nests_too_deeply
-from ayder.http.messages import Response
-from ayder.http.webhooks.receiver_health import MAX_RETRY_AFTER_S, Result
+from ayder.http.webhooks.receiver_health import Result
 from ayder.http.webhooks.secret_files import OutboundHook
 from ayder.http.webhooks.signatures import sign
 from ayder.model.records import topic_of
 
-__all__ = ["Event", "event_of", "request_headers", "result_of"]
-
-_SENT_HEADERS: Final = frozenset(("content-type", "traceparent", "tracestate", "x-github-event"))
+_MAX_RETRY_AFTER_S: Final = 3600
+_UNESCAPED: Final = bytes(range(0x21, 0x7F)).translate(None, b'"%')
+"""The characters that section 3.1.3.2 of the CloudEvents HTTP binding does not percent-encode."""
+_SENT_HEADERS: Final = frozenset(("content-type", "traceparent", "tracestate", "x-github-event", "ce-datacontenttype"))
 _is_field_name = re.compile(HEADER_NAME).fullmatch
 _is_field_value = re.compile(rb"[\t\x20-\x7e\x80-\xff]*").fullmatch
+_is_percent_encoded = re.compile(rb"(?:[!#$&-~]|%[0-9A-Fa-f]{2})*").fullmatch
 _decode_raw = msgspec.json.Decoder(msgspec.Raw).decode
 
 
@@ -57,30 +60,47 @@ def request_headers(hook: OutboundHook, event: Event, now_s: int) -> list[tuple[
     headers = {b"user-agent": b"ayder"}
     for name, value in event.record.headers:
         lower = name.lower()
-        if (lower in _SENT_HEADERS or lower.startswith("ce-")) and _is_field_name(name) and _is_field_value(value):
+        if lower.startswith("ce-") and lower != "ce-datacontenttype" and _is_field_name(name) and _is_utf8(value):
+            # An inbound hook stores these headers as they arrived, and they must not be encoded twice.
+            is_encoded = _is_percent_encoded(value) and _is_utf8(unquote_to_bytes(value))
+            headers.setdefault(lower.encode(), value if is_encoded else _percent_encoded(value))
+        elif lower in _SENT_HEADERS and _is_field_value(value):
             headers.setdefault(lower.encode(), value.strip())
+    if media_type := headers.pop(b"ce-datacontenttype", b""):  # the binding carries this attribute in Content-Type
+        headers.setdefault(b"content-type", media_type)
     if not headers.get(b"content-type"):
-        headers[b"content-type"] = b"application/json" if _is_json(event.record.value) else b"application/octet-stream"
-    if hook.authorization:
-        headers[b"authorization"] = hook.authorization
+        headers[b"content-type"] = b"application/json" if is_json(event.record.value) else b"application/octet-stream"
+    if hook.config.key_header and event.record.key:
+        headers[hook.config.key_header.lower().encode()] = _percent_encoded(event.record.key)
+    headers.update(hook.headers)
     return [*headers.items(), *sign(hook.keys, event.webhook_id, now_s, event.record.value)]
 
 
-def _is_json(value: bytes) -> bool:
+def _percent_encoded(value: bytes) -> bytes:
+    return quote_from_bytes(value, _UNESCAPED).encode()
+
+
+def _is_utf8(value: bytes) -> bool:
+    return value.decode(errors="ignore").encode() == value
+
+
+def is_json(value: bytes) -> bool:
+    """Return whether a value is valid JSON."""
     try:
         return not nests_too_deeply(value) and _decode_raw(value) is not None
     except (msgspec.MsgspecError, UnicodeDecodeError):
         return False
 
 
-def result_of(response: Response, now_s: int) -> Result:
-    """Classify a response. Its body is never quoted, because it may echo the request's credentials."""
-    if 200 <= response.status < 300:
-        return Result(response.status)
-    hint = "; redirects are not followed" if 300 <= response.status < 400 else ""
+def result_of(response: h11.Response, now_s: int) -> Result:
+    """Return the result for the head of a response."""
+    status = response.status_code
+    if 200 <= status < 300:
+        return Result(status)
+    hint = "; redirects are not followed" if 300 <= status < 400 else ""
     retry_after_s = _retry_after_s(dict(response.headers).get(b"retry-after", b"").decode("latin-1").strip(), now_s)
-    error = f"the receiver responded with {response.status}{hint}"
-    return Result(response.status, error, retry_after_s=min(max(retry_after_s, 0), MAX_RETRY_AFTER_S))
+    error = f"the receiver responded with {status}{hint}"
+    return Result(status, error, retry_after_s=min(max(retry_after_s, 0), _MAX_RETRY_AFTER_S))
 
 
 def _retry_after_s(value: str, now_s: int) -> float:

@@ -16,8 +16,6 @@ from ayder.config.loading import ConfigError
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig, WebhooksConfig
 from ayder.formats.text_encoding import decode_text
 
-__all__ = ["Hooks", "InboundHook", "OutboundHook", "read_hooks", "secret_paths"]
-
 _MAX_FILE_BYTES: Final = 16 << 10
 _MIN_SECRET_BYTES: Final = 16
 
@@ -32,11 +30,11 @@ class InboundHook:
 
 @attrs.frozen
 class OutboundHook:
-    """An outbound hook's settings and secrets. ``authorization`` is empty if no such header is sent."""
+    """An outbound hook's settings and secrets. ``headers`` has the fixed headers, including ``Authorization``."""
 
     config: OutboundHookConfig
     keys: tuple[bytes, ...] = attrs.field(repr=False)
-    authorization: bytes = attrs.field(repr=False)
+    headers: dict[bytes, bytes] = attrs.field(repr=False)
 
 
 @attrs.frozen
@@ -74,8 +72,10 @@ def read_hooks(config: WebhooksConfig) -> Hooks:
         hooks.inbound[inbound.name] = InboundHook(inbound, keys(f"webhooks.in[{at}]", inbound.secret_files, inbound.scheme))
     for at, outbound in enumerate(config.out):
         entry, path = f"webhooks.out[{at}]", outbound.authorization_file
-        authorization = read(f"{entry}.authorization_file", path, _authorization) if path else b""
-        hook = OutboundHook(outbound, keys(entry, outbound.secret_files, "standard"), authorization)
+        headers = outbound.fixed_headers
+        if path:
+            headers[b"authorization"] = read(f"{entry}.authorization_file", path, _authorization)
+        hook = OutboundHook(outbound, keys(entry, outbound.secret_files, "standard"), headers)
         hooks.outbound[outbound.topic, outbound.group] = hook
     if mistakes:
         raise ConfigError(mistakes)

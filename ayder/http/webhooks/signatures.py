@@ -1,4 +1,4 @@
-"""The signature schemes of GitHub, Stripe and Standard Webhooks, and secret URLs.
+"""The signature schemes of GitHub, Slack, Stripe and Standard Webhooks, a configurable HMAC, static tokens and secret URLs.
 
 Signatures cover the body's bytes as received, and are compared in constant time. If a request has several, one must match;
 those of unknown versions are ignored.
@@ -17,9 +17,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
+from ayder.config.webhook_settings import InboundHookConfig
 from ayder.model.errors import AyderError, ErrorCode
-
-__all__ = ["SCHEMES", "Message", "sign"]
 
 _TOLERANCE_S: Final = 300
 _MAX_TIME_DIGITS: Final = 18
@@ -33,8 +32,9 @@ class Unverified(AyderError):
 
 
 class Message(NamedTuple):
-    """The parts of a request that the schemes examine. Header names are in lower case."""
+    """The parts of a request that the schemes examine, and its hook's settings. Header names are in lower case."""
 
+    config: InboundHookConfig
     headers: Mapping[bytes, bytes]
     body: bytes
     url_secret: bytes
@@ -132,10 +132,56 @@ def _url(keys: Sequence[bytes], message: Message) -> bytes:
     return b"%d:%b%b" % (len(source), source, event_id) if source and event_id else b""
 
 
+def _configured_credential(message: Message) -> bytes:
+    """Return the value of the hook's ``header`` without its ``prefix``, or ``b""`` if the prefix is missing."""
+    value, prefix = _header(message, message.config.header.lower().encode()), message.config.prefix.encode()
+    return value.removeprefix(prefix) if value.startswith(prefix) else b""
+
+
+def _hmac(keys: Sequence[bytes], message: Message) -> bytes:
+    given, digests = _configured_credential(message), [_mac(key, b"", message.body) for key in keys]
+    if message.config.encoding == "hex":
+        _require_match((digest.hex().encode() for digest in digests), (given.lower(),))
+    else:
+        _require_match(map(base64.b64encode, digests), (given,))
+    return message.headers.get(message.config.id_header.lower().encode(), b"")
+
+
+def _token(keys: Sequence[bytes], message: Message) -> bytes:
+    _require_match(keys, (_configured_credential(message),), "the token")
+    return message.headers.get(message.config.id_header.lower().encode(), b"")
+
+
+class SlackEvent(msgspec.Struct):
+    """The fields of a request from Slack's Events API that identify an event or a validation handshake."""
+
+    type: str = ""
+    event_id: str = ""
+    challenge: str = ""
+
+
+def slack_event(body: bytes) -> SlackEvent:
+    """Parse a body from Slack. Commands and interactions are forms, for which all fields are empty."""
+    try:
+        return msgspec.json.decode(body, type=SlackEvent)
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        return SlackEvent()
+
+
+def _slack(keys: Sequence[bytes], message: Message) -> bytes:
+    given, timestamp = _header(message, b"x-slack-signature").lower(), _header(message, b"x-slack-request-timestamp")
+    _require_match((b"v0=" + _mac(key, b"v0:%b:" % timestamp, message.body).hex().encode() for key in keys), (given,))
+    _require_recent(timestamp, message.now_s)
+    return slack_event(message.body).event_id.encode()
+
+
 SCHEMES: Final[dict[str, Callable[[Sequence[bytes], Message], bytes]]] = {
     "github": _github,
     "stripe": _stripe,
     "standard": _standard,
     "url": _url,
+    "hmac": _hmac,
+    "token": _token,
+    "slack": _slack,
 }
 """Each scheme's verifier. It returns the delivery id, or ``b""`` if the request has none, and raises ``Unverified``."""

@@ -407,7 +407,10 @@ async def test_records_disappear_during_a_webhook_delivery(change, tmp_path) -> 
     async def deliver(scene: Scene) -> None:
         url, files = "http://127.0.0.1:1/", [secret_file(tmp_path, "secret", SECRET)]  # never contacted: ``_send`` is replaced
         await node.reconfigure(entry("out", topic=scene.topic, group=scene.topic, url=url, secret_files=files))
-        delivery, sent = Delivery(node.client.node, node.served.webhooks._hooks.outbound[scene.topic, scene.topic], Counter()), []
+        delivery, sent = (
+            Delivery(node.client.node, node.served.webhooks._hooks.outbound[scene.topic, scene.topic], Counter(), 0),
+            [],
+        )
 
         async def send(event) -> Result:
             await trio.lowlevel.checkpoint()

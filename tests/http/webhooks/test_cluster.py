@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 import trio
 
 from ayder.http.webhooks import delivery
@@ -10,14 +11,13 @@ from tests.support.three_nodes import name_of, three_nodes, until
 
 
 async def test_any_node_accepts_events_and_a_new_leader_continues_to_deliver(tmp_path, monkeypatch):
-    monkeypatch.setattr(delivery, "_LEASE_MARGIN_MS", 0)
     monkeypatch.setattr(delivery, "_RETRY_S", 0.01)
     files = [secret_file(tmp_path, "secret", SECRET)]
     bodies = [b'{"n":%d}' % number for number in range(30)]
     async with receiving() as receiver:
         settings = {
             "webhooks__in": inline(name="a", topic="t", scheme="standard", secret_files=files),
-            "webhooks__out": inline(topic="t", group="g", url=receiver.url, secret_files=files, timeout_ms=500),
+            "webhooks__out": inline(topic="t", group="g", url=receiver.url, secret_files=files, timeout_ms=600_000),
         }
         async with three_nodes(**settings) as cluster:
 
@@ -45,3 +45,25 @@ async def test_any_node_accepts_events_and_a_new_leader_continues_to_deliver(tmp
             await until(lambda: accepted == set(bodies))
             assert sorted(one["value"].encode() for one in await records(cluster.leader, "t")) == sorted(bodies)
     assert len({(call.body, call.headers["webhook-id"]) for call in receiver.calls}) == len(bodies)
+
+
+@pytest.mark.parametrize("order", ["partition", "key"])
+async def test_a_new_leader_takes_back_leases_in_order_and_without_using_attempts(tmp_path, monkeypatch, order):
+    monkeypatch.setattr(delivery, "_RETRY_S", 0.01)
+    files, bodies = [secret_file(tmp_path, "secret", SECRET)], [b"0", b"1", b"2"]
+    stop = delivery.Delivery.stop
+    async with receiving(lambda _call: trio.sleep_forever()) as receiver:
+        hook = inline(topic="t", group="g", url=receiver.url, secret_files=files, timeout_ms=600_000)
+        async with three_nodes(webhooks__out=hook) as cluster:
+            await cluster.leader.post("/broker/topics", {"name": "t", "partitions": 1})
+            await until(lambda: cluster.leader.node.broker.state.queues.by_id)
+            await cluster.leader.call("PUT", "/broker/queue/t/g", {"order": order, "max_attempts": 1, "dead_letter": "d"}, ok=200)
+            for body in bodies:
+                await cluster.leader.call("POST", "/broker/topics/t/produce?key=k", body, ok=200)
+            await until(lambda: receiver.calls)
+            monkeypatch.setattr(delivery.Delivery, "stop", lambda _self: None)  # as in a crash, nothing is released
+            receiver.answer = lambda _call: 200
+            await cluster.stop(name_of(cluster.leader))
+            await until(lambda: len(receiver.calls) == 4)
+            monkeypatch.setattr(delivery.Delivery, "stop", stop)
+            assert receiver.bodies == [b"0", *bodies]

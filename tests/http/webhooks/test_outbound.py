@@ -8,19 +8,20 @@ from collections import Counter
 from datetime import UTC, datetime
 from email.utils import formatdate
 
+import h11
 import pytest
 import trio
 import trio.testing
 import trustme
 from standardwebhooks import Webhook
 
-from ayder.http.messages import Response
 from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
-from ayder.http.upstream.pool import ConnectionPool
+from ayder.http.upstream.third_party import ThirdPartyClient
 from ayder.http.upstream.trust import client_context
 from ayder.http.webhooks import delivery, receiver_health
 from ayder.http.webhooks.receiver_health import ReceiverHealth, Result
 from ayder.http.webhooks.requests import result_of
+from ayder.model.errors import AyderError, ErrorCode
 from tests.http.json_schema import matches
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, receiving, records, secret_file, send
 from tests.support.clocks import Clocks
@@ -75,7 +76,7 @@ async def test_requests_are_signed_with_every_secret_and_carry_the_allowed_heade
     types = [call.headers["content-type"] for call in receiver.calls]
     assert types == ["text/csv", "application/json", "application/octet-stream", "application/octet-stream"]
     own = {"host", "user-agent", "content-length", "authorization", "webhook-id", "webhook-timestamp", "webhook-signature"}
-    assert receiver.calls[0].headers.keys() - own == {"content-type", "ce-type"}
+    assert receiver.calls[0].headers.keys() - own == {"content-type", "ce-type", "ce-bad"}
     assert receiver.calls[0].headers["host"] in receiver.url
 
 
@@ -144,12 +145,12 @@ async def test_erased_records_cause_no_request(tmp_path, out):
 async def test_ten_minutes_of_outage_cause_few_requests_and_no_dead_letters(tmp_path, out, monkeypatch, mock_clock):
     calls, status = [], 500
 
-    async def request(_pool, _method, _target, _headers, body, *, max_body):
+    async def post(_client, _headers, body):
         calls.append(body)
         await trio.lowlevel.checkpoint()
-        return Response(status)
+        return h11.Response(status_code=status, headers=[])
 
-    monkeypatch.setattr(ConnectionPool, "request", request)
+    monkeypatch.setattr(ThirdPartyClient, "post", post)
     mock_clock.rate = 1
     async with configured(tmp_path, "") as node:
         await prepare(node, [0], max_attempts=3, dead_letter="dead")
@@ -183,55 +184,104 @@ async def test_an_unreachable_receiver_uses_no_attempts(tmp_path, out, short_pau
         assert (len(receiver.calls), node.outbound()["dead"]) == (6, 0)
 
 
-@pytest.mark.parametrize(("rejected", "accepted"), [(4, 0), (20, 40)])
-async def test_records_that_always_fail_do_not_block_the_queue(tmp_path, out, short_pauses, rejected, accepted):
-    async with receiving(lambda call: 400 if int(call.body) < rejected else 200) as receiver, configured(tmp_path, "") as node:
-        await prepare(node, range(rejected + accepted), max_attempts=5, **DEAD_LETTERS)
+@pytest.mark.parametrize(("order", "status"), [("none", 400), ("key", 413), ("partition", 422)])
+async def test_rejected_records_never_slow_the_hook(tmp_path, out, order, status, monkeypatch):
+    monkeypatch.setattr(receiver_health, "_FIRST_PAUSE_S", 3600)
+    async with receiving(lambda call: status if int(call.body) < 15 else 200) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, [{"value": str(n), "key": "k"} for n in range(16)], order=order, max_attempts=1, **DEAD_LETTERS)
         await node.reconfigure(out(receiver.url))
-        await until(lambda: node.outbound()["delivered"] == accepted and node.outbound()["dead"] >= 4)
-
-
-@pytest.mark.parametrize(
-    ("order", "backlog", "attempts", "concurrency", "dead"),
-    [("none", 5, 2, 8, 0), ("none", 30, 1, 8, 0), ("none", 30, 1, 1, 0), ("key", 5, 2, 8, 0), ("partition", 12, 2, 8, 1)],
-)
-async def test_500_for_everything_does_not_dead_letter_the_backlog(
-    tmp_path, out, short_pauses, order, backlog, attempts, concurrency, dead
-):
-    """In a single ordered partition, the first record cannot be told from a poison record."""
-    async with receiving(lambda _call: 500) as receiver, configured(tmp_path, "") as node:
-        keyed = [{"value": str(n), "key": str(n)} for n in range(backlog)]
-        await prepare(node, keyed, order=order, max_attempts=attempts, **DEAD_LETTERS)
-        await node.reconfigure(out(receiver.url, concurrency=concurrency))
-        await until(lambda: node.outbound()["failed"] > 22 or node.outbound()["dead"] > dead)
-        receiver.answer = lambda _call: 200
         await drained(node)
-        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (dead, backlog - dead)
+        assert [node.outbound()[name] for name in ("delivered", "failed", "dead")] == [1, 15, 15]
 
 
-@pytest.mark.parametrize(
-    ("order", "poison", "good", "attempts"),
-    [("none", 1, 0, 1), ("none", 1, 0, 3), ("none", 3, 2, 1), ("key", 1, 2, 2), ("partition", 1, 2, 2)],
-)
-async def test_poison_records_become_dead_letters_without_an_outage(tmp_path, out, order, poison, good, attempts):
-    async with receiving(lambda call: 500 if int(call.body) < poison else 200) as receiver, configured(tmp_path, "") as node:
-        keyed = [{"value": str(n), "key": "same"} for n in range(poison + good)]
-        await prepare(node, keyed, order=order, max_attempts=attempts, **DEAD_LETTERS)
+async def test_records_that_always_fail_do_not_keep_the_hook_down(tmp_path, out, short_pauses):
+    async with receiving(lambda call: 200 if call.body == b"good" else 500) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(3), backoff_ms=[0])
+        await node.reconfigure(out(receiver.url, concurrency=1))
+        await until(lambda: node.outbound()["state"] == "down")
+        await node.client.produce("t", b"good")
+        await until(lambda: node.outbound()["delivered"] == 1)
+
+
+async def test_an_outage_spreads_its_attempts_over_the_backlog(tmp_path, out, short_pauses):
+    async with receiving(lambda _call: 500) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(60), max_attempts=2, dead_letter="dead", backoff_ms=[60_000])
+        await node.reconfigure(out(receiver.url))
+        await until(lambda: node.outbound()["failed"] > 25)
+        assert (node.outbound()["state"], node.outbound()["dead"]) == ("down", 0)
+        assert len(set(receiver.bodies)) == len(receiver.bodies)
+
+
+@pytest.mark.parametrize("status", [429, 502, 503])
+async def test_a_record_that_always_finds_the_receiver_unavailable_blocks_for_a_limited_time(tmp_path, out, short_pauses, status):
+    async with receiving(lambda call: status if call.body == b"0" else 200) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(2), order="partition", max_attempts=1, **DEAD_LETTERS)
+        await node.reconfigure(out(receiver.url, max_unavailable_ms=20))
+        await drained(node)
+        assert (node.outbound()["dead"], receiver.bodies[-1]) == (1, b"1") and receiver.bodies.count(b"0") > 4
+
+
+async def test_a_result_that_is_not_committed_does_not_break_the_order(tmp_path, out, monkeypatch):
+    async def fail_once(*_arguments):
+        monkeypatch.setattr(delivery.Delivery, "_settle", settle)
+        raise AyderError(ErrorCode.OVERLOADED, "overloaded")
+
+    settle = delivery.Delivery._settle
+    monkeypatch.setattr(delivery, "_RETRY_S", 0.01)
+    monkeypatch.setattr(delivery.Delivery, "_settle", fail_once)
+    async with receiving() as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(3), order="partition")
+        await node.reconfigure(out(receiver.url))
+        await drained(node)
+    assert receiver.bodies == [b"0", b"0", b"1", b"2"]
+
+
+async def test_a_new_hook_leaves_the_leases_of_other_workers_alone(tmp_path, out):
+    async with receiving() as receiver, configured(tmp_path, "") as node:
+        await prepare(node, range(2))
+        assert (await node.client.post("/broker/queue/t/g/receive?limit=1"))["count"] == 1
+        await node.reconfigure(out(receiver.url, concurrency=1))
+        await until(lambda: receiver.calls)
+    assert receiver.bodies == [b"1"]
+
+
+async def test_the_key_and_fixed_headers_are_sent_and_reloaded_but_never_shown(tmp_path, out, caplog):
+    caplog.set_level("DEBUG")
+    async with receiving() as receiver, configured(tmp_path, "") as node:
+        await prepare(node, [{"value": "1", "key": "Zoë 50%41"}])
+        await node.reconfigure(out(receiver.url, key_header="X-Key", headers=["X-Api-Key: hidden", "User-Agent: shop"]))
+        await drained(node)
+        receiver.answer = lambda _call: 400
+        await node.reconfigure(out(receiver.url, key_header="X-Key", headers=["X-Api-Key:hidden: 2"]))
+        await node.client.produce("t", b"2")
+        await until(lambda: node.outbound()["failed"])
+        for path in ("/broker/webhooks", "/broker/queue/t/g", "/ready", "/metrics"):
+            assert b"hidden" not in (await node.client.call("GET", path)).body
+    sent = [[call.headers.get(name) for name in ("x-key", "x-api-key", "user-agent")] for call in receiver.calls[:2]]
+    assert sent == [["Zo%C3%AB%2050%2541", "hidden", "shop"], [None, "hidden: 2", "ayder"]]
+    assert "hidden" not in caplog.text
+
+
+async def test_cloud_events_headers_are_percent_encoded_once(tmp_path, out):
+    encoded = {"a €": "a%20%E2%82%AC", '"a"': "%22a%22", "100%": "100%25", "%de": "%25de", "a\r\n": "a%0D%0A", "/a:%20": "/a:%20"}
+    typed = [{"value": "1", "headers": {"ce-subject": value, "ce-datacontenttype": "text/csv; a=b"}} for value in encoded]
+    async with receiving() as receiver, configured(tmp_path, "") as node:
+        await prepare(node, typed)
         await node.reconfigure(out(receiver.url, concurrency=1))
         await drained(node)
-        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (poison, good)
-        assert node.outbound()["failed"] == poison * max(attempts, 2)
+    assert [call.headers["ce-subject"] for call in receiver.calls] == list(encoded.values())
+    assert receiver.calls[0].headers["content-type"] == "text/csv; a=b" and "ce-datacontenttype" not in receiver.calls[0].headers
 
 
-async def test_consecutive_poison_records_block_an_ordered_queue_for_a_limited_time(tmp_path, out, short_pauses, monkeypatch):
-    async with receiving(lambda call: 500 if int(call.body) < 3 else 200) as receiver, configured(tmp_path, "") as node:
-        await prepare(node, range(4), order="partition", max_attempts=2, **DEAD_LETTERS)
+@pytest.mark.parametrize("status", [400, 500])
+async def test_retry_after_does_not_shorten_the_backoff(tmp_path, out, status):
+    async with receiving(lambda _call: (status, {"retry-after": "1"}, b"")) as receiver, configured(tmp_path, "") as node:
+        await prepare(node, [0], backoff_ms=[600_000, 0])
         await node.reconfigure(out(receiver.url))
-        await until(lambda: node.outbound()["state"] == "down")
-        assert node.outbound()["dead"] == 1
-        monkeypatch.setattr(delivery, "_MAX_BLOCKED_S", 0)
-        await drained(node)
-        assert (node.outbound()["dead"], node.outbound()["delivered"]) == (3, 1)
+        await until(lambda: node.outbound()["failed"])
+        while not (described := await node.client.get("/broker/queue/t/g"))["delayed"]:
+            await trio.lowlevel.checkpoint()
+        assert described["records"][0]["ends_in_ms"] > 500_000
 
 
 async def test_a_hanging_receiver_times_out_and_does_not_delay_another(tmp_path, out):
@@ -293,16 +343,39 @@ async def test_retry_after_is_obeyed(tmp_path, out, status):
     ids=lambda value: str(value)[:8],
 )
 def test_retry_after_is_parsed_and_capped(value, seconds):
-    assert result_of(Response(503, headers=((b"retry-after", value.encode("latin-1")),)), 1000).retry_after_s == seconds
+    response = h11.Response(status_code=503, headers=[(b"Retry-After", value.encode("latin-1"))])
+    assert result_of(response, 1000).retry_after_s == seconds
 
 
-def test_pauses_grow_during_an_outage():
-    health, pauses = ReceiverHealth(), []
-    assert [health.failed(Result(504, "failed"), b"%d" % n, 0, is_probe=False) for n in range(10)] == [True] * 9 + [False]
-    for _ in range(6):
-        pauses.append(health.paused_until)
-        assert not health.failed(Result(502, "failed"), b"0", 0, is_probe=True)
-    assert pauses == [1, 2, 4, 8, 16, 30]
+@pytest.mark.parametrize(
+    ("status", "sent", "uses_attempt", "pauses"),
+    [
+        *((status, status is not None, False, [1, 2, 4, 8, 16, *[30] * 7]) for status in (None, 429, 502, 503)),
+        *((status, True, True, [0] * 12) for status in (400, 409, 413, 415, 422)),
+        *((status, True, True, [*[0] * 9, 1, 2, 4]) for status in (None, 301, 401, 404, 408, 500, 504)),
+    ],
+)
+def test_the_rule_for_failures(status, sent, uses_attempt, pauses):
+    health, now = ReceiverHealth(900), 0
+    for pause in pauses:
+        assert health.record(Result(status, "failed", sent), b"id", now) == uses_attempt
+        assert max(health.paused_until - now, 0) == pause
+        now += pause
+    assert health.is_down == any(pauses)
+    health.record(Result(200), b"id", now)
+    assert not health.is_down
+
+
+def test_concurrent_failures_cause_one_pause():
+    health = ReceiverHealth(900)
+    for number in range(8):
+        health.record(Result(503, "failed"), b"%d" % number, 0)
+    assert health.paused_until == 1
+
+
+def test_failed_connections_never_use_an_attempt():
+    health = ReceiverHealth(900)
+    assert not any(health.record(Result(None, "failed", sent=False), b"id", 30 * number) for number in range(1000))
 
 
 async def test_a_changed_url_takes_over_the_requests_in_progress(tmp_path, out, monkeypatch):
@@ -351,20 +424,3 @@ async def test_https_receivers_are_verified(tmp_path, out, monkeypatch, short_pa
         assert receiver.calls == []
         trusted.append(str(tmp_path / "ca.pem"))
         await drained(node)
-
-
-@pytest.mark.parametrize("status", [502, 503])
-def test_an_unavailable_receiver_uses_no_attempts_unless_other_records_succeed(status):
-    health = ReceiverHealth()
-    assert not any(health.failed(Result(status, "failed"), b"only", 0, is_probe=False) for _ in range(30)) and health.is_down
-    health.succeeded(Result(200), b"other")
-    assert health.failed(Result(status, "failed"), b"only", 0, is_probe=False)
-
-
-def test_retries_of_bad_records_do_not_make_a_healthy_receiver_look_down():
-    health, bad = ReceiverHealth(), [b"%d" % number for number in range(30)]
-    for record in bad:
-        health.failed(Result(500, "failed"), record, 0, is_probe=False)
-        health.succeeded(Result(200), b"good")
-    assert all(health.failed(Result(500, "failed"), record, 0, is_probe=False) for record in bad * 3)
-    assert not health.is_down and health.paused_until == 0

@@ -35,6 +35,15 @@ OUT = {"topic": "t", "group": "g", "url": "http://127.0.0.1:9/hidden?hidden", "s
                 ("keep_headers", ["Ayder-Deliver-At"]),
             )
         ),
+        (entry("in", **IN | {"scheme": "hmac"}), "webhooks.in[0]: the schemes hmac and token need"),
+        (entry("in", **IN, header="hidden"), "webhooks.in[0]: header, prefix and id_header apply only"),
+        (entry("in", **IN | {"scheme": "token"}, header="Hidden", keep_headers=["hidden"]), "webhooks.in[0]: the token's"),
+        (entry("out", **OUT, key_header="Host"), "webhooks.out[0].key_header: "),
+        (entry("out", **OUT, key_header="A", headers=["a: hidden"]), "webhooks.out[0]: key_header"),
+        *(
+            (entry("out", **OUT, headers=headers), "webhooks.out[0].headers: ")
+            for headers in ("A: hidden", ["hidden"], ["A: hidden\r\nB: c"], ["Webhook-Id: hidden"], ["A: hidden", "a: b"])
+        ),
         *(
             (entry("out", **OUT | {"url": url}), "webhooks.out[0].url: ")
             for url in ("ftp://a/hidden", "http://u:hidden@a/", "http://a/hidden x", "http://a:99999/hidden", "http://[:]/", "a")
@@ -48,7 +57,7 @@ def test_invalid_settings_are_named_without_their_values(toml, setting):
 
 
 def test_printed_settings_omit_the_path_of_a_url():
-    config = load_config({}, {"AYDER_WEBHOOKS__IN": inline(**IN)}, entry("out", **OUT))
+    config = load_config({}, {"AYDER_WEBHOOKS__IN": inline(**IN)}, entry("out", **OUT, headers=["A: hidden"]))
     assert [line for line in effective_settings(config) if line.startswith("webhooks")] == [
         'webhooks.in = [{ name = "a", topic = "t", scheme = "standard" }]  # environment AYDER_WEBHOOKS__IN',
         'webhooks.out = [{ topic = "t", group = "g", url = "http://127.0.0.1:9/..." }]  # file',

@@ -14,10 +14,11 @@ PACKAGE = ROOT / "ayder"
 FIRST = "reference/http/README.md"
 """The HTTP API overview, with the common rules and the endpoint index."""
 _GUIDES = (
-    "topics producing consuming consumer-groups work-queues dead-letters webhooks "
-    "transactions kv-store schemas data-erasure rocket-topics"
+    "topics producing consuming consumer-groups work-queues dead-letters transactions kv-store schemas data-erasure rocket-topics"
 )
-_REFERENCE = "http/admin http/cluster http/continuous-queries http/schedules http/queries http/queues errors metrics"
+_REFERENCE = (
+    "http/admin http/cluster http/continuous-queries http/schedules http/queries http/queues http/webhooks errors metrics"
+)
 SUBJECTS = (*(f"guides/{name}.md" for name in _GUIDES.split()), *(f"reference/{name}.md" for name in _REFERENCE.split()))
 """The pages that document endpoints."""
 

@@ -28,8 +28,8 @@ def _list(options: Options) -> int:
         columns = ("TOPIC", "GROUP", "RECEIVER", "STATE", "PENDING", "DELIVERED", "FAILED", "DEAD")
         print_table(columns, [_outbound_row(hook) for hook in outbound])
     for hook in inbound:
-        if hook["error"]:
-            print(f"{hook['name']}: {hook['error']}")
+        if note := hook["error"] or hook.get("hint"):
+            print(f"{hook['name']}: {note}")
     for hook in outbound:
         if hook["last_error"]:
             print(f"{hook['topic']}, {hook['group']}: {hook['last_error']}")

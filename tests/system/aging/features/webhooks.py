@@ -81,7 +81,6 @@ class Webhooks(Feature):
         self.refusals = self.random.choice([0, 1])
         body = await self.send_event()
         await self.app.restart()
-        await self.app.pass_time(1)  # ends the old leader's lease
         await self.wait_until_delivered()
         self.received[body] = min(self.received[body], 1)  # delivery is at least once
 
