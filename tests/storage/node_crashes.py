@@ -26,6 +26,7 @@ import attrs
 import trio
 
 from ayder.broker.broker import Broker
+from ayder.broker.record_reader import coalesce
 from ayder.broker.state.machine import StateMachine
 from ayder.config.loading import load_config
 from ayder.config.settings import Config
@@ -36,6 +37,7 @@ from ayder.kv.state_machine import KvStateMachine
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.node import data_directory
 from ayder.storage.backends import log_store_backend
+from ayder.storage.interface import RunRead
 from ayder.storage.snapshots.snapshot_set import PinnedSet, SnapshotSets
 from tests.broker.model import Sink
 from tests.kv.crashes import KvTruth, check_view, truths
@@ -332,14 +334,24 @@ class NodeJudge:
     def _check_records(self, found: Opened, truth: Truth) -> None:
         for _, partition in found.broker.state.catalogue.partitions():
             start, end = partition.log_start_offset, truth.ends[partition.uid]
-            wanted = [
-                run for _, entry, run in self._sink.runs.get(partition.uid, ()) if start < entry.base_offset + entry.count <= end
-            ]
+            written = [RunRead(entry, run) for _, entry, run in self._sink.runs.get(partition.uid, ()) if entry.base_offset < end]
+            wanted = records_from(start, written)
             read = found.store.read_runs(partition.uid, start, max_records=1 << 40, max_bytes=1 << 40) if wanted else []
-            assert [one.data for one in read] == wanted
+            assert records_from(start, read) == wanted
 
     def _log_files(self) -> dict[str, bytes]:
         return {path.name: path.read_bytes() for path in (self._directory / "node" / "log").glob("seg-*")}
+
+
+def records_from(start, reads):
+    """Return each record with its offset and times, however the records are divided into runs or chunks."""
+    records = []
+    for cached in coalesce(reads):
+        run, count = cached.run, cached.count
+        columns = run.values(0, count), run.keys(0, count), run.headers(0, count)
+        times = cached.timestamps_of(0, count), cached.log_times_of(0, count)
+        records += zip(range(cached.base_offset, cached.end_offset), *columns, *times, strict=True)
+    return [record for record in records if record[0] >= start]
 
 
 def is_wanted(path: str) -> bool:
