@@ -53,17 +53,23 @@ groups:
         expr: increase(ayder_rocket_refused_total[5m]) > 0
         annotations: {summary: "rocket topic memory is full on {{ $labels.instance }}"}
       - alert: AyderQueryFailed
-        expr: ayder_streams_failed > 0
+        expr: max by (cluster, namespace, job) (ayder_streams_failed > 0)
         annotations: {summary: "a continuous query has failed; run ayder stream ls -l"}
       - alert: AyderQueryDropsRecords
-        expr: ayder_streams_dropping > 0
+        expr: max by (cluster, namespace, job) (ayder_streams_dropping > 0)
         annotations: {summary: "a continuous query is dropping records; run ayder stream ls -l"}
-      - alert: AyderConsumersBehind
-        expr: ayder_group_lag_records > 1000 and deriv(ayder_group_lag_records[30m]) > 0
-        for: 30m
-        annotations: {summary: "consumer lag of {{ $labels.group }} on {{ $labels.topic }} is growing"}
+      # Every node reports groups and queues. A follower's figures may be stale, so they count only while there is no leader.
+      - alert: AyderConsumersBehind # raise the threshold for groups that read periodically
+        expr: >-
+          max by (cluster, namespace, job, group, topic) (ayder_group_lag_seconds > 900
+          unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
+        for: 5m
+        annotations: {summary: "{{ $labels.group }} has stopped or is over 15 minutes behind on {{ $labels.topic }}"}
+      - alert: AyderGroupRecordsRemoved
+        expr: max by (cluster, namespace, job, group, topic) (increase(ayder_group_removed_records_total[15m]) > 0)
+        annotations: {summary: "records of {{ $labels.topic }} were deleted before {{ $labels.group }} processed them"}
       - alert: AyderWebhookFailing
-        expr: ayder_webhook_failing > 0
+        expr: max by (cluster, namespace, job, group, topic) (ayder_webhook_failing > 0)
         for: 5m
         annotations: {summary: "the webhook of {{ $labels.group }} on {{ $labels.topic }} cannot deliver; run ayder webhook ls"}
       - alert: AyderScheduleFailing
@@ -71,16 +77,24 @@ groups:
         for: 2m
         annotations: {summary: "a schedule cannot fire; run ayder schedule ls"}
       - alert: AyderQueueProblem
-        expr: ayder_queues_full > 0 or ayder_queues_stuck > 0 or ayder_queues_misconfigured > 0
+        expr: max by (cluster, namespace, job) (ayder_queues_full > 0 or ayder_queues_stuck > 0 or ayder_queues_misconfigured > 0)
         for: 5m
         annotations: {summary: "a work queue is full, stuck or misconfigured; run ayder queue ls --problems"}
       - alert: AyderQueueBacklog # raise the threshold for queues that are drained periodically
-        expr: ayder_queue_oldest_seconds{group!~".+[.]redrive"} > 3600 and ayder_queue_ready_records > 0
-        for: 15m
-        annotations: {summary: "records of {{ $labels.topic }} have waited over an hour for {{ $labels.group }}"}
+        expr: >-
+          max by (cluster, namespace, job, group, topic) (ayder_queue_lag_seconds > 900 unless ayder_queue_paused == 1
+          unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
+        for: 5m
+        annotations: {summary: "due records of {{ $labels.topic }} have waited over 15 minutes for a worker of {{ $labels.group }}"}
+      - alert: AyderWorkerStuck # raise the threshold for jobs that take longer
+        expr: >-
+          max by (cluster, namespace, job, group, topic) (ayder_queue_lease_seconds > 3600 unless ayder_queue_paused == 1
+          unless on (cluster, namespace, job, instance) (ayder_raft_role != 0 and on (cluster, namespace, job) ayder_raft_role == 0))
+        for: 5m
+        annotations: {summary: "a worker of {{ $labels.group }} has held a record of {{ $labels.topic }} for over an hour"}
       - alert: AyderQueueRecordsRemoved
-        expr: increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0
+        expr: max by (cluster, namespace, job, group, topic) (increase(ayder_queue_removed_records_total{group!~".+[.]redrive"}[15m]) > 0)
         annotations: {summary: "retention deleted records of {{ $labels.topic }} before {{ $labels.group }} finished them"}
       - alert: AyderDeadLetters
-        expr: increase(ayder_queue_dead_records_total[15m]) > 0
+        expr: max by (cluster, namespace, job, group, topic) (increase(ayder_queue_dead_records_total[15m]) > 0)
         annotations: {summary: "{{ $labels.group }} dead-lettered records of {{ $labels.topic }}"}

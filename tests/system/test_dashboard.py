@@ -14,6 +14,7 @@ from typing import Any
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+from ayder.node.labelled_metrics import LABELLED
 from tests.support.server import Server
 from tests.system.deploy_files import DEPLOY, LIMIT_S, NODES, ROOT, compose, read_yaml, run
 
@@ -131,7 +132,10 @@ def served(tmp_path_factory: pytest.TempPathFactory) -> Iterator[dict[str, set[s
         call("/broker/topics/orders/produce?partition=0", b"one")
         call("/broker/consume/orders/billing/0?from=earliest")
         call("/broker/commit", b'{"topic":"orders","group":"billing","partition":0,"offset":0}')
-        samples: dict[str, set[str]] = {}
+        call("/broker/queue/orders/workers/receive", b"{}")
+        samples = {  # a node without webhooks has no samples of these
+            name + "_total" * metric.is_counter: set(metric.labels) for name, metric in LABELLED.items() if "webhook" in name
+        }
         for path in ("/metrics", "/metrics"):  # the second scrape reports the duration of the first
             for family in text_string_to_metric_families(call(path).decode()):
                 for sample in family.samples:

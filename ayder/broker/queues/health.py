@@ -154,6 +154,8 @@ class QueueMonitor:
         if queue is not None and self._supervisor.is_due("queue_monitor", subject):
             with self._supervisor.contain("queue_monitor", subject):
                 kinds = {problem.kind for problem in problems_of(self._broker, queue)}
+        if queue is not None and queue.is_paused:
+            kinds -= {FULL, STUCK}  # its operator has stopped it on purpose
         for kind, affected in self._affected.items():
             if kind in kinds:
                 affected.add(queue_id)

@@ -16,4 +16,4 @@ def age_text(ms: int) -> str:
 
 def lag_text(fields: Mapping[str, Any]) -> str | None:
     """Format the ``lag_seconds`` of a group or queue. Nodes before release 0.4.0 do not report it."""
-    return age_text(round(fields["lag_seconds"] * 1000)) if "lag_seconds" in fields else None
+    return age_text(fields["lag_seconds"] * 1000) if "lag_seconds" in fields else None

@@ -16,7 +16,7 @@ from ayder.http.context import Context, linearizable, require_ready, wants_local
 from ayder.http.handlers.pagination import name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
-from ayder.http.router import Body, Route, Scope
+from ayder.http.router import Audit, Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 from ayder.schemas.compatibility import Compatibility
@@ -165,6 +165,14 @@ ROUTES = (
     Route("GET", "/schemas/{name}/versions", schema_versions, _READ, summary="List the versions of a schema"),
     Route("GET", "/schemas/{name}/versions/{version}", schema_version, _READ, summary="Get one version of a schema"),
     Route("GET", "/schemas/ids/{id}", schema_with_id, _READ, summary="Get a schema by id"),
-    Route("POST", "/schemas/{name}/check", check_schema, _READ, Body.KV, summary="Check a schema without registering it"),
+    Route(
+        "POST",
+        "/schemas/{name}/check",
+        check_schema,
+        _READ,
+        Body.KV,
+        summary="Check a schema without registering it",
+        audit=Audit.NEVER,
+    ),
     Route("DELETE", "/schemas/{name}", delete_schema, _WRITE, summary="Delete a schema"),
 )

@@ -14,7 +14,7 @@ from ayder.http.handlers.consume import partition, topic
 from ayder.http.handlers.kv import routes as kv
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
-from ayder.http.router import Match, Route, Router, Scope
+from ayder.http.router import Audit, Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
@@ -69,4 +69,8 @@ def _stream_at(path: bytes, query: Query) -> Match:
     )
 
 
-ROUTES = (Route("POST", "/tickets", create_ticket, Scope("subscribe"), summary="Get a URL that opens one event stream"),)
+ROUTES = (
+    Route(
+        "POST", "/tickets", create_ticket, Scope("subscribe"), summary="Get a URL that opens one event stream", audit=Audit.NEVER
+    ),
+)

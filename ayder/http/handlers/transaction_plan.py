@@ -16,6 +16,7 @@ from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.http.access.webhook_queues import require_group
 from ayder.http.auth import Principal
 from ayder.http.context import Context, topic_cursors
 from ayder.http.handlers.consume.commit import (
@@ -142,6 +143,8 @@ class Plan:
     """The values of records and KV keys that were given as ``json``."""
     ttls_ms: list[int] = attrs.field(factory=list)
     """The time to live of each changed KV key, in operation order."""
+    deleted_keys: list[tuple[str, bytes]] = attrs.field(factory=list)
+    """The namespace and key of each delete operation."""
     scope: str = ""
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
@@ -294,11 +297,13 @@ class Plan:
     def _delete(self, body: DeleteOperation) -> None:
         namespace, key = self._namespace(body.namespace), JsonKeyValue(key=body.key, key_b64=body.key_b64).key_bytes()
         command = self.context.kv.delete_body(namespace, key)
+        self.deleted_keys.append((namespace, key))
         self.operations.append(KeyChange(self.context.kv.stored_key(namespace, key), KV_DELETE, command, body.cas))
         self.ttls_ms.append(0)
 
     def _commit(self, body: CommitOperation) -> None:
         topic = self._topic("consume", body.topic)
+        require_group(self.context, self.principal, topic.name, body.group)
         require_topic_id(self.context, topic, body.topic_id)
         if body.cursor is not None or body.expected_cursor is not None:
             self.operations.append(self._commit_all(body, topic))
@@ -332,6 +337,7 @@ class Plan:
 
     def _settle(self, body: AckOperation, kind: QueueOpKind, delay_ms: int, reason: str = "") -> None:
         topic = self._topic("consume", body.topic)
+        require_group(self.context, self.principal, topic.name, body.group)
         queue = existing(self.context, topic, check_name("group", body.group))
         self._receipts += len(body.receipts)
         ranges = ranges_of(list(dict.fromkeys(body.receipts)), queue)

@@ -17,6 +17,7 @@ from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operat
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.formats.trace_headers import without_trace_headers
+from ayder.http.access.audit import audit_request
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.errors import error_response
@@ -28,7 +29,7 @@ from ayder.http.handlers.transaction_plan import Plan, TransactionBody, begin
 from ayder.http.handlers.write_acks import WriteAck, ack_options
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.parsing.params import Query, decode_json
-from ayder.http.router import Body, Route, Scope
+from ayder.http.router import Audit, Body, Route, Scope
 from ayder.http.threads import run_first_steps, run_steps
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import KvDecided, namespace_prefix
@@ -40,6 +41,7 @@ from ayder.model.queue_ops import QueueOpKind
 
 __all__ = ["ROUTES", "TransactionBody"]
 
+_LOGGED_KEYS: Final = 10
 _OPERATION_BYTES: Final = 64
 """Approximate number of bytes that one operation's headers and columns take in the log."""
 _decode = msgspec.json.Decoder(TransactionBody).decode
@@ -126,6 +128,9 @@ async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iter
 
 
 def _respond(context: Context, request: Request, plan: Plan) -> Answer:
+    if plan.deleted_keys:
+        keys = [f"{namespace}/{key.decode(errors='replace')}" for namespace, key in plan.deleted_keys[:_LOGGED_KEYS]]
+        audit_request(request, "Delete keys in a transaction", {"count": len(plan.deleted_keys), "keys": keys})
     use = _use(context, request, plan)
     evictions = group_evictions(context, plan.commits)
     has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
@@ -210,6 +215,6 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
 ROUTES = (
     Route(
         "POST", "/broker/transaction", transaction, Scope("transact"), Body.ACTIONS,
-        "Append records, change KV keys and commit offsets atomically",
+        "Append records, change KV keys and commit offsets atomically", audit=Audit.BY_HANDLER,
     ),
 )  # fmt: skip

@@ -27,7 +27,7 @@ from ayder.http.handlers.produce.submission import Submission
 from ayder.http.handlers.write_acks import AckOptions
 from ayder.http.messages import Answer, Deferred, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query
-from ayder.http.router import Body, Match, Route, Scope
+from ayder.http.router import Audit, Body, Match, Route, Scope
 from ayder.http.threads import parse_in_thread
 from ayder.http.webhooks.registry import Inbound
 from ayder.http.webhooks.requests import is_json
@@ -208,7 +208,9 @@ def list_webhooks(context: Context, request: Request, _parameters: tuple[bytes, 
     return read_with_consistency(context, Query(request.query), lambda: json_response({"ok": True, **context.webhooks.status()}))
 
 
-_hook_route = partial(Route, "POST", scope=None, body=Body.PRODUCE, always_forward=True, time_limit_ms=_TIME_LIMIT_MS)
+_hook_route = partial(
+    Route, "POST", scope=None, body=Body.PRODUCE, always_forward=True, time_limit_ms=_TIME_LIMIT_MS, audit=Audit.NEVER
+)
 ROUTES = (
     _hook_route("/hooks/{name}", receive_webhook, summary="Receive a signed webhook"),
     _hook_route("/hooks/{name}/{secret}", receive_webhook_with_secret, summary="Receive a webhook at a secret URL"),

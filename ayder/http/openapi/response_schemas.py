@@ -87,7 +87,7 @@ _MESSAGE_EXTRAS: Final = {
 }  # fmt: skip
 _GROUP_LAG: Final = {
     "lag": integer("Records not yet processed", minimum=0),
-    "lag_seconds": {"type": "number", "minimum": 0, "description": "Age of the oldest of them; for a queue, the queue's lag"},
+    "lag_seconds": integer("Age of the oldest of them; for a queue, the queue's lag", minimum=0),
     "removed": integer("Records that were deleted before the group had committed them", minimum=0),
 }
 _GROUP_PARTITION: Final = {
@@ -104,7 +104,7 @@ _RECORDS_LEFT: Final = {
     "removed": integer("Total number of unacknowledged records that retention removed", minimum=0),
     "oldest_ms": nullable(integer("Age of the oldest unacknowledged record; null if there is none", minimum=0)),
     "paused": boolean("Whether delivery is paused"),
-    "lag_seconds": {"type": "number", "minimum": 0, "description": "Longest time that a due record has waited for a worker"},
+    "lag_seconds": integer("Longest time that a due record has waited for a worker", minimum=0),
     "dead_letters": nullable(integer("Dead letters that can still be redriven; null while they are being counted", minimum=0)),
 }  # fmt: skip
 _JOB: Final = {"partition": integer(minimum=0), "offset": _OFFSET}

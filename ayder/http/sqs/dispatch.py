@@ -18,6 +18,7 @@ import attrs
 import msgspec
 import trio
 
+from ayder.http.access.audit import audit_request
 from ayder.http.auth import Principal
 from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.errors import error_response
@@ -83,7 +84,11 @@ def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
                 return await _confirm_and_run(operation, call, body)
         raise AyderError(ErrorCode.OVERLOADED, "too many queues are being changed at once; nothing was changed, so retry")
 
-    return lambda call, body: Work(partial(run, call, body))
+    def start(call: Call, body: object) -> Work:
+        audit_request(call.request, f"SQS {call.request.headers[b'x-amz-target'].decode().removeprefix(_TARGET_PREFIX)}")
+        return Work(partial(run, call, body))
+
+    return start
 
 
 OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response
-from ayder.http.router import Body, Route
+from ayder.http.router import Audit, Body, Route
 from ayder.model.errors import AyderError
 
 __all__ = ["ROUTES"]
@@ -37,5 +37,6 @@ ROUTES = (
         always_forward=True,
         time_limit_ms=_TIME_LIMIT_MS,
         render_error=_render_error,
+        audit=Audit.BY_HANDLER,
     ),
 )

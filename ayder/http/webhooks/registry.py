@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 import attrs
@@ -120,9 +120,17 @@ class Webhooks:
             "out": [self._outbound_status(hook) for hook in self._hooks.outbound.values()],
         }
 
-    def queue_status(self, topic: str, group: str) -> dict[str, object]:
+    @property
+    def outbound_queues(self) -> Iterable[tuple[str, str]]:
+        """The topic and group of each outbound hook."""
+        return self._hooks.outbound.keys()
+
+    def queue_status(self, topic: str, group: str, *, with_error: bool) -> dict[str, object]:
         """Return the field that a queue's description gains if the queue is delivered to a URL."""
-        return {"webhook": self._delivery_status((topic, group))} if (topic, group) in self._hooks.outbound else {}
+        if (topic, group) not in self._hooks.outbound:
+            return {}
+        status = self._delivery_status((topic, group))
+        return {"webhook": status if with_error else {**status, "last_error": None}}
 
     def _inbound_status(self, inbound: Inbound) -> dict[str, object]:
         config = inbound.hook.config

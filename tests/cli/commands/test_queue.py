@@ -90,3 +90,14 @@ def test_a_queue_is_paused_and_single_jobs_are_controlled(cli: Cli) -> None:
     assert cli("queue", "jobs", *queue, "--state", "dead", "-o", "json").documents[0]["reason"] == "invalid"
     assert cli("queue", "discard", *queue, "0:0").err == "ayder: 1 record discarded\n"
     assert cli("queue", "show", *queue).lines[0].endswith("dead-lettered 0")
+
+
+def test_a_chosen_exit_status_is_a_permanent_failure(cli: Cli) -> None:
+    cli("produce", "permanent", "-p", "0", "65", "1")
+    work = ("-n", "2", "--delay", "1h", "--dead-letter-on", "64,65", "--", "sh", "-c", 'exit "$(cat)"')
+    cli("queue", "set", "permanent", "g", "--dead-letter", "permanent.dead")
+    assert cli("work", "permanent", "g", *work).code == 0
+    assert cli("queue", "show", "permanent", "g").lines[0].endswith("delayed 1, dead-lettered 1")
+    assert "so it will be retried" in cli("work", "permanent", "without-topic", *work).err
+    assert cli("queue", "show", "permanent", "without-topic").lines[0].endswith("delayed 2, dead-lettered 0")
+    assert cli("work", "permanent", "g", "--dead-letter-on", "0", "--", "true").code == 2

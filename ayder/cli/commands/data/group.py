@@ -47,7 +47,7 @@ def _show(options: Options) -> int:
     if options.output == "json":
         print_json([response])
         return DONE
-    behind = f", {lag_text(response)} behind" if response.get("lag_seconds", 0) >= 1 else ""
+    behind = f", {lag_text(response)} behind" if response.get("lag_seconds") else ""
     print(f"{options.group}: {records_text(response['lag'])} to process{behind}")
     if response.get("removed"):
         print(f"deleted before the group had committed them: {records_text(response['removed'])}")

@@ -78,8 +78,6 @@ def _show(options: Options) -> int:
         f" delayed {amount(response['delayed'])}{due}, dead-lettered {_dead_letters(response)}"
     )
     print(_settings(response))
-    if response.get("lag_seconds", 0) >= 1:
-        print(f"lag: a due record has waited {lag_text(response)} for a worker")
     if response.get("paused"):
         print(f"paused: no records are delivered until `ayder queue resume {options.topic} {options.group}`")
     if hook := response.get("webhook"):
@@ -99,6 +97,8 @@ def _show(options: Options) -> int:
             print_table(heads[:-1], [row[:-1] for row in rows])
         else:
             print_table(heads, rows)
+    if response.get("lag_seconds"):
+        print(f"lag: a due record has waited {lag_text(response)} for a worker")
     if "recent_workers" in response:
         print(_workers(response["recent_workers"]))
     return DONE

@@ -7,6 +7,7 @@ Examples:
   ayder work mails sender -- ./send-mail             the program reads the value from standard input
   ayder work photos resize -c 4 -- ./resize.sh       run four at a time; other machines can join in
   ayder work mails sender --drain -- ./send-mail     exit when no record is available
+  ayder work mails sender --dead-letter-on 65 -- ./send-mail    do not retry a record if the program exits with 65
 """
 
 from __future__ import annotations
@@ -68,7 +69,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--delay", metavar="TIME", type=time_of, help="delay before a failed record is redelivered (default: the queue's backoff)"
     )
+    parser.add_argument(
+        "--dead-letter-on",
+        metavar="STATUS",
+        type=value_of(_exit_statuses),
+        action="extend",
+        default=[],
+        help="exit statuses, separated by commas, that mean a permanent failure: the record is dead-lettered without a retry",
+    )
     add_grace_argument(parser)
+
+
+def _exit_statuses(text: str) -> list[int]:
+    words = text.split(",")
+    if not all(word.isascii() and word.isdigit() and 1 <= int(word) <= 255 for word in words):
+        raise ValueError(f"{text!r} is not an exit status from 1 to 255, or a list of them such as 64,65")
+    return [int(word) for word in words]
 
 
 def run(options: Options) -> int:
@@ -238,7 +254,7 @@ class _Workers:
             self._settle(message, code)
 
     def _settle(self, message: dict[str, Any], code: int) -> None:
-        """Acknowledge the record if the program exited with 0, and nack it otherwise."""
+        """Acknowledge the record if the program exited with 0, and otherwise nack or dead-letter it."""
         place, program = f"partition {message['partition']}, offset {message['offset']}", self._options.program[0]
         body: dict[str, Any] = {"receipts": [message["receipt"]]}
         if code != 0:
@@ -247,13 +263,28 @@ class _Workers:
             if self._options.delay is not None:
                 body["delay_ms"] = self._options.delay
         try:
-            self._ask(json_call("POST", f"{self._path}/{'nack' if code else 'ack'}", body), self._is_stopping)
+            if not (code in self._options.dead_letter_on and self._dead_letter(body["receipts"], body["reason"])):
+                self._ask(json_call("POST", f"{self._path}/{'nack' if code else 'ack'}", body), self._is_stopping)
         except (Conflict, NotFound) as lost:
             _report(f"lost the lease on {place}: {lost.message}")
             return
         with self._lock:
             self.done += code == 0
             self.failed += code != 0
+
+    def _dead_letter(self, receipts: list[str], reason: str) -> bool:
+        """Report a permanent failure, and return whether that worked. If not, the record is retried rather than lost."""
+        call = json_call("POST", f"{self._path}/dead-letter", {"receipts": receipts, "reason": reason})
+        try:
+            self._ask(call, self._is_stopping)
+        except (Unavailable, OutcomeUnknown):
+            raise
+        except AyderError as error:  # The queue has no dead-letter topic, or the cluster is too old.
+            if error.code == "lease_lost":
+                raise
+            _report(f"cannot dead-letter the record, so it will be retried: {error.message}")
+            return False
+        return True
 
     def _release(self, receipts: list[str], worker: str | None = None) -> None:
         """Return records without using an attempt and, if ``worker`` is given, give up its partitions.

@@ -23,7 +23,7 @@ from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_json
-from ayder.http.router import Route, Scope
+from ayder.http.router import Audit, Route, Scope
 from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
 from ayder.node.traffic_history import INTERVAL_S
 from ayder.raft.consensus import Consensus, Role
@@ -427,6 +427,6 @@ ROUTES = (
         summary="Confirm the wall clock and count downtime as elapsed",
     ),
     Route("POST", "/admin/snapshot", take_snapshot, Scope("admin"), summary="Write a snapshot of all state to disk"),
-    Route("GET", "/admin/backup", backup, Scope("admin"), summary="Download a consistent backup"),
+    Route("GET", "/admin/backup", backup, Scope("admin"), summary="Download a consistent backup", audit=Audit.ALWAYS),
     Route("POST", "/admin/compact", compact, Scope("admin"), summary="Reclaim disk space (legacy name)"),
 )

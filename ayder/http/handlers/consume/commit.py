@@ -28,6 +28,8 @@ from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import Committed
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
+from ayder.http.access.audit import audit_request
+from ayder.http.access.webhook_queues import require_group
 from ayder.http.auth import Principal
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
@@ -35,7 +37,7 @@ from ayder.http.context import Context, require_ready, topic_cursors
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import decode_json, invalid
-from ayder.http.router import Route, Scope
+from ayder.http.router import Audit, Route, Scope
 from ayder.http.threads import run_first_steps, run_steps
 from ayder.model.commands import GROUPS_LEVEL, CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
@@ -57,11 +59,12 @@ logger = logging.getLogger("ayder.groups")
 
 INT64_MAX: Final = (1 << 63) - 1
 _MAX_EXPANDED: Final = 10_000
+_LOGGED_RESETS: Final = 10
 _MAX_CURSOR_CHARACTERS: Final = 16 << 10
 """Maximum length of a cursor. The longest valid one, with 1,024 offsets of 63 bits, has about 12,400 characters."""
 
 
-class CommitBody(msgspec.Struct, forbid_unknown_fields=True):
+class CommitBody(msgspec.Struct, forbid_unknown_fields=True, omit_defaults=True):
     """One offset commit. ``offset`` and ``next_offset`` are mutually exclusive."""
 
     topic: str
@@ -99,6 +102,8 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
     bodies = body if isinstance(body, list) else [body]
     if not bodies:
         raise AyderError(ErrorCode.MISSING_FIELDS, "the array is empty; send at least one commit")
+    if resets := [commit for commit in bodies if commit.reset]:
+        audit_request(request, "Reset a consumer group's offsets", resets[:_LOGGED_RESETS])
     requested = list[list[_Commit]]()
     steps = _expand(context, request.principal, bodies, requested)
     if run_first_steps(steps):
@@ -235,7 +240,7 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
     """Validate one commit from the request and return a ``_Commit`` for each partition that it covers."""
     check_name("group", body.group)
     name = check_name("topic", body.topic)
-    principal.require("consume", name)
+    require_group(context, principal, name, body.group)
     if body.topic_id:
         require_topic_id(context, context.broker.topic(name), body.topic_id)
     if body.cursor is not None:
@@ -345,4 +350,8 @@ def last_processed(body: CommitBody) -> int:
     return offset
 
 
-ROUTES = (Route("POST", "/broker/commit", commit, Scope("consume"), summary="Commit a consumer group's offsets"),)
+ROUTES = (
+    Route(
+        "POST", "/broker/commit", commit, Scope("consume"), summary="Commit a consumer group's offsets", audit=Audit.BY_HANDLER
+    ),
+)

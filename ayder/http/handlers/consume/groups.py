@@ -20,6 +20,7 @@ from ayder.broker.state.groups import AT_START
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
+from ayder.http.access.webhook_queues import require_group
 from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready, topic_cursors
 from ayder.http.handlers.consume.commit import enable_start_commits
@@ -106,7 +107,7 @@ async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Re
 
 
 def _lag_fields(lag: Lag) -> dict[str, object]:
-    return {"lag": lag.records, "lag_seconds": lag.ms / 1000, "removed": lag.removed}
+    return {"lag": lag.records, "lag_seconds": lag.ms // 1000, "removed": lag.removed}
 
 
 async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, Lag]]) -> None:
@@ -197,7 +198,7 @@ def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...
     require_ready(context)
     group = check_name("group", parameters[0].decode("utf-8", "replace"))
     body: ResetBody = decode_json(_decode_reset, request.body)
-    request.principal.require("consume", check_name("topic", body.topic))
+    require_group(context, request.principal, check_name("topic", body.topic), group)
     topic = context.broker.topic(body.topic)
     numbers = range(len(topic.partitions)) if body.partition in (None, NO_PARTITION) else [body.partition]
     partitions = [_live_partition(context, topic, number) for number in numbers]
@@ -241,7 +242,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
     queues = [queue for queue in context.broker.state.queues.by_id.values() if queue.group == group]
     is_known = bool(committed or queues or only_read)
     for topic_id in {*map(topic_of, committed), *(queue.topic_id for queue in queues), *only_read}:
-        request.principal.require("consume", topics[topic_id].name)
+        require_group(context, request.principal, topics[topic_id].name, group)
 
     async def run() -> Response:
         uncommitted.pop(group, None)

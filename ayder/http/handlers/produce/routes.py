@@ -41,7 +41,7 @@ from ayder.http.handlers.produce.submission import Submission, choose_partition,
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX
-from ayder.http.router import Body, Route, Scope
+from ayder.http.router import Audit, Body, Route, Scope
 from ayder.http.threads import Threads, parse_if_quick, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_records
@@ -325,6 +325,22 @@ class _TypedSubmission(Submission):
 
 
 ROUTES = (
-    Route("POST", "/broker/topics/{topic}/produce", produce, Scope("produce", 0), Body.PRODUCE, "Append one record"),
-    Route("POST", "/broker/topics/{topic}/produce-ndjson", produce_ndjson, Scope("produce", 0), Body.PRODUCE, "Append a batch"),
+    Route(
+        "POST",
+        "/broker/topics/{topic}/produce",
+        produce,
+        Scope("produce", 0),
+        Body.PRODUCE,
+        "Append one record",
+        audit=Audit.NEVER,
+    ),
+    Route(
+        "POST",
+        "/broker/topics/{topic}/produce-ndjson",
+        produce_ndjson,
+        Scope("produce", 0),
+        Body.PRODUCE,
+        "Append a batch",
+        audit=Audit.NEVER,
+    ),
 )

@@ -18,12 +18,13 @@ from ayder.broker.queues.dead_letters import can_dead_letter
 from ayder.broker.queues.job_list import DEAD, STATES, ListedJob, UnfinishedJobs, dead_jobs
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
+from ayder.http.access.audit import audit_request
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, refusal
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
-from ayder.http.router import Route, Scope
+from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOpKind
 from ayder.model.records import partition_uid
@@ -144,7 +145,8 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
         raise invalid("receipts", "give either receipts or jobs")
     if not can_dead_letter(context.broker, queue):
         raise invalid("dead_letter", "this queue has no usable dead-letter topic; set dead_letter in the queue's settings")
-    if body.jobs is not None:
+    if body.jobs is not None:  # with receipts, it is a worker's report
+        audit_request(request, "Dead-letter leased jobs")
         return Work(partial(_dead_letter_jobs, context, topic, queue, positions_of(body.jobs), body.reason))
     ranges = ranges_of(list(dict.fromkeys(body.receipts or ())), queue)
 
@@ -236,5 +238,12 @@ ROUTES = (
     Route("GET", f"{_QUEUE}/jobs", list_jobs, Scope("read", 0), summary="List a queue's jobs by state"),
     Route("POST", f"{_QUEUE}/cancel", cancel, _CONSUME, summary="Cancel jobs that no worker is processing"),
     Route("POST", f"{_QUEUE}/run-now", run_now, _CONSUME, summary="End the delay or backoff of jobs"),
-    Route("POST", f"{_QUEUE}/dead-letter", dead_letter, _CONSUME, summary="Dead-letter leased jobs without retrying them"),
+    Route(
+        "POST",
+        f"{_QUEUE}/dead-letter",
+        dead_letter,
+        _CONSUME,
+        summary="Dead-letter leased jobs without retrying them",
+        audit=Audit.BY_HANDLER,
+    ),
 )

@@ -36,7 +36,7 @@ from ayder.http.handlers.queues.single_records import SingleAck, receive_one
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parsing.params import Query, decode_json
-from ayder.http.router import Body, Route, Scope
+from ayder.http.router import Audit, Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
 from ayder.model.records import check_name
@@ -347,9 +347,18 @@ ROUTES = (
         Body.ACTIONS,
         summary="Receive records from a queue and lease them",
         long_poll=True,
+        audit=Audit.NEVER,
     ),
     *(
-        Route("POST", f"{_QUEUE}/{action}", with_large_bodies(handler, decode), _CONSUME, Body.ACTIONS, summary=summary)
+        Route(
+            "POST",
+            f"{_QUEUE}/{action}",
+            with_large_bodies(handler, decode),
+            _CONSUME,
+            Body.ACTIONS,
+            summary=summary,
+            audit=Audit.NEVER,
+        )
         for action, handler, decode, summary in (
             ("ack", ack, _decode_ack, "Acknowledge records"),
             ("nack", nack, _decode_nack, "Report failed attempts, so that the records are redelivered"),

@@ -27,6 +27,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
+from ayder.http.access.webhook_queues import may_see_webhook_errors
 from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.name_scans import scan_names
@@ -226,7 +227,7 @@ async def _list(context: Context, principal: Principal, page: NamePage, only_top
 async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueStats) -> dict[str, object]:
     """Return a queue's name, settings and counts, and its problems if it has any."""
     summary = {"topic": topic.name, "group": queue.group, **_settings(queue), **attrs.asdict(stats)}
-    summary["lag_seconds"] = stats.lag_ms / 1000
+    summary["lag_seconds"] = stats.lag_ms // 1000
     del summary["lag_ms"]
     summary["dead_letters"] = await context.queues.dead_letters.count(queue, topic)
     problems = [problem._asdict() for problem in problems_of(context.broker, queue)]
@@ -251,7 +252,9 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
     summary["due"], due = await due_records(queue, now_ms, limit)
     listed = {Position(record.partition, record.offset): record for record in records_in_flight(queue, limit)}
     reasons = dict[Position, str]()
-    if principal.allows("read", topic.name):  # a reason may quote the record
+    with_error = may_see_webhook_errors(principal, topic.name)
+    webhook = context.webhooks.queue_status(topic.name, queue.group, with_error=with_error)
+    if principal.allows("read", topic.name) and (with_error or not webhook):  # a reason may quote the record
         with suppress(AyderError):  # the counts are needed most when records cannot be read
             reasons = await failure_reasons(context.fetcher, queue, topic, list(listed), now_ms)
     records = []
@@ -268,7 +271,7 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
     if queue.settings.order == BY_PARTITION:
         owners = {"workers": [records.owner or None for _, records in sorted(queue.in_flight.items())]}
     body = {"ok": True, **summary, **owners}
-    return json_response({**body, **context.webhooks.queue_status(topic.name, queue.group), "records": records})
+    return json_response({**body, **webhook, "records": records})
 
 
 # -- redrive and purge --------------------------------------------------------------------------------------------

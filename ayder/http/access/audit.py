@@ -1,0 +1,98 @@
+"""Logs destructive and administrative requests, with the name of their token.
+
+Every route that is not read-only is logged, unless it says otherwise in ``Route.audit``. The application attaches an entry to
+the request when it calls the handler, drops it if the request is forwarded, and writes it with the response. A request is
+therefore logged once, by the node that executed it.
+
+Requests that were rejected changed nothing and are not logged. One that timed out, or whose client disconnected, may have taken
+effect, and is logged with the outcome ``unknown``.
+
+Only the path and the body fields in ``_FIELDS`` are logged, because others hold record keys, values or secrets.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from typing import Any, Final
+
+import attrs
+import msgspec
+import trio
+
+from ayder.config.misplaced_tokens import shown_name
+from ayder.http.messages import Answer, Request, Response
+from ayder.http.router import Audit, Route
+
+logger = logging.getLogger("ayder.audit")
+
+_FIELDS: Final = (
+    "name", "topic", "topics", "group", "partition", "partitions", "before_offset", "to", "ttl_ms", "max_bytes", "jobs", "all",
+    "order", "max_attempts", "dead_letter", "node_id", "node_ids", "QueueName", "QueueUrl",
+)  # fmt: skip
+_Body: Final = msgspec.defstruct("_Body", [(name, msgspec.Raw, msgspec.Raw()) for name in _FIELDS])
+_decode_body = msgspec.json.Decoder(_Body).decode
+_MAX_BODY_BYTES: Final = 1 << 20
+_MAX_CHARACTERS: Final = 500
+_UNKNOWN_OUTCOMES: Final = (500, 504)
+
+
+def audited(route: Route) -> Route:
+    """Return ``route``, with a handler that attaches an entry if all of its requests are logged."""
+    if route.audit is not Audit.ALWAYS:
+        return route
+
+    def handler(context: Any, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+        request.audit = route.summary, None
+        return route.handler(context, request, parameters)
+
+    return attrs.evolve(route, handler=handler)
+
+
+def audit_request(request: Request, action: str, details: object = None) -> None:
+    """Have a request to an ``Audit.BY_HANDLER`` route logged. ``details``, if given, replaces the fields of the body."""
+    request.audit = action, details
+
+
+def log_response(request: Request, response: Response) -> None:
+    """Write the request's entry, unless the response says that nothing was changed."""
+    if response.status < 300:
+        _log(request, "done")
+    elif response.status in _UNKNOWN_OUTCOMES:
+        _log(request, "unknown")
+
+
+async def log_if_cancelled(request: Request, run: Callable[[], Awaitable[Response]]) -> Response:
+    """Await ``run``. If the client disconnects, write the request's entry, because a submitted command is not undone."""
+    try:
+        return await run()
+    except trio.Cancelled:
+        _log(request, "unknown")
+        raise
+
+
+def _log(request: Request, outcome: str) -> None:
+    entry, request.audit = request.audit, None
+    if entry is None or not logger.isEnabledFor(logging.INFO):
+        return
+    action, details = entry
+    details = _body_fields(request.body) if details is None else details
+    fields = {
+        "token": shown_name(request.principal.name, ()),
+        "outcome": outcome,
+        "method": request.method,
+        "path": request.logged_path[:_MAX_CHARACTERS],
+        "peer": request.peer,
+    }
+    if details:
+        compact = msgspec.json.format(msgspec.json.encode(details), indent=-1)
+        fields["details"] = compact[:_MAX_CHARACTERS].decode(errors="replace")
+    logger.info(action, extra=fields)
+
+
+def _body_fields(body: bytes) -> dict[str, msgspec.Raw]:
+    if body and len(body) <= _MAX_BODY_BYTES:
+        with suppress(msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+            return {name: value for name, value in msgspec.structs.asdict(_decode_body(body)).items() if value}
+    return {}

@@ -1,0 +1,123 @@
+"""The log of destructive and administrative requests."""
+
+import logging
+
+import pytest
+import trio
+
+from ayder.http.router import Audit
+from ayder.http.routes import table
+from tests.support.in_process import running, scoped_tokens
+from tests.support.sqs import Sqs
+from tests.support.three_nodes import three_nodes
+
+QUEUE = "/broker/queue/{topic}/{group}"
+NOT_LOGGED = {
+    "POST /broker/topics/{topic}/produce", "POST /broker/topics/{topic}/produce-ndjson", "POST /tickets",
+    *(f"POST {QUEUE}/{action}" for action in ("receive", "ack", "nack", "release", "extend")),
+    "POST /hooks/{name}", "POST /hooks/{name}/{secret}", "POST /broker/query", "POST /broker/join",
+    "PUT /kv/{ns}/{key*}", "POST /kv/{ns}/{key*}", "POST /schemas/{name}/check",
+}  # fmt: skip
+LOGGED_BY_HANDLER = {"POST /", "POST /broker/commit", "POST /broker/transaction", f"POST {QUEUE}/dead-letter"}
+COMMIT = {"topic": "t", "group": "g", "partition": 0, "offset": 0}
+
+
+@pytest.fixture
+def entries(caplog):
+    """Return a function that takes the entries logged since its last call."""
+    caplog.set_level(logging.INFO, "ayder.audit")
+
+    def take():
+        logged = [record for record in caplog.records if record.name == "ayder.audit"]
+        caplog.clear()
+        return logged
+
+    return take
+
+
+def test_every_route_that_is_not_a_get_is_logged_or_listed_here():
+    kinds = {f"{route.method} {route.template}": route.audit for route in table() if route.method != "GET"}
+    assert {name for name, kind in kinds.items() if kind is Audit.NEVER} == NOT_LOGGED
+    assert {name for name, kind in kinds.items() if kind is Audit.BY_HANDLER} == LOGGED_BY_HANDLER
+    assert all(route.summary for route in table())
+
+
+async def test_actions_are_logged_once_with_the_token_name(entries):
+    async with running(scoped_tokens(ops="*")) as client:
+        await client.produce("t", b"x")
+        for method, path, body, detail in [
+            ("PUT", "/broker/queue/t/g", {"order": "key"}, '"order":"key"'),
+            ("POST", "/broker/queue/t/g/pause", b"", ""),
+            ("POST", "/broker/queue/t/g/purge", b"", ""),
+            ("POST", "/broker/commit", COMMIT | {"reset": True}, '"group":"g"'),
+            ("DELETE", "/kv/app/k", b"", ""),
+            ("DELETE", "/kv/app/k", b"", ""),  # a repeated request can take a faster path
+            ("POST", "/broker/transaction", {"operations": [{"delete": {"namespace": "app", "key": "k"}}]}, "app/k"),
+            ("POST", "/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": 1}, '"topic":"t"'),
+            ("POST", "/admin/feature-level/raise", b"", ""),
+            ("DELETE", "/broker/topics/t", b"", ""),
+        ]:
+            await client.call("PUT", "/kv/app/k", b"v", ok=200)
+            await client.holding("ops").call(method, path, body, ok=200)
+            (entry,) = entries()
+            assert (entry.token, entry.outcome, entry.method, entry.path) == ("ops", "done", method, path)
+            assert detail in getattr(entry, "details", "")
+
+
+async def test_ordinary_and_rejected_requests_are_not_logged(entries):
+    async with running(scoped_tokens(reader="read:t")) as client:
+        await client.produce("t", b"x")
+        await client.post("/broker/commit", COMMIT)
+        await client.post("/broker/transaction", {"operations": [{"commit": COMMIT}]})
+        await client.post("/broker/queue/t/w/receive")
+        await client.holding("reader").call("DELETE", "/broker/topics/t", ok=403)
+        await client.post("/broker/queue/t/none/purge", ok=404)
+    assert entries() == []
+
+
+async def test_erased_keys_are_not_logged(tmp_path, entries):
+    async with running(storage__log="aof", storage__data_dir=tmp_path) as client:
+        await client.produce("t", b"x")
+        await client.post("/broker/erase", {"keys": ["ann@example.com"], "topics": ["t"]})
+    (entry,) = entries()
+    assert entry.details == '{"topics":["t"]}'
+
+
+async def test_a_request_whose_client_disconnects_is_logged(entries):
+    async with running() as client:
+        await client.produce("t", b"x")
+        with trio.CancelScope() as scope:
+            scope.cancel()
+            await client.call("DELETE", "/broker/topics/t")
+    assert [entry.outcome for entry in entries()] == ["unknown"]
+
+
+async def test_sqs_management_is_logged(entries):
+    async with running() as client:
+        sqs = Sqs(client)
+        await sqs.create("jobs")
+        await sqs.send("jobs", "x")
+        await sqs.receive("jobs")
+        await sqs.ok("PurgeQueue", "jobs")
+    logged = entries()
+    assert [entry.message for entry in logged] == ["SQS CreateQueue", "SQS PurgeQueue"]
+    assert all("jobs" in entry.details and entry.token for entry in logged)
+
+
+async def test_a_follower_leaves_the_entry_to_the_leader(tmp_path, entries):
+    async with three_nodes(tmp_path) as cluster:
+        await cluster.leader.produce("t", b"x")
+        follower = cluster.followers[0]
+
+        def forward(request, _url):
+            return cluster.leader.application.respond(copy(request))
+
+        def copy(request):
+            forwarded = type(request)(request.method, request.path, request.query, request.headers, request.body)
+            cluster.leader.application.open(forwarded)
+            return forwarded
+
+        follower.application.forwarder.forward = forward
+        follower.application._forward_url = lambda request, error: "http://leader"
+        await follower.call("DELETE", "/broker/topics/t", ok=200)
+    assert [entry.path for entry in entries()] == ["/broker/topics/t"]
