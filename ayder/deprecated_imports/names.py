@@ -42,7 +42,7 @@ MOVED_NAMES: Final = {
         "QueueDesk=QueueCoordinator USUAL_SETTINGS=DEFAULT_QUEUE_SETTINGS"
     ),
     ("ayder.broker.queues.facts", "ayder.broker.queues.stats"): (
-        "InFlight=InFlightRecord QueueFacts=QueueStats facts_of=queue_stats"
+        "InFlight=InFlightRecord QueueFacts=QueueStats facts_of=queue_stats sample=queue_stats"
     ),
     ("ayder.broker.queues.handout", "ayder.broker.queues.leased_batch"): (
         "Both=AckAndReceiveWaiter Handout=LeasedBatch Leased=LeasedRange Wanted=ReceiveOptions nothing=empty_batch "

@@ -47,7 +47,7 @@ def _show(options: Options) -> int:
     if options.output == "json":
         print_json([response])
         return DONE
-    behind = f", {lag_text(response)} behind" if response.get("lag_seconds") else ""
+    behind = f", {lag_text(response)} behind" if response["lag"] and "lag_seconds" in response else ""
     print(f"{options.group}: {records_text(response['lag'])} to process{behind}")
     if response.get("removed"):
         print(f"deleted before the group had committed them: {records_text(response['removed'])}")
