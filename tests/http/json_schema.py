@@ -9,7 +9,7 @@ def matches(schema: dict[str, Any], value: Any, components: dict[str, Any]) -> b
     """Validate a response against the keywords type, properties, required, items, const, enum and ``$ref``."""
     if "$ref" in schema:
         return matches(components[schema["$ref"].rpartition("/")[2]], value, components)
-    kinds = {"object": dict, "array": list, "string": str, "integer": int, "boolean": bool, "null": type(None)}
+    kinds = {"object": dict, "array": list, "string": str, "integer": int, "number": float, "boolean": bool, "null": type(None)}
     if "type" in schema:
         wanted = [kinds[name] for name in ([schema["type"]] if isinstance(schema["type"], str) else schema["type"])]
         if type(value) not in wanted:
