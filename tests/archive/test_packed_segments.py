@@ -47,7 +47,7 @@ async def test_packing_waits_for_the_archive_however_far_behind_it_is(tmp_path, 
         assert len(Histories(client.node.archive._log._catalog).all) == 1, "the archive has no gap"
 
 
-@pytest.mark.slow
+@pytest.mark.soak
 async def test_a_follower_packs_only_what_the_leader_has_archived(tmp_path, monkeypatch):
     (tmp_path / "archive").mkdir()
     settings = SETTINGS | {"archive__url": f"file://{tmp_path}/archive", "archive__interval_ms": 100}

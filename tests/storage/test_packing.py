@@ -146,7 +146,7 @@ def small_chunks(monkeypatch):
 
 
 @pytest.mark.usefixtures("small_chunks")
-@pytest.mark.parametrize("seed", [0, 1, *map(in_soak, range(2, 40))])
+@pytest.mark.parametrize("seed", [0, *map(in_soak, range(1, 40))])
 def test_any_mix_of_packing_trimming_merging_and_erasing_keeps_every_record(seed):
     choose = random.Random(seed)
     log = Log().fill(choose, 6)
