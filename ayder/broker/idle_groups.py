@@ -20,7 +20,7 @@ import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.group_activity import UNCOMMITTED_MS
-from ayder.broker.queues.dead_letters import is_redrive_queue
+from ayder.broker.queues.dead_letters import SQS_GROUP, is_redrive_queue
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import StateMachine
@@ -34,12 +34,10 @@ from ayder.model.records import partition_of, topic_of
 from ayder.runtime import clocks
 from ayder.supervision import Supervisor
 
-__all__ = ["SQS_GROUP", "IdleGroups", "obsolete_groups", "removal", "remove_groups"]
+__all__ = ["IdleGroups", "obsolete_groups", "removal", "remove_groups"]
 
 logger = logging.getLogger("ayder.groups")
 
-SQS_GROUP: Final = "sqs"
-"""The group of all SQS queues. It never expires, because an SQS queue exists until it is deleted."""
 _TASK: Final = "idle_groups"
 _INTERVAL_S: Final = 60.0
 _CATCH_UP_S: Final = 5.0

@@ -4,7 +4,7 @@ The leader decides by its own clock, but each trim goes through the log like any
 same log start offset at the same index, and a restart changes nothing (guarantee T-2, ADR 0007). ``log_cleaner.py`` frees the
 disk space afterwards. ``model/sizes.py`` defines the sizes and byte positions of records.
 
-A node may have many thousands of partitions with a limit, so all of them are examined only every ``_LOOKAHEAD_MS``, or when a
+A node may have many thousands of partitions with a limit, so all of them are examined only every few seconds, or when a
 policy changes. That *full check* notes the partitions that may reach a limit before the next one, and the checks in between
 examine only those. A write that takes a partition over its size limit has that partition checked at once.
 """
@@ -12,6 +12,7 @@ examine only those. A write that takes a partition over its size limit has that 
 from __future__ import annotations
 
 import logging
+import math
 import time
 from collections.abc import Callable, Collection
 from contextlib import suppress
@@ -39,7 +40,8 @@ _TASK = "retention"
 _MAX_TRIMS = 250
 """Maximum number of partitions that one command trims."""
 _LOOKAHEAD_MS = 2000
-"""Log time between two full checks."""
+"""Log time between two full checks, for each ``_PARTITIONS_PER_LOOKAHEAD`` partitions, so that more cost no more CPU time."""
+_PARTITIONS_PER_LOOKAHEAD = 1000
 _CHECKS_PER_YIELD = 1000
 """Number of partitions to check before yielding to other tasks."""
 _PLANNED_BEFORE_PAUSE, _PAUSE_S = 25, 0.001
@@ -83,6 +85,7 @@ class RetentionEnforcer:
         self._near_limit: set[int] = set()
         """The uids of the partitions that may exceed a limit before the next full check."""
         self._full_check_at_ms = 0
+        self._lookahead_ms = _LOOKAHEAD_MS
 
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
@@ -141,13 +144,20 @@ class RetentionEnforcer:
         if not due:
             return
         trims = await trio.to_thread.run_sync(self._plan, due)
+        if self._lookahead_ms > _LOOKAHEAD_MS:  # planning has found out the age of records, most of which are far from the limit
+            self._near_limit -= {
+                excess.uid
+                for excess in due
+                if (entry := self._with_policy.get(excess.uid)) and not self._may_exceed(*entry, self._full_check_at_ms)
+            }
         for at in range(0, len(trims), _MAX_TRIMS):
             await self._broker.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
 
     async def _find_near_limit(self) -> None:
         """Schedule the next full check, and note the partitions that may exceed a limit before then."""
-        until_ms, near_limit = self._clock_ms() + _LOOKAHEAD_MS, set()
-        for number, (partition, retention) in enumerate(self._limited(), 1):
+        limited = self._limited()
+        until_ms, near_limit = self._clock_ms() + self._lookahead_ms, set()
+        for number, (partition, retention) in enumerate(limited, 1):
             if self._may_exceed(partition, retention, until_ms):
                 near_limit.add(partition.uid)
             if number % _CHECKS_PER_YIELD == 0:
@@ -161,7 +171,7 @@ class RetentionEnforcer:
         if not retention.ttl_ms:
             return False
         if partition.log_start_offset == partition.next_offset:
-            return retention.ttl_ms <= _LOOKAHEAD_MS  # a record may be written at any moment
+            return retention.ttl_ms <= self._lookahead_ms  # a record may be written at any moment
         return self._may_be_older(partition, until_ms - retention.ttl_ms)
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
@@ -212,6 +222,9 @@ class RetentionEnforcer:
                 retention = common if own is None else merge_retention(common, own)
                 if retention.ttl_ms or retention.max_bytes:
                     self._with_policy[partition.uid] = (partition, retention)
+        scaled_ms = _LOOKAHEAD_MS * len(self._with_policy) // _PARTITIONS_PER_LOOKAHEAD
+        shortest_ms = min((retention.ttl_ms for _, retention in self._with_policy.values() if retention.ttl_ms), default=math.inf)
+        self._lookahead_ms = int(max(_LOOKAHEAD_MS, min(scaled_ms, shortest_ms / 2)))  # or most would always be near the limit
         self._broker.size_limits = {p.uid: r.max_bytes for p, r in self._with_policy.values() if r.max_bytes}
         for uid in self._oldest_run_ms.keys() - self._with_policy.keys():
             del self._oldest_run_ms[uid]

@@ -5,6 +5,9 @@ the three phases is timed separately, and its requests are built and signed befo
 equal. Prints the medians of the cycle rate and of the node's CPU time per message.
 
 Every send is deduplicated, as with the real clients: by its invocation id for SQS, and by an idempotency key for the native API.
+
+``--scaling`` instead prints two ratios of the node's CPU time: for ``GetQueueAttributes`` on backlogs of 100,000 and 1,000
+messages (target: about 1), and for being idle with 10,000 and 1,000 queues (target: at most 2).
 """
 
 from __future__ import annotations
@@ -128,15 +131,53 @@ def cycle(node: Node, api: NativeApi | SqsApi, messages: int) -> tuple[float, fl
     return messages / elapsed_s, (node.cpu_s() - cpu_before_s) * 1e6 / messages
 
 
+def signed(operation: str, **fields: object) -> bytes:
+    body = json.dumps(fields).encode()
+    return encode("/", signed_headers(operation, body), body)
+
+
+def attributes_cpu_s(node: Node, backlog: int) -> float:
+    """Return the CPU time of 2,000 polls, after a first one, of a queue whose messages are all delayed."""
+    name, entries = f"backlog-{backlog}", [{"Id": str(at), "MessageBody": BODY, "DelaySeconds": 900} for at in range(BATCH)]
+    exchange(node.port, [signed("CreateQueue", QueueName=name)] * CONNECTIONS)
+    exchange(node.port, [signed("SendMessageBatch", QueueUrl=name, Entries=entries)] * (backlog // BATCH))
+    poll = signed("GetQueueAttributes", QueueUrl=name, AttributeNames=["All"])
+    exchange(node.port, [poll] * CONNECTIONS)
+    before_s = node.cpu_s()
+    exchange(node.port, [poll] * 2000)
+    return node.cpu_s() - before_s
+
+
+def idle_cpu_s(node: Node, numbers: range) -> float:
+    """Add queues, and return the CPU time of 20 idle seconds."""
+    exchange(node.port, [signed("CreateQueue", QueueName=f"idle-{number}") for number in numbers])
+    time.sleep(5)
+    before_s = node.cpu_s()
+    time.sleep(20)
+    return node.cpu_s() - before_s
+
+
+def scaling(node: Node) -> None:
+    for subject, small_s, large_s in (
+        ("GetQueueAttributes", attributes_cpu_s(node, 1000), attributes_cpu_s(node, 100_000)),
+        ("idle", idle_cpu_s(node, range(1000)), idle_cpu_s(node, range(1000, 9990))),
+    ):
+        print(f"{subject}: {large_s:.2f} s of CPU against {small_s:.2f} s, {large_s / small_s:.2f} ×")
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--messages", type=int, default=30_000)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--data-root", type=Path, default=Path("data"))
+    parser.add_argument("--scaling", action="store_true")
     options = parser.parse_args()
     print(interpreter_line(), flush=True)
     found: dict[str, list[tuple[float, float]]] = {"native": [], "SQS": []}
     with fresh_directory(options.data_root) as directory, Node(directory) as node:
+        if options.scaling:
+            scaling(node)
+            return
         for number in range(options.rounds):
             for api in (NativeApi, SqsApi):
                 found[api.name].append(cycle(node, api(node, f"{api.name}-{number}"), options.messages))

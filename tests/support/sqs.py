@@ -35,6 +35,18 @@ def signed_headers(
     return dict(request.headers.items())
 
 
+def signed_query(
+    action: str, fields: dict[str, Any], method: str, path: str, *, host: str = HOST
+) -> tuple[str, bytes, dict[str, str]]:
+    """Return the target, body and headers of a request in the Query protocol."""
+    parameters = {"params" if method == "GET" else "data": {"Action": action, "Version": "2012-11-05", **fields}}
+    headers = {"Host": host} | ({} if method == "GET" else {"Content-Type": "application/x-www-form-urlencoded"})
+    request = AWSRequest(method, f"http://{host}{path}", headers, **parameters)
+    SigV4Auth(Credentials("dev", "dev"), "sqs", "us-east-1").add_auth(request)
+    prepared = request.prepare()
+    return prepared.url.removeprefix(f"http://{host}"), (prepared.body or "").encode(), dict(request.headers.items())
+
+
 @attrs.frozen
 class Sqs:
     """Calls an in-process node with one access key."""
@@ -42,9 +54,13 @@ class Sqs:
     client: Client
     key: tuple[str, str] = ("dev", "dev")
 
-    async def post(self, body: bytes, headers: dict[str, str], target: str = "/") -> Reply:
+    async def post(self, body: bytes, headers: dict[str, str], target: str = "/", method: str = "POST") -> Reply:
         encoded = {name.lower().encode(): value.encode() for name, value in headers.items()}
-        return await self.client.holding("").call("POST", target, body, headers=encoded)
+        return await self.client.holding("").call(method, target, body, headers=encoded)
+
+    async def query(self, action: str, fields: dict[str, Any], method: str = "POST", path: str = "/") -> Reply:
+        target, body, headers = signed_query(action, fields, method, path)
+        return await self.post(body, headers, target, method)
 
     async def request(self, operation: str, fields: dict[str, Any], **signing: Any) -> Reply:
         body = json.dumps(fields).encode()
@@ -87,5 +103,9 @@ def error_name(reply: Reply) -> str:
     return reply.json()["__type"].removeprefix("com.amazonaws.sqs#")
 
 
+def arn(name: str) -> str:
+    return f"arn:aws:sqs:us-east-1:123456789012:{name}"
+
+
 def redrive_policy(target: str, count: object) -> str:
-    return json.dumps({"deadLetterTargetArn": f"arn:aws:sqs:us-east-1:123456789012:{target}", "maxReceiveCount": count})
+    return json.dumps({"deadLetterTargetArn": arn(target), "maxReceiveCount": count})

@@ -31,10 +31,12 @@ from ayder.broker.queues.last_attempts import (
     submit_and_wait,
 )
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
+from ayder.broker.queues.move_tasks import MOVE_TASK, MoveTasks
 from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter, Outcome
 from ayder.broker.queues.page_source import CacheMiss
 from ayder.broker.queues.prefetcher import PREFETCH_TASK, Prefetcher
 from ayder.broker.queues.recent_workers import WorkerPoll
+from ayder.broker.queues.visibility import VisibilityCounter
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
@@ -65,6 +67,8 @@ class QueueCoordinator:
     def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels, supervisor: Supervisor) -> None:
         self.monitor = QueueMonitor(broker, supervisor)
         self.dead_letters = DeadLetterIndex(broker.state, fetcher)
+        self.visibility = VisibilityCounter(broker, fetcher)
+        self.move_tasks = MoveTasks(broker, self, supervisor)
         self._supervisor = supervisor
         self._broker = broker
         self._fetcher = fetcher
@@ -80,6 +84,7 @@ class QueueCoordinator:
 
     def _forget_records(self, uids: Collection[int]) -> None:
         self.dead_letters.forget(uids)
+        self.visibility.forget(uids)
         for dispatcher in self._dispatchers.values():
             dispatcher.forget_records()
 
@@ -88,6 +93,7 @@ class QueueCoordinator:
         return [
             Task("queue_monitor", Policy.RESTART, self.monitor.run),
             Task(PREFETCH_TASK, Policy.RESTART, self._prefetcher.run),
+            Task(MOVE_TASK, Policy.RESTART, self.move_tasks.run),
         ]
 
     def leadership_changed(self) -> None:

@@ -7,8 +7,9 @@ the other topic (``Guard``, ADR 0033).
 from __future__ import annotations
 
 import logging
+import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 
@@ -16,7 +17,7 @@ from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.erased_copies import Copy
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
-from ayder.broker.record_reader import Page
+from ayder.broker.record_reader import Page, Slice
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, murmur2, partition_for_key
@@ -29,6 +30,8 @@ from ayder.model.runs import decode_headers, encode_headers, encode_records
 
 logger = logging.getLogger("ayder.queues")
 
+SQS_GROUP: Final = "sqs"
+"""The group of all SQS queues. It never expires, because an SQS queue exists until it is deleted."""
 TOPIC: Final = "ayder-dead-topic"
 PARTITION: Final = "ayder-dead-partition"
 OFFSET: Final = "ayder-dead-offset"
@@ -39,13 +42,25 @@ TOPIC_CREATED: Final = "ayder-dead-topic-created"
 """The log index that created the original topic. Needed only if the dead-letter topic is older, and so may have dead letters
 of a deleted topic with the same name.
 """
-_ORIGIN: Final = frozenset((TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
+FIRST_POSITION: Final = "ayder-dead-first-position"
+"""The fields of ``FirstPosition``, separated by spaces. Only the dead letters of SQS queues have it."""
+_FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
+_ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
 _NOT_COPIED: Final = _DELIVERY | _ORIGIN
 _MAX_DIGITS: Final = 18
 _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
 EXPIRED_REASON: Final = "the lease ended without an answer"
+
+
+class FirstPosition(NamedTuple):
+    """Where and when a message was stored before it first became a dead letter. Its SQS message id is derived from this."""
+
+    topic_identity: str
+    partition: int
+    offset: int
+    appended_ms: int
 
 
 @attrs.frozen(slots=True)
@@ -60,6 +75,14 @@ class LeasedRecord:
     headers: tuple[tuple[str, bytes], ...]
     timestamp_ms: int | None = None
     """The timestamp that the producer gave the record, if any."""
+    appended_ms: int = 0
+    """The time at which the record was appended, as a timestamp."""
+
+    @property
+    def first_position(self) -> FirstPosition | None:
+        """The content of the ``FIRST_POSITION`` header, or ``None`` if it is missing or malformed."""
+        fields = _FIRST_POSITION.fullmatch(self.origin.get(FIRST_POSITION, ""))
+        return None if fields is None else FirstPosition(fields[1], int(fields[2]), int(fields[3]), int(fields[4]))
 
     @property
     def origin(self) -> Mapping[str, str]:
@@ -79,10 +102,16 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
         run, first, last = piece.cached.run, piece.first, piece.last
         times = piece.cached.producer_timestamps(first, last)
         columns = zip(run.values(first, last), run.keys(first, last), run.headers(first, last), times, strict=True)
-        for value, key, headers, time_ms in columns:
+        for (value, key, headers, time_ms), appended_ms in zip(columns, append_times(piece), strict=True):
             own_ms = None if time_ms < 0 else time_ms
-            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)), own_ms)
+            yield LeasedRecord(partition, offset, lease, key, value, tuple(decode_headers(headers)), own_ms, appended_ms)
             offset += 1
+
+
+def append_times(piece: Slice) -> list[int]:
+    """Return the time at which each record was appended, as a timestamp."""
+    correction_ms = piece.cached.correction_ms
+    return [log_time_ms + correction_ms for log_time_ms in piece.cached.log_times_of(piece.first, piece.last)]
 
 
 def is_redrive_queue(queue: Queue) -> bool:
@@ -129,12 +158,12 @@ async def move_to_dead_letter(
     exactly one of the two topics.
     """
     target = await dead_letter_topic(broker, queue.settings.dead_letter, origin)
-    records = await build_dead_letters(queue, origin, target, held, reason)
+    records = await build_dead_letters(queue, origin, target, held, reason, broker.store.cluster_id)
     return await _move(broker, queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
 
 
 async def build_dead_letters(
-    queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
+    queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str, cluster_id: str
 ) -> list[tuple[int, Record]]:
     """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
     records, time_slice = [], TimeSlice()
@@ -145,6 +174,9 @@ async def build_dead_letters(
         }  # fmt: skip
         if target.created_index < origin.created_index:
             origin_headers[TOPIC_CREATED] = origin.created_index
+        if queue.group == SQS_GROUP:
+            own = FirstPosition(origin.identity(cluster_id), letter.partition, letter.offset, letter.appended_ms)
+            origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
         headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
         headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
         number = (
@@ -156,13 +188,11 @@ async def build_dead_letters(
     return records
 
 
-async def move_to_origin(
-    broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str, source: Queue | None = None
-) -> int:
+async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
     """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many were moved.
 
-    ``queue`` is the queue on the dead-letter topic that holds their leases. If ``source`` is another queue on that topic, the
-    same log entry cancels them there, which needs feature level 3.
+    ``queue`` is the queue on the dead-letter topic that holds their leases. An SQS move task may choose another ``target``, in
+    which the records are new to every reader.
     """
     records, time_slice = [], TimeSlice()
     receiver = broker.state.queues.by_name.get((target.topic_id, group))
@@ -170,16 +200,19 @@ async def move_to_origin(
     dead = broker.state.catalogue.by_id.get(queue.topic_id)
     may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
     for letter in chosen:
-        own = tuple((name, value) for name, value in letter.headers if name not in _ORIGIN)
-        record = Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())), letter.timestamp_ms)
-        if may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
+        own = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
+        is_return = letter.origin.get(TOPIC) == target.name
+        record = Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())) if is_return else own, letter.timestamp_ms)
+        if not is_return:
+            number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
+        elif may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
             number = partition_for_key(letter.key, len(target.partitions))  # its partition was one of the deleted topic
         else:
             number = _redrive_partition(letter, target, by_key=by_key)
         records.append((number, record))
         if time_slice.is_over:
             await time_slice.next()
-    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records, source)
+    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)
 
 
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
@@ -206,14 +239,13 @@ async def _move(
     kind: QueueOpKind,
     target: Topic,
     records: Sequence[tuple[int, Record]],
-    source: Queue | None = None,
 ) -> int:
     """Move records in order, in as many log entries as they need, and return how many were moved.
 
     It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
     """
     try:
-        return len(held) if await _move_atomically(broker, queue, held, kind, target, records, source) else 0
+        return len(held) if await _move_atomically(broker, queue, held, kind, target, records) else 0
     except EntryTooLarge as error:
         if len(held) == 1:
             logger.warning(
@@ -222,10 +254,10 @@ async def _move(
             )
             return 0
     half = len(held) // 2
-    moved = await _move(broker, queue, held[:half], kind, target, records[:half], source)
+    moved = await _move(broker, queue, held[:half], kind, target, records[:half])
     if moved < half:
         return moved
-    return moved + await _move(broker, queue, held[half:], kind, target, records[half:], source)
+    return moved + await _move(broker, queue, held[half:], kind, target, records[half:])
 
 
 async def _move_atomically(
@@ -235,7 +267,6 @@ async def _move_atomically(
     kind: QueueOpKind,
     target: Topic,
     records: Sequence[tuple[int, Record]],
-    source: Queue | None,
 ) -> bool:
     """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
     ranges = tuple(_ranges(held))
@@ -253,9 +284,6 @@ async def _move_atomically(
     )
     body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
     commands = [(QUEUE_OPS, body), *runs]
-    if source is not None:
-        cancels = [QueueOp(QueueOpKind.CANCEL, partition, first, count, 0, 0) for partition, first, count, _ in ranges]
-        commands.append((QUEUE_OPS, QUEUE_HEAD.pack(source.queue_id) + b"".join(map(encode_op, cancels))))
     verdict = await broker.execute_guarded(Guard(conditions, len(commands)), commands, copies=dict(enumerate(copies.values(), 1)))
     if verdict.failed:
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)

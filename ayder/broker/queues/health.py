@@ -48,6 +48,8 @@ def problems_of(broker: Broker, queue: Queue) -> list[Problem]:
     topic = broker.state.catalogue.by_id.get(queue.topic_id)
     if topic is None or is_redrive_queue(queue):
         return []
+    if not any(records.size for records in queue.in_flight.values()):  # most queues of a node with thousands
+        return list(_misconfigured(broker, queue, topic)) if queue.settings.dead_letter else []
     return [*_full(broker, queue), *_stuck(broker, queue), *_misconfigured(broker, queue, topic)]
 
 

@@ -250,7 +250,8 @@ async def plan_nack(
                 if not is_erased:
                     held.append((letter, tried))
             found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
-            for number, record in await build_dead_letters(queue, topic, target, held, reason or _NO_REASON):
+            letters = await build_dead_letters(queue, topic, target, held, reason or _NO_REASON, broker.store.cluster_id)
+            for number, record in letters:
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)
             if header_bytes > broker.proposals.max_entry_bytes:

@@ -66,11 +66,6 @@ class RedriveOptions:
     """Mark them as handled without copying them."""
     include_acknowledged: bool = False
     """Also select those that a queue on the dead-letter topic has finished."""
-    source: Queue | None = None
-    """A queue on the dead-letter topic from which they are moved, as in an SQS message move task.
-
-    Only those that it has neither finished nor leased are selected, and the log entry that copies them removes them from it.
-    """
 
 
 _PLAIN: Final = RedriveOptions()
@@ -130,8 +125,6 @@ async def redrive(
             "cursor: does not belong to the queue's current dead-letter topic; start again without it",
             parameter="cursor",
         )
-    if options.source is not None:
-        coordinator.require_control()
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
     request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor, options)
@@ -221,16 +214,9 @@ class _Redrive:
 
     def _is_available(self, number: int, offset: int) -> bool:
         """Return whether the consumers of the dead-letter topic have left this dead letter to be redriven."""
-        uid, source = self._dead.partitions[number].uid, self._options.source
-        if source is not None:
-            state = source.in_flight[uid].state_of(offset)
-            if state is not None and state.lease and state.until_ms > self._broker.now_ms():
-                return False
-            consumers = [source]
-        elif self._options.include_acknowledged:
+        if self._options.include_acknowledged:
             return True
-        else:
-            consumers = consuming_queues(self._broker.state.queues, self._dead)
+        uid, consumers = self._dead.partitions[number].uid, consuming_queues(self._broker.state.queues, self._dead)
         return all(uid not in queue.in_flight or queue.in_flight[uid].unfinished_among([offset]) for queue in consumers)
 
     async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
@@ -286,7 +272,7 @@ class _Redrive:
     async def _finish(self, letters: Sequence[LeasedRecord]) -> int:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
         if not self._options.discard:
-            return await move_to_origin(self._broker, self._progress, letters, self._topic, self._group, self._options.source)
+            return await move_to_origin(self._broker, self._progress, letters, self._topic, self._group)
         # A refusal means that retention or a purge has finished the dead letter already.
         await self._submit([QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters])
         return len(letters)

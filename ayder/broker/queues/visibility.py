@@ -2,28 +2,38 @@
 
 ``stats.py`` reports the stored state instead, in which an expired lease is still in flight, a record that waits for an earlier
 one with its key is delayed, and an unread record is ready even if it has a delay. An autoscaler needs the counts given here.
+
+Autoscalers poll, so a count must not cost more for a longer backlog. Only a record's headers say whether it is delayed, so each
+unread record is examined once and the exceptions are remembered. Records are counted in chunks, and the count of a chunk is kept
+until the chunk changes or one of its deadlines passes.
 """
 
 from __future__ import annotations
 
+from array import array
+from bisect import bisect_left
+from collections.abc import Collection
 from typing import Final
+from weakref import WeakKeyDictionary
 
 import attrs
 
 from ayder.broker.broker import Broker
 from ayder.broker.queues.leased_batch import deliveries, has_headers, page_bytes
-from ayder.broker.record_reader import Fetcher
+from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.state.in_flight import CHUNK_RECORDS, Chunk, InFlightRecords
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
 
-__all__ = ["VisibilityCounts", "visibility_counts"]
-
 _SCAN_RECORDS: Final = 20_000
+"""Number of new records that one count examines for delays. Any before them are assumed to be due."""
 _SCAN_BYTES: Final = 32 << 20
-"""Limits on the unread records that one count examines for delays, newest first. Older ones are assumed to be due."""
+"""Number of bytes that one count reads. The next count continues from there."""
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
+_NEVER: Final = (1 << 63) - 1
+_SKIPPED: Final = 1
 
 
 @attrs.define
@@ -36,50 +46,106 @@ class VisibilityCounts:
     """Records whose delay or backoff has not ended."""
 
 
-async def visibility_counts(broker: Broker, fetcher: Fetcher, queue: Queue) -> VisibilityCounts:
-    """Count a queue's records. Other tasks run meanwhile, so the counts of a large, busy queue are approximate."""
-    counts, time_slice, now_ms, shares = VisibilityCounts(), TimeSlice(), broker.now_ms(), len(queue.in_flight)
-    for uid, records in list(queue.in_flight.items()):
-        partition = broker.state.catalogue.partition(uid)
-        if partition is None:
-            continue
-        unread = range(records.frontier, partition.next_offset)
-        counts.visible += records.unread(partition.next_offset)
-        for chunk in list(records.chunks):
-            hidden = [lease for lease, until_ms in zip(chunk.leases, chunk.until, strict=True) if until_ms > now_ms]
-            counts.visible += len(chunk.leases) - len(hidden)
-            counts.delayed += hidden.count(0)
-            counts.leased += len(hidden) - hidden.count(0)
-            if time_slice.is_over:
-                await time_slice.next()
-        newest = unread[-(_SCAN_RECORDS // shares) :]
-        delayed, skipped = await _scan(broker, fetcher, partition, newest, queue, _SCAN_BYTES // shares)
-        counts.visible -= delayed + skipped
-        counts.delayed += delayed
-    return counts
+class _HiddenUnread:
+    """The unread records of a partition that were not due when they were examined.
+
+    They are kept in chunks like those of in-flight records. One that the queue will skip has the lease ``_SKIPPED`` forever.
+    """
+
+    def __init__(self, records: InFlightRecords, correction_ms: int) -> None:
+        self.records = records
+        self.correction_ms = correction_ms
+        self.read_to = records.frontier
+        self.chunks: list[Chunk] = []
+
+    def add(self, page: Page, group: str, now_ms: int) -> None:
+        constraints = deliveries(page, self.correction_ms) if has_headers(page) else ()
+        for offset, (until_ms, only_for) in enumerate(constraints, page.start_offset):
+            is_skipped = only_for not in ("", group)
+            if is_skipped or until_ms > now_ms:
+                if not self.chunks or len(self.chunks[-1].offsets) >= CHUNK_RECORDS:
+                    self.chunks.append(Chunk(array("Q"), array("q"), array("Q"), array("H"), None))
+                chunk = self.chunks[-1]
+                chunk.offsets.append(offset)
+                chunk.until.append(_NEVER if is_skipped else min(until_ms, _NEVER))
+                chunk.leases.append(_SKIPPED if is_skipped else 0)
+                chunk.hidden = None
+        self.read_to = page.next_offset
+
+    def count(self, now_ms: int) -> tuple[int, int]:
+        """Return how many of the records will be skipped and how many are delayed, leaving out cancelled ones."""
+        frontier = self.records.frontier
+        self.chunks = [chunk for chunk in self.chunks if chunk.offsets[-1] >= frontier and any(chunk.count_hidden(now_ms))]
+        if self.chunks and (read := bisect_left(self.chunks[0].offsets, frontier)):
+            first = self.chunks[0]
+            del first.offsets[:read], first.until[:read], first.leases[:read]
+            first.hidden = None
+        totals = [chunk.count_hidden(now_ms) for chunk in self.chunks]
+        skipped, delayed = sum(total[0] for total in totals), sum(total[1] for total in totals)
+        for offset in self.records.cancelled | self.records.expedited if self.chunks else ():
+            chunk = self.chunks[bisect_left(self.chunks, offset, hi=len(self.chunks) - 1, key=lambda chunk: chunk.offsets[-1])]
+            at = bisect_left(chunk.offsets, offset, hi=len(chunk.offsets) - 1)
+            if chunk.offsets[at] == offset and chunk.until[at] > now_ms:
+                if chunk.leases[at] == _SKIPPED:
+                    skipped -= offset in self.records.cancelled
+                else:
+                    delayed -= 1
+        return skipped, delayed
 
 
-async def _scan(
-    broker: Broker, fetcher: Fetcher, partition: Partition, offsets: range, queue: Queue, budget: int
-) -> tuple[int, int]:
-    """Return how many of these unread records are delayed, and how many the queue will skip. Read about ``budget`` bytes."""
-    delayed = skipped = 0
-    time_slice, now_ms = TimeSlice(), broker.now_ms()
-    records = queue.in_flight[partition.uid]
-    for end in range(offsets.stop, offsets.start, -_PAGE_RECORDS):
-        offset = max(end - _PAGE_RECORDS, offsets.start)
-        while budget > 0 and partition.log_start_offset <= offset < end:
-            page = await fetcher.fetch(partition, offset, end - offset, _PAGE_BYTES)
-            if page.start_offset > offset:
-                break  # retention has overtaken the scan, and the page may overlap the previous one
-            if has_headers(page):
-                constraints = deliveries(page, broker.state.timestamps.correction_ms, records)
-                for at, (until_ms, only_for) in enumerate(constraints, page.start_offset):
-                    if only_for not in ("", queue.group):
-                        skipped += at not in records.cancelled  # the caller has not counted cancelled records
-                    elif until_ms > now_ms:
-                        delayed += 1
-            offset, budget = page.next_offset if page.count else end, budget - page_bytes(page)
+class VisibilityCounter:
+    """Counts the records of any queue, and remembers what it has read about them."""
+
+    def __init__(self, broker: Broker, fetcher: Fetcher) -> None:
+        self._broker = broker
+        self._fetcher = fetcher
+        self._unread: WeakKeyDictionary[Queue, dict[int, _HiddenUnread]] = WeakKeyDictionary()
+
+    def forget(self, uids: Collection[int]) -> None:
+        """Examine these partitions again, because records in them were erased."""
+        for partitions in self._unread.values():
+            for uid in [uid for uid in partitions if uid in uids]:
+                del partitions[uid]
+
+    async def count(self, queue: Queue) -> VisibilityCounts:
+        """Count a queue's records. Other tasks run meanwhile, so the counts of a large, busy queue are approximate."""
+        counts, time_slice = VisibilityCounts(), TimeSlice()
+        for uid in list(queue.in_flight):
+            partition = self._broker.state.catalogue.partition(uid)
+            if partition is None:
+                continue
+            unread = await self._examine(queue, partition)
+            records, now_ms = unread.records, self._broker.now_ms()
+            skipped, delayed = unread.count(now_ms)
+            counts.visible += records.unread(partition.next_offset) + records.size - skipped - delayed
+            counts.delayed += delayed
+            for chunk in list(records.chunks):
+                leased, delayed = chunk.count_hidden(now_ms)
+                counts.visible -= leased + delayed
+                counts.leased += leased
+                counts.delayed += delayed
+                if time_slice.is_over:
+                    await time_slice.next()
+        counts.visible = max(0, counts.visible)
+        return counts
+
+    async def _examine(self, queue: Queue, partition: Partition) -> _HiddenUnread:
+        """Read the unread records that have arrived since the previous count."""
+        records, correction_ms = queue.in_flight[partition.uid], self._broker.state.timestamps.correction_ms
+        partitions = self._unread.setdefault(queue, {})
+        unread = partitions.get(partition.uid)
+        if unread is None or unread.records is not records or unread.correction_ms != correction_ms:
+            unread = partitions[partition.uid] = _HiddenUnread(records, correction_ms)
+        end, shares, time_slice = partition.next_offset, len(queue.in_flight), TimeSlice()
+        unread.read_to = max(unread.read_to, records.frontier, end - _SCAN_RECORDS // shares)
+        budget = _SCAN_BYTES // shares
+        while budget > 0 and (start := unread.read_to) < end:
+            page = await self._fetcher.fetch(partition, start, min(_PAGE_RECORDS, end - start), _PAGE_BYTES)
+            if not page.count:
+                break
+            if unread.read_to == start:  # otherwise a concurrent count has read the page
+                unread.add(page, queue.group, self._broker.now_ms())
+            budget -= page_bytes(page)
             if time_slice.is_over:
                 await time_slice.next()
-    return delayed, skipped
+        return unread

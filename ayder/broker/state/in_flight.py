@@ -57,6 +57,19 @@ class RecordState(NamedTuple):
     attempts: int
 
 
+class _Hidden(NamedTuple):
+    """The counts of a chunk, valid from ``from_ms`` to ``until_ms`` while it has ``size`` records.
+
+    Acknowledgements only shrink a chunk, so their fast paths need not discard the counts.
+    """
+
+    leased: int
+    delayed: int
+    size: int
+    from_ms: int
+    until_ms: int
+
+
 class Watcher(Protocol):
     """Observer of changes, which the leader uses to track which records can be delivered next."""
 
@@ -70,7 +83,7 @@ class Watcher(Protocol):
 class Chunk:
     """Columns for consecutive unfinished records. If ``shared`` is set, a checkpoint refers to them and they must not change."""
 
-    __slots__ = ("attempts", "earliest_ms", "keys", "leases", "offsets", "shared", "until")
+    __slots__ = ("attempts", "earliest_ms", "hidden", "keys", "leases", "offsets", "shared", "until")
 
     def __init__(
         self, offsets: array[int], until: array[int], leases: array[int], attempts: array[int], keys: array[int] | None
@@ -84,6 +97,17 @@ class Chunk:
         self.shared = False
         self.earliest_ms: int | None = None
         """A cached lower bound of ``until``, or ``None`` if it must be computed again."""
+        self.hidden: _Hidden | None = None
+        """The cached result of ``count_hidden``."""
+
+    def count_hidden(self, now_ms: int) -> tuple[int, int]:
+        """Return the numbers of unexpired leases and of running delays. Repeated calls do not visit the records."""
+        hidden = self.hidden
+        if hidden is None or hidden.size != len(self.until) or not hidden.from_ms <= now_ms < hidden.until_ms:
+            leases = [lease for lease, until_ms in zip(self.leases, self.until, strict=True) if until_ms > now_ms]
+            next_ms = min((until_ms for until_ms in self.until if until_ms > now_ms), default=1 << 63)
+            hidden = self.hidden = _Hidden(len(leases) - leases.count(0), leases.count(0), len(self.until), now_ms, next_ms)
+        return hidden.leased, hidden.delayed
 
     def has_expired(self, now_ms: int) -> bool:
         """Return whether the lease or delay of any record may have expired. Repeated calls do not visit the records."""
@@ -250,7 +274,7 @@ class InFlightRecords:
         chunk = self.chunks[number]
         if chunk.shared:
             chunk = self.chunks[number] = chunk.copy()
-        chunk.earliest_ms = None
+        chunk.earliest_ms = chunk.hidden = None
         return chunk
 
     def add(self, count: int, until_ms: int, lease: int, keys: array[int] | None, *, is_each: bool = False) -> None:

@@ -237,7 +237,7 @@ class _Call(Deferred):
         Only the former leader can tell the outcome of a write, or complete a download.
         """
         self.deadline_reason = _LEADER_CHANGED
-        is_pending_read = self.response is None and self.forwarded.method in ("GET", "HEAD")
+        is_pending_read = self.response is None and _is_read(self.forwarded)
         if self.exchange is None or self.is_event_stream or is_pending_read:
             self.stop(_LEADER_CHANGED)
         elif self.response is None:
@@ -389,7 +389,7 @@ class _Call(Deferred):
             await send(event("end", {"reason": "shutting_down" if str(error) == _SHUTTING_DOWN else "leader_changed"}))
 
     def _failure(self, error: UpstreamError) -> AyderError:
-        if error.was_sent and self.forwarded.method not in ("GET", "HEAD"):
+        if error.was_sent and not _is_read(self.forwarded):
             message = f"the request was forwarded to the leader, which did not respond ({error}); it may have been applied"
             if str(error) != _TIMED_OUT and is_repeatable(self.forwarded):
                 return ResponseLost(message)
@@ -419,6 +419,11 @@ def is_forwarded(request: Request) -> bool:
 def client_host(request: Request) -> bytes:
     """Return the ``Host`` that the client sent to a route with ``always_forward``. A follower replaces that header."""
     return request.header(_FORWARDED_HOST) or request.header(b"host") or b""
+
+
+def _is_read(request: Request) -> bool:
+    """Return whether a request is a ``GET`` or ``HEAD`` that changes nothing. In the SQS protocol, a ``GET`` can write."""
+    return request.method in ("GET", "HEAD") and request.route.route.read_only
 
 
 def _waits(request: Request) -> bool:

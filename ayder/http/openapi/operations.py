@@ -143,11 +143,19 @@ _HOOK: Final = OperationSpec(
 )  # fmt: skip
 _PAGING: Final = (query("after", text("List names after this one")), query("limit", integer("", minimum=1, maximum=1000)))
 
+_SQS_ERRORS: Final = (*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.FORBIDDEN, _E.RATE_LIMITED, _E.ROUTE_NOT_FOUND)
+_SQS: Final = OperationSpec(
+    raw_bodies=("application/x-amz-json-1.0", "application/x-www-form-urlencoded"),
+    other_replies=("application/x-amz-json-1.0", "text/xml"), errors=_SQS_ERRORS,
+    parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
+)  # fmt: skip
+
 OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
-    ("POST", "/"): OperationSpec(
-        raw_bodies=("application/x-amz-json-1.0",), other_replies=("application/x-amz-json-1.0",),
-        errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.FORBIDDEN, _E.RATE_LIMITED, _E.ROUTE_NOT_FOUND),
-        parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
+    ("POST", "/"): _SQS,
+    ("POST", "/123456789012/{queue}"): _SQS,
+    ("GET", "/123456789012/{queue}"): OperationSpec(
+        other_replies=("text/xml",), errors=_SQS_ERRORS,
+        parameters=(query("Action", text("The operation. Its parameters, errors and signing follow the SQS Query API")),),
     ),
     ("POST", "/broker/topics/{topic}/produce"): OperationSpec(
         reply="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,

@@ -1,4 +1,4 @@
-"""The Amazon SQS JSON protocol, as a translation layer over topics and queues (``docs/guides/sqs.md``).
+"""The Amazon SQS API, as a translation layer over topics and queues (``docs/guides/sqs.md``).
 
 An SQS queue is the topic of the same name together with the queue of the consumer group ``sqs``. Only the route table imports
 this package, and ``route.py`` loads the other modules when the first SQS request arrives.

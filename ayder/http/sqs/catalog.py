@@ -8,19 +8,21 @@ they are read from the topic and the queue, so that both APIs always agree.
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import msgspec
 
-from ayder.broker.idle_groups import SQS_GROUP
+from ayder.broker.queues.dead_letters import SQS_GROUP
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.auth import Principal
 from ayder.http.context import Context
-from ayder.http.messages import Request
+from ayder.http.messages import Request, Response
 from ayder.http.middleware.forwarding import client_host
+from ayder.http.router import SQS_ACCOUNT
 from ayder.http.sqs.errors import no_such_queue
 from ayder.kv.backend import KvDamaged
 from ayder.kv.command_waiter import CommandWaiter
@@ -28,15 +30,8 @@ from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = [
-    "ACCOUNT", "DEDUPLICATION_ENTRIES", "DEDUPLICATION_MS", "GROUP", "MAX_MESSAGE_BYTES", "QUEUE_NAME", "Call", "Metadata",
-    "SqsQueue", "created_by_sqs", "delete_leftover_metadata", "delete_metadata", "find_queue",
-    "message_id_format", "store_metadata",
-]  # fmt: skip
-
 GROUP: Final = SQS_GROUP
-ACCOUNT: Final = "123456789012"
-"""The account id in queue URLs and ARNs. It is the placeholder that the AWS documentation uses."""
+ACCOUNT: Final = SQS_ACCOUNT
 QUEUE_NAME: Final = re.compile(r"(?=.{1,80}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.fifo)?")
 MAX_MESSAGE_BYTES: Final = 1 << 20
 DEDUPLICATION_MS: Final = 5 * 60_000
@@ -84,6 +79,9 @@ class Call(msgspec.Struct):
     principal: Principal
     region: str
     body_hash: bytes
+    operation: str
+    respond: Callable[[object], Response]
+    """Encodes a result in the protocol of the request."""
 
     def queue(self, url: str, action: str) -> SqsQueue:
         """Return the queue that a URL or name refers to, if the caller may perform ``action`` on it. Raises ``AyderError``.
@@ -114,18 +112,24 @@ def find_queue(context: Context, name: str) -> SqsQueue | None:
     queue = None if topic is None else context.queues.find(topic, GROUP)
     if topic is None or queue is None:
         return None
-    store, key = context.kv.store, _PREFIX + name.encode()
+    value = read_key(context, _PREFIX + name.encode())
+    if value is None:
+        return None
+    metadata = _decode_metadata(value)
+    return SqsQueue(topic, queue, metadata, name.endswith(".fifo")) if metadata.topic_id == topic.topic_id else None
+
+
+def read_key(context: Context, key: bytes) -> bytes | None:
+    """Return the value of an internal KV key, or ``None``. Raises ``AyderError`` if the KV store is damaged."""
+    store = context.kv.store
     try:
         entry = store.get(key)
     except KvDamaged as damage:
         store.report(damage)
         entry = None
-    if entry is None:
-        if store.damage:
-            raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the queue's attributes, is being rebuilt; retry")
-        return None
-    metadata = _decode_metadata(entry.value)
-    return SqsQueue(topic, queue, metadata, name.endswith(".fifo")) if metadata.topic_id == topic.topic_id else None
+    if entry is None and store.damage:
+        raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the queue's attributes, is being rebuilt; retry")
+    return None if entry is None else entry.value
 
 
 def created_by_sqs(topic: Topic) -> bool:
@@ -135,15 +139,6 @@ def created_by_sqs(topic: Topic) -> bool:
     the metadata would be missing if the leader failed between the two writes.
     """
     return (topic.idempotency_window_entries, topic.idempotency_window_ms) == (DEDUPLICATION_ENTRIES, DEDUPLICATION_MS)
-
-
-def message_id_format(context: Context, topic: Topic) -> str:
-    """Return a format string that turns (partition, offset) into a message id, which has the form of a version 4 UUID.
-
-    The id is derived, not stored, so a retried send gets the same id and records written through the native API have one too.
-    """
-    identity = topic.identity(context.broker.store.cluster_id)
-    return f"{identity[:8]}-{identity[8:12]}-4{identity[12:15]}-8%03x-%012x"
 
 
 async def store_metadata(context: Context, name: str, metadata: Metadata) -> None:

@@ -2,6 +2,9 @@
 
 A follower verifies the signature and applies the rate limit itself, then raises not_leader so that the application forwards the
 request. The queue is named in the body, so each operation checks scopes itself (``Call.queue``).
+
+A request with the header ``X-Amz-Target`` uses the JSON protocol, and one with the parameter ``Action`` uses the Query protocol.
+The operations see no difference.
 """
 
 from __future__ import annotations
@@ -11,7 +14,7 @@ import re
 import time
 from collections.abc import Awaitable, Callable
 from functools import lru_cache, partial
-from typing import Any, Final
+from typing import Any, Final, cast
 from weakref import WeakKeyDictionary
 
 import attrs
@@ -24,42 +27,28 @@ from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.router import Match, Route
-from ayder.http.sqs import management, receipts, receiving, requests, sending
-from ayder.http.sqs.catalog import GROUP, Call
-from ayder.http.sqs.errors import SqsError, missing_parameter, render, xml_error
+from ayder.http.sqs import management, moving, query_protocol, receipts, receiving, requests, sending
+from ayder.http.sqs.catalog import Call
+from ayder.http.sqs.errors import SqsError, missing_parameter, render
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import verify
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["OPERATIONS", "handle"]
-
 _TARGET_PREFIX: Final = "AmazonSQS."
 _RECEIVE: Final = "ReceiveMessage"
 _SENDS: Final = ("SendMessage", "SendMessageBatch")
 _MAX_SEND_BODY_BYTES: Final = 4 << 20
-"""JSON escapes can triple the size of a 1 MiB message."""
+"""JSON escapes and percent-encoding can triple the size of a 1 MiB message."""
 _MAX_OTHER_BODY_BYTES: Final = 256 << 10
 _MISSING_FIELD: Final = re.compile(r"Object missing required field `(\w+)`")
-_USE_SCOPES: Final = "Access is controlled by the scopes in sqs.credentials."
-_USE_REDRIVE: Final = f"Use `ayder queue redrive QUEUE {GROUP}` to return dead letters to their queue."
-_UNSUPPORTED: Final = {
-    "AddPermission": _USE_SCOPES,
-    "RemovePermission": _USE_SCOPES,
-    "StartMessageMoveTask": _USE_REDRIVE,
-    "CancelMessageMoveTask": _USE_REDRIVE,
-    "ListMessageMoveTasks": _USE_REDRIVE,
-}
+_PERMISSIONS: Final = ("AddPermission", "RemovePermission")
+_ONLY_AT_ROOT: Final = ("CreateQueue", "ListQueues")
+"""The actions that the Query protocol does not allow at a queue's URL."""
 _write_locks: WeakKeyDictionary[Context, trio.Lock] = WeakKeyDictionary()
 """For each node, the lock that serializes management writes, which read a queue's state and then update it in steps."""
 
 Operation = Callable[[Call, Any], Answer]
-
-
-class _Destination(msgspec.Struct, rename="pascal"):
-    """The part of a send that a follower reads."""
-
-    queue_url: str
 
 
 async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call, body: object) -> Response:
@@ -68,7 +57,7 @@ async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call,
         require_ready(call.context)
         await call.context.broker.read_barrier()
     result = operation(call, body)
-    return response(await result if inspect.isawaitable(result) else result)
+    return call.respond(await result if inspect.isawaitable(result) else result)
 
 
 def _read(operation: Callable[[Call, Any], object]) -> Operation:
@@ -85,7 +74,7 @@ def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
         raise AyderError(ErrorCode.OVERLOADED, "too many queues are being changed at once; nothing was changed, so retry")
 
     def start(call: Call, body: object) -> Work:
-        audit_request(call.request, f"SQS {call.request.headers[b'x-amz-target'].decode().removeprefix(_TARGET_PREFIX)}")
+        audit_request(call.request, f"SQS {call.operation}")
         return Work(partial(run, call, body))
 
     return start
@@ -110,31 +99,51 @@ OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {
     "SetQueueAttributes": (requests.SetQueueAttributes, _write(management.set_queue_attributes)),
     "TagQueue": (requests.TagQueue, _write(management.tag_queue)),
     "UntagQueue": (requests.UntagQueue, _write(management.untag_queue)),
+    "StartMessageMoveTask": (requests.StartMoveTask, _write(moving.start_move_task)),
+    "CancelMessageMoveTask": (requests.CancelMoveTask, _write(moving.cancel_move_task)),
+    "ListMessageMoveTasks": (requests.ListMoveTasks, _read(moving.list_move_tasks)),
 }
 """The body type and the handler of each supported operation."""
 
 
-def handle(context: Context, request: Request) -> Answer:
-    """Handle an SQS request. The application calls this again for the same request after waiting for a leader."""
+def handle(context: Context, request: Request, queue_name: str) -> Answer:
+    """Handle an SQS request. The application calls this again for the same request after waiting for a leader.
+
+    ``queue_name`` is the queue at whose URL the request arrived, or empty. It is the default of ``QueueUrl``.
+    """
     target = request.headers.get(b"x-amz-target")
-    if target is None:
-        return _not_json_protocol(context, request)
-    now_s, name = time.time(), target.decode("latin-1").removeprefix(_TARGET_PREFIX)
+    is_query = target is None
+    if request.method == "HEAD" or (is_query and b"Action=" not in request.body and b"Action=" not in request.query):
+        return _not_an_operation(context, request, queue_name)
+    if is_query and not request.principal.has_token:
+        _adapt_route(request, is_query=True, is_receive=False)
+    now_s = time.time()
     principal, region, body_hash = verify(request, context.authenticator, now_s)
+    fields, respond = None, cast("Callable[[object], Response]", response)
+    if target is None:
+        _check_size("SendMessage", request.body)
+        name, fields = query_protocol.parse_request(request)
+        respond = partial(query_protocol.response, name)
+    else:
+        name = target.decode("latin-1").removeprefix(_TARGET_PREFIX)
     if not request.principal.has_token:
+        if name == _RECEIVE:
+            _adapt_route(request, is_query=is_query, is_receive=True)
         _admit(context, request, principal, name, now_s)
-    if name not in OPERATIONS:
-        if name in _UNSUPPORTED:
-            raise SqsError("UnsupportedOperation", f"{name} is not supported. {_UNSUPPORTED[name]}")
+    if name in _PERMISSIONS:
+        raise SqsError("UnsupportedOperation", f"{name} is not supported. Access is controlled by the scopes in sqs.credentials.")
+    if name not in OPERATIONS or (is_query and queue_name and name in _ONLY_AT_ROOT):
         raise SqsError("InvalidAction", f"The action {name} is not valid for this endpoint.")
-    if not context.broker.driver.ready:
-        request.is_repeatable = _is_repeatable(name, request)
-    require_ready(context)
+    _check_size(name, request.body)
     body_type, operation = OPERATIONS[name]
-    return operation(Call(context, request, principal, region, body_hash), _decode(name, body_type, request.body))
+    body = _decode(body_type, request.body, fields, queue_name)
+    if not context.broker.driver.ready:
+        request.is_repeatable = _is_repeatable(name, request, body)
+    require_ready(context)
+    return operation(Call(context, request, principal, region, body_hash, name, respond), body)
 
 
-def _is_repeatable(name: str, request: Request) -> bool:
+def _is_repeatable(name: str, request: Request, body: Any) -> bool:
     """Return whether a follower may send a request to the next leader after the previous one has received it.
 
     Sends are deduplicated by the SDK's invocation id, or by the deduplication id that a FIFO queue requires.
@@ -142,19 +151,12 @@ def _is_repeatable(name: str, request: Request) -> bool:
     """
     if name not in _SENDS:
         return name.startswith(("Get", "List", "DeleteMessage", "ChangeMessageVisibility"))
-    if request.headers.get(b"amz-sdk-invocation-id"):
-        return True
-    try:
-        return msgspec.json.decode(request.body, type=_Destination).queue_url.rstrip("/").endswith(".fifo")
-    except (ValueError, RecursionError):
-        return False
+    return bool(request.headers.get(b"amz-sdk-invocation-id") or body.queue_url.rstrip("/").endswith(".fifo"))
 
 
 def _admit(context: Context, request: Request, principal: Principal, name: str, now_s: float) -> None:
     """Do what the application does for a request with a token: record its principal and apply the rate limit."""
     request.principal = principal
-    if name == _RECEIVE:
-        request.route = _as_long_poll(request.route.route)
     if usage := context.rate_limiter.usage_of(principal, now_s):
         try:
             request.response_lines = usage.count(now_s)
@@ -167,29 +169,48 @@ def _admit(context: Context, request: Request, principal: Principal, name: str, 
             raise throttled from None
 
 
-@lru_cache(1)
-def _as_long_poll(route: Route) -> Match:
-    """Return the route of a receive, which a follower forwards with a longer time limit and apart from other requests."""
+def _adapt_route(request: Request, *, is_query: bool, is_receive: bool) -> None:
+    """Tell the application how to render this request's errors, and whether to forward it as a long poll."""
+    request.route = Match(_route_for(request.route.route, is_query, is_receive), request.route.parameters)
+
+
+@lru_cache(16)
+def _route_for(route: Route, is_query: bool, is_receive: bool) -> Route:
+    if not is_receive:
+        return attrs.evolve(route, render_error=query_protocol.render_error if is_query else render)
     time_limit_ms = (route.time_limit_ms or 0) + MAX_WAIT_S * 1000
-    return Match(attrs.evolve(route, long_poll=True, time_limit_ms=time_limit_ms, render_error=_render_receive_error), ())
+    return attrs.evolve(route, long_poll=True, time_limit_ms=time_limit_ms, render_error=partial(_render_receive_error, is_query))
 
 
-def _render_receive_error(error: AyderError) -> Response:
+def _render_receive_error(is_query: bool, error: AyderError) -> Response:
     """Return no messages for a receive that a failover or restart interrupted, because a 5xx stops some Celery workers.
 
     The consumer loses nothing: any message that was leased reappears after its visibility timeout, as it would after an error.
     If the cluster stays without a leader, the next receive fails.
     """
-    return response({}) if error.code in (ErrorCode.COMMIT_TIMEOUT, ErrorCode.SHUTTING_DOWN) else render(error)
+    if error.code in (ErrorCode.COMMIT_TIMEOUT, ErrorCode.SHUTTING_DOWN):
+        return query_protocol.response(_RECEIVE, {}) if is_query else response({})
+    return query_protocol.render_error(error) if is_query else render(error)
 
 
-def _decode(name: str, body_type: type, body: bytes) -> object:
+def _check_size(name: str, body: bytes) -> None:
     limit = _MAX_SEND_BODY_BYTES if name in _SENDS else _MAX_OTHER_BODY_BYTES
     if len(body) > limit:
         error_name = "BatchRequestTooLong" if name == "SendMessageBatch" else "InvalidParameterValue"
-        raise SqsError(error_name, f"The request has {len(body)} bytes, but {name} accepts at most {limit}.")
+        raise SqsError(error_name, f"The request has {len(body)} bytes, but the maximum is {limit}.")
+
+
+def _decode(body_type: type, body: bytes, fields: Any, queue_name: str) -> object:
+    """Validate the ``fields`` of a Query request, or decode ``body`` as JSON if they are ``None``. Raises ``SqsError``."""
     try:
-        return msgspec.json.decode(body or b"{}", type=body_type)
+        if fields is None:
+            try:
+                return msgspec.json.decode(body or b"{}", type=body_type)
+            except msgspec.ValidationError:  # few requests need the slower, lenient conversion
+                fields = _without_nulls(msgspec.json.decode(body or b"{}"))
+        if queue_name and isinstance(fields, dict):
+            fields.setdefault("QueueUrl", queue_name)
+        return msgspec.convert(fields, body_type, strict=False)
     except msgspec.ValidationError as error:
         missing = _MISSING_FIELD.match(str(error))
         raise (missing_parameter(missing[1]) if missing else SqsError("InvalidParameterValue", f"{error}.")) from None
@@ -197,13 +218,20 @@ def _decode(name: str, body_type: type, body: bytes) -> object:
         raise SqsError("SerializationException", f"The request body is not valid JSON: {error}.") from None
 
 
-def _not_json_protocol(context: Context, request: Request) -> Response:
-    if b"Action=" in request.body or b"Action=" in request.query:
-        message = "The XML (query) protocol is not supported. Upgrade the SDK to a release from 2024 or later, which uses JSON."
-        return xml_error(SqsError("UnsupportedOperation", message))
+def _without_nulls(value: object) -> object:
+    if isinstance(value, dict):
+        return {name: _without_nulls(member) for name, member in value.items() if member is not None}
+    if isinstance(value, list):
+        return [_without_nulls(element) for element in value if element is not None]
+    return value
+
+
+def _not_an_operation(context: Context, request: Request, queue_name: str) -> Response:
+    if queue_name:
+        return Response(404, b"<UnknownOperationException/>", b"text/xml")
     try:  # the caller is not an SQS client, so respond as for any unknown path
         context.authenticator.identify(request.headers)
     except AyderError as error:
         return error_response(error)
-    message = "POST / serves only SQS requests, which have the header X-Amz-Target; GET /openapi.json lists all paths"
+    message = "POST / serves only SQS requests, which have X-Amz-Target or Action; GET /openapi.json lists all paths"
     return error_response(AyderError(ErrorCode.ROUTE_NOT_FOUND, message))

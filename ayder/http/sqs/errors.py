@@ -1,20 +1,17 @@
 """SQS errors, and the translation of the node's own errors into them.
 
 Each error has two names. ``__type`` in the body selects the SDK's exception class. The header ``x-amzn-query-error`` has the
-name from the older XML protocol, which SDKs report as the error code so that existing programs keep working.
+name from the Query protocol, which SDKs report as the error code so that existing programs keep working.
 """
 
 from __future__ import annotations
 
-from html import escape
 from typing import Final
 
 from ayder.http.errors import STATUS, abbreviated
-from ayder.http.messages import Response
-from ayder.http.sqs.responses import request_id, response
+from ayder.http.messages import Headers, Response
+from ayder.http.sqs.responses import response
 from ayder.model.errors import AyderError, ErrorCode
-
-__all__ = ["SqsError", "invalid_parameter", "missing_parameter", "no_such_queue", "render", "xml_error"]
 
 _SERVICE: Final = "AWS.SimpleQueueService."
 _QUERY_CODES: Final = {
@@ -29,7 +26,7 @@ _QUERY_CODES: Final = {
         )
     },
 }  # fmt: skip
-"""The XML protocol's code for each error whose two names differ."""
+"""The Query protocol's code for each error whose two names differ."""
 _NAMES: Final = {
     ErrorCode.NOT_SUPPORTED: "UnsupportedOperation",
     ErrorCode.SCHEMA_MISMATCH: "InvalidMessageContents",
@@ -52,6 +49,10 @@ class SqsError(AyderError):
     def query_code(self) -> str:
         return _QUERY_CODES.get(self.name, self.name)
 
+    @property
+    def fault(self) -> str:
+        return "Sender" if self.status < 500 else "Receiver"
+
     def batch_entry(self, entry_id: str) -> dict[str, object]:
         """Return this error as an element of a batch response's ``Failed`` list."""
         return {"Id": entry_id, "SenderFault": True, "Code": self.query_code, "Message": self.message}
@@ -69,7 +70,8 @@ def no_such_queue() -> SqsError:
     return SqsError("QueueDoesNotExist", "The specified queue does not exist.")
 
 
-def _translated(error: AyderError) -> SqsError:
+def translated(error: AyderError) -> SqsError:
+    """Return the SQS error that corresponds to any error."""
     if isinstance(error, SqsError):
         return error
     if error.code in (ErrorCode.TOPIC_NOT_FOUND, ErrorCode.GROUP_NOT_FOUND):
@@ -85,21 +87,12 @@ def _translated(error: AyderError) -> SqsError:
     return SqsError(_NAMES.get(error.code, "InvalidParameterValue"), error.message)
 
 
+def retry_headers(error: AyderError) -> Headers:
+    return ((b"retry-after", b"%d" % error.details["retry_after"]),) if "retry_after" in error.details else ()
+
+
 def render(error: AyderError) -> Response:
-    """Return the SQS response for any error."""
-    sqs = _translated(error)
-    fault = "Sender" if sqs.status < 500 else "Receiver"
-    headers = [(b"x-amzn-query-error", f"{sqs.query_code};{fault}".encode())]
-    if "retry_after" in error.details:
-        headers.append((b"retry-after", b"%d" % error.details["retry_after"]))
+    """Return the JSON response for any error."""
+    sqs = translated(error)
     body = {"__type": f"com.amazonaws.sqs#{sqs.name}", "message": sqs.message, "outcome": error.code.outcome.value}
-    return response(body, sqs.status, tuple(headers))
-
-
-def xml_error(error: SqsError) -> Response:
-    """Return an error in the XML protocol, which is the only format that an older SDK can show to its user."""
-    body = (
-        f"<ErrorResponse><Error><Type>Sender</Type><Code>{error.query_code}</Code><Message>{escape(error.message)}</Message>"
-        f"</Error><RequestId>{request_id().decode()}</RequestId></ErrorResponse>"
-    )
-    return Response(error.status, body.encode(), b"text/xml")
+    return response(body, sqs.status, ((b"x-amzn-query-error", f"{sqs.query_code};{sqs.fault}".encode()), *retry_headers(error)))

@@ -12,7 +12,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from ayder.broker.queues.visibility import visibility_counts
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.machine import TopicChanged
 from ayder.broker.state.queues import BY_KEY
@@ -36,6 +35,7 @@ from ayder.http.sqs.catalog import (
     store_metadata,
 )
 from ayder.http.sqs.errors import SqsError, missing_parameter
+from ayder.http.sqs.message_ids import start_timed_ids
 from ayder.http.sqs.queue_attributes import (
     ATTRIBUTE_NAMES,
     COUNTS,
@@ -57,11 +57,6 @@ from ayder.model.commands import (
 )
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
-
-__all__ = [
-    "create_queue", "delete_queue", "get_queue_attributes", "get_queue_url", "list_dead_letter_sources", "list_queue_tags",
-    "list_queues", "purge_queue", "set_queue_attributes", "tag_queue", "untag_queue",
-]  # fmt: skip
 
 Result = Mapping[str, object]
 
@@ -101,6 +96,7 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
     settings = _initial_settings(call, body, topic)
     context.node.levels.require(QUEUES_LEVEL)
     context.kv.check_capacity()
+    start_timed_ids(context)
     if topic is None:
         topic = await _create_topic(context, name, settings.retention_s)
     elif created_by_sqs(topic):  # an earlier attempt was interrupted
@@ -245,7 +241,7 @@ async def get_queue_attributes(call: Call, body: requests.GetQueueAttributes) ->
             raise unknown_attribute(attribute)
     found = attributes_of(call, queue.topic.name, settings_of(context, queue))
     if not {"All", *COUNTS}.isdisjoint(wanted):
-        counts = await visibility_counts(context.broker, context.fetcher, queue.queue)
+        counts = await context.queues.visibility.count(queue.queue)
         found |= zip(COUNTS, map(str, (counts.visible, counts.leased, counts.delayed)), strict=True)
     if "All" not in wanted:
         found = {attribute: found[attribute] for attribute in wanted if attribute in found}

@@ -15,11 +15,6 @@ from urllib.parse import quote, unquote
 from ayder.http.sqs.errors import SqsError
 from ayder.http.sqs.requests import AttributeValue
 
-__all__ = [
-    "DEDUPLICATION_ID", "TRACE_HEADER", "as_text", "attribute_bytes", "attribute_headers", "attributes_md5",
-    "has_invalid_characters", "is_plain_text", "md5_hex", "selected_attributes", "trace_header",
-]  # fmt: skip
-
 DEDUPLICATION_ID: Final = "sqs-deduplication-id"
 TRACE_HEADER: Final = "sqs-trace-header"
 _PREFIX: Final = "sqs."
@@ -129,7 +124,11 @@ def _header_value(name: str, attribute: AttributeValue) -> bytes:
     if attribute.string_list_values or attribute.binary_list_values:
         raise SqsError("UnsupportedOperation", "StringListValues and BinaryListValues are not supported in message attributes.")
     is_binary = data_type.startswith("Binary")
-    if not value or (attribute.string_value if is_binary else attribute.binary_value):
+    if not value:
+        raise _invalid(
+            f"Message (user) attribute '{name}' must contain a non-empty value of type '{data_type.partition('.')[0]}'."
+        )
+    if attribute.string_value if is_binary else attribute.binary_value:
         field = "BinaryValue" if is_binary else "StringValue"
         raise _invalid(f"The message attribute '{name}' must contain a non-empty {field} and no other value.")
     if not is_binary and has_invalid_characters(value):
@@ -147,8 +146,11 @@ def selected_attributes(headers: Iterable[tuple[str, bytes]], patterns: Sequence
     """Return the message attributes that match a receive request's ``MessageAttributeNames``.
 
     The headers of a record that was written through the native API or by a webhook are attributes too, except for ayder's own.
+    As at Amazon, the period in ``Hel.*`` is not part of the prefix, so the pattern matches ``Hello``.
     """
-    prefixes = tuple("" if one in ("All", ".*") else one[:-1] for one in patterns if one == "All" or one.endswith("*"))
+    prefixes = tuple(pattern[:-1].removesuffix(".") for pattern in patterns if pattern.endswith("*"))
+    if "All" in patterns:
+        prefixes = ("",)
     found = {}
     for header, stored in headers:
         name = header.removeprefix(_PREFIX)

@@ -13,11 +13,6 @@ from ayder.http.context import Context
 from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, Metadata, SqsQueue, find_queue
 from ayder.http.sqs.errors import SqsError, invalid_parameter
 
-__all__ = [
-    "ATTRIBUTE_NAMES", "COUNTS", "MAX_DELAY_S", "MAX_VISIBILITY_S", "MAX_WAIT_S", "Settings", "attributes_of", "settings_of",
-    "unknown_attribute", "updated",
-]  # fmt: skip
-
 MAX_DELAY_S: Final = 900
 MAX_VISIBILITY_S: Final = 43_200
 MAX_WAIT_S: Final = 20
@@ -90,7 +85,12 @@ def attributes_of(call: Call, name: str, settings: Settings) -> dict[str, str]:
         found["RedrivePolicy"] = {"deadLetterTargetArn": target, "maxReceiveCount": settings.max_receive_count}
     if name.endswith(".fifo"):
         found |= {"FifoQueue": True, **{attribute: getattr(metadata, field) for attribute, (field, _) in _FIFO_CHOICES.items()}}
-    return {attribute: value if isinstance(value, str) else json.dumps(value) for attribute, value in found.items()}
+    return {attribute: value if isinstance(value, str) else _compact(value) for attribute, value in found.items()}
+
+
+def _compact(value: object) -> str:
+    """Return JSON without spaces, as Amazon does, because tools such as Terraform compare the text."""
+    return json.dumps(value, separators=(",", ":"))
 
 
 def unknown_attribute(attribute: str) -> SqsError:
@@ -116,6 +116,8 @@ def updated(call: Call, name: str, settings: Settings, attributes: Mapping[str, 
         elif attribute == "FifoQueue":
             if _choice(attribute, text, _BOOLEAN) != is_fifo:
                 raise invalid_parameter(attribute, text, "A queue is a FIFO queue if and only if its name ends with .fifo.")
+        elif attribute in ("DeduplicationScope", "FifoThroughputLimit"):
+            raise SqsError("InvalidAttributeName", f"You can specify the {attribute} only when FifoQueue is set to true.")
         elif attribute not in _UNSUPPORTED:
             raise unknown_attribute(attribute)
         elif text and (attribute, text.lower()) != ("SqsManagedSseEnabled", "false"):  # these two turn the feature off

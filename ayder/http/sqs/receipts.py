@@ -7,21 +7,21 @@ or from a deleted queue of the same name, cannot affect a message.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Sequence
-from typing import Final
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
+from typing import Final, NamedTuple
 
 from ayder.broker.queues.op_batcher import Outcome
+from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER
 from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Deferred, Response
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import Call, SqsQueue
-from ayder.http.sqs.errors import SqsError, missing_parameter
+from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
 from ayder.http.sqs.queue_attributes import MAX_VISIBILITY_S
-from ayder.http.sqs.responses import response
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import QueueOp, QueueOpKind, read_receipts
-
-__all__ = ["change_visibility", "change_visibility_batch", "delete_message", "delete_message_batch", "handle_prefix"]
+from ayder.model.records import partition_uid
 
 _PREFIX_LENGTH: Final = 12
 _HANDLE: Final = re.compile(r"[0-9a-f]{44}")
@@ -32,12 +32,37 @@ def handle_prefix(queue: SqsQueue) -> str:
     return f"{queue.queue.queue_id:012x}"
 
 
-def _receipt(prefix: str, handle: str, *, in_batch: bool = False) -> str:
-    """Return the native receipt in a handle. Raises ``SqsError``."""
-    if handle.startswith(prefix) and _HANDLE.fullmatch(handle):
-        return handle[_PREFIX_LENGTH:]
-    reason = f'"{handle}" is not a valid receipt handle' if in_batch else "is invalid"
-    raise SqsError("ReceiptHandleIsInvalid", f"The input receipt handle {reason}.")
+class _Change(NamedTuple):
+    """The operation that one receipt handle asks for."""
+
+    handle: str
+    op: QueueOp
+
+
+def _change(queue: SqsQueue, handle: str, kind: QueueOpKind, lease_ms: int = 0) -> _Change:
+    """Parse a receipt handle. Raises ``SqsError``."""
+    if not (handle.startswith(handle_prefix(queue)) and _HANDLE.fullmatch(handle)):
+        raise SqsError("ReceiptHandleIsInvalid", f'The input receipt handle "{handle}" is not a valid receipt handle.')
+    return _Change(handle, QueueOp(kind, *read_receipts([handle[_PREFIX_LENGTH:]])[0], lease_ms))
+
+
+def _expired(handle: str) -> SqsError:
+    return invalid_parameter("ReceiptHandle", handle, "The receipt handle has expired.")
+
+
+def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome) -> SqsError | None:
+    """Return the error to report for an applied operation, if any."""
+    if not outcome or isinstance(outcome, int):
+        return None
+    ((_, reason),) = outcome
+    if queue.is_fifo and reason != FINISHED:
+        return _expired(change.handle)
+    if change.op.kind == QueueOpKind.ACK:  # as at Amazon, a repeated delete succeeds, and so does a late one in a standard queue
+        return None
+    if reason in (TAKEN_OVER, GIVEN_BACK):
+        return SqsError("MessageNotInflight", "The message was received again, so this receipt handle has expired.")
+    text = "Message does not exist or is not available for visibility timeout change."
+    return invalid_parameter("ReceiptHandle", change.handle, text)
 
 
 class _PendingOps(Deferred):
@@ -60,64 +85,81 @@ def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: Callable[[Se
     return pending
 
 
+def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> Answer:
+    def build(outcomes: Sequence[Outcome]) -> Response:
+        error = _error_of(queue, change, outcomes[0])
+        return call.respond({}) if error is None else error_response(error)
+
+    return _submit(call, queue, [change.op], build)
+
+
+def _submit_batch(call: Call, queue: SqsQueue, entries: Mapping[str, Callable[[], _Change]]) -> Answer:
+    """Submit the valid entries of a batch, which are given by their ids, and report the result of each entry."""
+    changes, failed = {}, []
+    for entry_id, validate in entries.items():
+        try:
+            changes[entry_id] = validate()
+        except SqsError as error:
+            failed.append(error.batch_entry(entry_id))
+
+    def build(outcomes: Sequence[Outcome]) -> Response:
+        successful = []
+        for (entry_id, change), outcome in zip(changes.items(), outcomes, strict=True):
+            if outcome and (error := _error_of(queue, change, outcome)):
+                failed.append(error.batch_entry(entry_id))
+            else:
+                successful.append({"Id": entry_id})
+        return call.respond({"Successful": successful, "Failed": failed})
+
+    return _submit(call, queue, [change.op for change in changes.values()], build)
+
+
 # -- deleting -----------------------------------------------------------------------------------------------------
-def _delete(call: Call, queue: SqsQueue, receipts: list[str], result: object) -> Answer:
-    """Acknowledge records. As in Amazon SQS, an outdated receipt does nothing and is not an error."""
-    ops = [QueueOp(QueueOpKind.ACK, *one, 0) for one in read_receipts(receipts)] if receipts else []
-    return _submit(call, queue, ops, lambda _outcomes: response(result))
+def _deletion(call: Call, queue: SqsQueue, handle: str) -> _Change:
+    """Return the acknowledgement of a message. In a FIFO queue, a receipt handle ends with the visibility timeout."""
+    change = _change(queue, handle, QueueOpKind.ACK)
+    if queue.is_fifo:
+        records = queue.queue.in_flight.get(partition_uid(queue.topic.topic_id, change.op.partition))
+        state = None if records is None else records.state_of(change.op.first)
+        if state is not None and state.until_ms <= call.context.broker.now_ms():
+            raise _expired(handle)
+    return change
 
 
 def delete_message(call: Call, body: requests.DeleteMessage) -> Answer:
     queue = call.queue(body.queue_url, "consume")
-    return _delete(call, queue, [_receipt(handle_prefix(queue), body.receipt_handle)], {})
+    return _submit_single(call, queue, _deletion(call, queue, body.receipt_handle))
 
 
 def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Answer:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("DeleteMessageBatch", body.entries)
-    prefix, receipts, successful, failed = handle_prefix(queue), [], [], []
-    for entry in body.entries:
-        try:
-            receipts.append(_receipt(prefix, entry.receipt_handle, in_batch=True))
-            successful.append({"Id": entry.id})
-        except SqsError as error:
-            failed.append(error.batch_entry(entry.id))
-    return _delete(call, queue, receipts, {"Successful": successful, "Failed": failed})
+    prefix, handles = handle_prefix(queue), [entry.receipt_handle for entry in body.entries]
+    if queue.is_fifo or not all(handle.startswith(prefix) and _HANDLE.fullmatch(handle) for handle in handles):
+        entries = {entry.id: partial(_deletion, call, queue, entry.receipt_handle) for entry in body.entries}
+        return _submit_batch(call, queue, entries)
+    # No entry can fail, so consecutive messages can share one operation.
+    ranges = read_receipts([handle[_PREFIX_LENGTH:] for handle in handles])
+    result = {"Successful": [{"Id": entry.id} for entry in body.entries], "Failed": []}
+    return _submit(call, queue, [QueueOp(QueueOpKind.ACK, *held, 0) for held in ranges], lambda _outcomes: call.respond(result))
 
 
 # -- changing visibility ------------------------------------------------------------------------------------------
-def _extension(receipt: str, timeout_s: int | None) -> QueueOp:
+def _extension(queue: SqsQueue, handle: str, timeout_s: int | None) -> _Change:
     """Return the operation that sets a lease's time. 0 becomes 1 ms, not a nack, after which the receipt could not delete."""
     if timeout_s is None:
         raise missing_parameter("VisibilityTimeout")
     lease_ms = requests.check_range("VisibilityTimeout", timeout_s, 0, MAX_VISIBILITY_S) * 1000 or 1
-    return QueueOp(QueueOpKind.EXTEND, *read_receipts([receipt])[0], lease_ms)
-
-
-def _not_in_flight() -> SqsError:
-    return SqsError("MessageNotInflight", "The message was deleted or received again, so this receipt handle has expired.")
+    return _change(queue, handle, QueueOpKind.EXTEND, lease_ms)
 
 
 def change_visibility(call: Call, body: requests.ChangeVisibility) -> Answer:
     queue = call.queue(body.queue_url, "consume")
-    op = _extension(_receipt(handle_prefix(queue), body.receipt_handle), body.visibility_timeout)
-    return _submit(call, queue, [op], lambda refused: error_response(_not_in_flight()) if refused[0] else response({}))
+    return _submit_single(call, queue, _extension(queue, body.receipt_handle, body.visibility_timeout))
 
 
 def change_visibility_batch(call: Call, body: requests.ChangeVisibilityBatch) -> Answer:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("ChangeMessageVisibilityBatch", body.entries)
-    ops, invalid = dict[str, QueueOp](), []
-    for entry in body.entries:
-        try:
-            receipt = _receipt(handle_prefix(queue), entry.receipt_handle, in_batch=True)
-            ops[entry.id] = _extension(receipt, entry.visibility_timeout)
-        except SqsError as error:
-            invalid.append(error.batch_entry(entry.id))
-
-    def build(outcomes: Sequence[Outcome]) -> Response:
-        refused = [entry_id for entry_id, outcome in zip(ops, outcomes, strict=True) if outcome]
-        successful = [{"Id": entry_id} for entry_id in ops if entry_id not in refused]
-        return response({"Successful": successful, "Failed": [*invalid, *map(_not_in_flight().batch_entry, refused)]})
-
-    return _submit(call, queue, list(ops.values()), build)
+    entries = {entry.id: partial(_extension, queue, entry.receipt_handle, entry.visibility_timeout) for entry in body.entries}
+    return _submit_batch(call, queue, entries)

@@ -14,15 +14,14 @@ import msgspec
 import trio
 
 from ayder.broker.queues import dead_letters
-from ayder.broker.queues.dead_letters import LeasedRecord, leased_records
+from ayder.broker.queues.dead_letters import LeasedRecord, append_times, leased_records
 from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch, has_headers
-from ayder.broker.record_reader import Slice
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION
 from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Deferred, Response, Work
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.sqs import requests
-from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue, message_id_format
+from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue
 from ayder.http.sqs.errors import SqsError
 from ayder.http.sqs.message_attributes import (
     DEDUPLICATION_ID,
@@ -33,15 +32,13 @@ from ayder.http.sqs.message_attributes import (
     md5_hex,
     selected_attributes,
 )
+from ayder.http.sqs.message_ids import MessageIds, start_timed_ids
 from ayder.http.sqs.queue_attributes import ATTRIBUTE_NAMES, MAX_VISIBILITY_S, MAX_WAIT_S, unknown_attribute
 from ayder.http.sqs.receipts import handle_prefix
-from ayder.http.sqs.responses import response
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import write_receipts
 from ayder.model.records import partition_of
 from ayder.runtime import clocks
-
-__all__ = ["receive_message"]
 
 _SYSTEM_ATTRIBUTES: Final = ATTRIBUTE_NAMES | {
     "ApproximateFirstReceiveTimestamp", "ApproximateReceiveCount", "AWSTraceHeader", "DeadLetterQueueSourceArn",
@@ -84,6 +81,7 @@ def receive_message(call: Call, body: requests.ReceiveMessage) -> Answer:
     if queue.is_fifo and queue.queue.settings.order != BY_KEY:
         fix = f"ayder queue update {queue.topic.name} sqs --order key"
         raise SqsError("UnsupportedOperation", f"The order of this FIFO queue was turned off. Restore it with `{fix}`.")
+    start_timed_ids(call.context)
     receive = _Receive(call, queue, system_names, body.message_attribute_names)
     batch = receive.lease_nowait(options)
     if batch is None:
@@ -143,35 +141,42 @@ class _Receive(msgspec.Struct):
 
     def response(self, batch: LeasedBatch) -> Response:
         messages = [message for leased in batch.leased for message in self._messages(leased)]
-        result = response({"Messages": messages} if messages else {})
+        result = self.call.respond({"Messages": messages} if messages else {})
         self.call.context.metrics.records_out(self.queue.topic.topic_id, len(messages), len(result.body))
         return result
 
     def _messages(self, leased: LeasedRange) -> list[_Message]:
         page, partition = leased.page, partition_of(leased.page.uid)
-        id_format, prefix = message_id_format(self.call.context, self.queue.topic), handle_prefix(self.queue)
+        ids, prefix = MessageIds(self.call.context, self.queue.topic), handle_prefix(self.queue)
         values = [value for piece in page.slices for value in piece.cached.run.values(piece.first, piece.last)]
         is_binary = [False] * len(values) if is_plain_text(b"".join(values)) else [as_text(value) is None for value in values]
         if any(is_binary):
             values = [base64.b64encode(value) if binary else value for value, binary in zip(values, is_binary, strict=True)]
         receipts = write_receipts(partition, page.start_offset, page.count, leased.lease)
+        times = [appended_ms for piece in page.slices for appended_ms in append_times(piece)]
+        columns = zip(range(page.start_offset, page.next_offset), times, receipts, values, strict=True)
         messages = [
-            _Message(id_format % (partition, offset), prefix + receipt.decode(), value.decode(), md5_hex(value))
-            for offset, receipt, value in zip(range(page.start_offset, page.next_offset), receipts, values, strict=True)
+            _Message(ids.of(partition, offset, appended_ms), prefix + receipt.decode(), value.decode(), md5_hex(value))
+            for offset, appended_ms, receipt, value in columns
         ]
         if self.system_names or has_headers(page) or any(is_binary):
             # Retention may have removed some of the records since they were leased, and their counts with them.
             attempts = leased.attempts if leased.attempts and len(leased.attempts) == page.count else [1] * page.count
-            times = [sent_ms for piece in page.slices for sent_ms in _times(piece)]
-            for details in zip(messages, leased_records(page, leased.lease), attempts, times, is_binary, strict=True):
-                self._add_attributes(*details)
+            records = leased_records(page, leased.lease)
+            for message, record, attempt, is_base64 in zip(messages, records, attempts, is_binary, strict=True):
+                if record.origin:
+                    message.message_id = ids.of_dead_letter(record) or message.message_id
+                self._add_attributes(message, record, attempt, is_base64)
         return messages
 
-    def _add_attributes(self, message: _Message, record: LeasedRecord, attempt: int, sent_ms: int, is_base64: bool) -> None:
-        context, source = self.call.context, record.origin.get(dead_letters.TOPIC)
-        if (origin := context.broker.state.catalogue.by_name.get(source or "")) is not None:  # a dead letter keeps its id
-            position = record.number(dead_letters.PARTITION) % (1 << 12), record.number(dead_letters.OFFSET) % (1 << 48)
-            message.message_id = message_id_format(context, origin) % position
+    def _sent_ms(self, record: LeasedRecord) -> int:
+        """Return a message's ``SentTimestamp``. As at Amazon, a dead letter keeps it, except in a FIFO queue."""
+        if record.timestamp_ms is not None:
+            return record.timestamp_ms
+        first = None if self.queue.is_fifo else record.first_position
+        return record.appended_ms if first is None else first.appended_ms
+
+    def _add_attributes(self, message: _Message, record: LeasedRecord, attempt: int, is_base64: bool) -> None:
         attributes = selected_attributes(record.headers, self.attribute_patterns) if self.attribute_patterns else {}
         if is_base64:
             attributes |= _BASE64
@@ -179,11 +184,11 @@ class _Receive(msgspec.Struct):
             message.message_attributes, message.md5_of_message_attributes = attributes, attributes_md5(attributes)
         if not self.system_names:
             return
-        headers = dict(record.headers)
+        headers, source = dict(record.headers), record.origin.get(dead_letters.TOPIC)
         system = {
             "ApproximateReceiveCount": str(attempt),
             "ApproximateFirstReceiveTimestamp": str(clocks.wall_clock_ms()) if attempt == 1 else None,  # it is not stored
-            "SentTimestamp": str(sent_ms),
+            "SentTimestamp": str(self._sent_ms(record)),
             "SenderId": ACCOUNT,
             "MessageGroupId": as_text(record.key),
             "MessageDeduplicationId": as_text(headers.get(DEDUPLICATION_ID, b"")),
@@ -193,9 +198,3 @@ class _Receive(msgspec.Struct):
         }
         wanted = system if "All" in self.system_names else self.system_names
         message.attributes = {name: value for name, value in system.items() if value and name in wanted} or None
-
-
-def _times(piece: Slice) -> list[int]:
-    """Return each record's timestamp in Unix milliseconds: its own if it has one, otherwise the time of its log entry."""
-    appended_ms, own = piece.cached.timestamp_ms, piece.cached.run.timestamps(piece.first, piece.last)
-    return [appended_ms] * (piece.last - piece.first) if own is None else [appended_ms if one < 0 else one for one in own]

@@ -1,6 +1,6 @@
 """The request bodies of the SQS operations, and the checks that several operations share.
 
-Field names are those of the SQS API reference. An unknown field is an error, so that no option is accepted and ignored.
+Field names are those of the SQS API reference. As at Amazon, unknown fields are ignored; some clients rely on that.
 """
 
 from __future__ import annotations
@@ -13,18 +13,16 @@ import msgspec
 
 from ayder.http.sqs.errors import SqsError, invalid_parameter
 
-__all__ = [
-    "MAX_BATCH_ENTRIES", "AttributeValue", "ChangeVisibility", "ChangeVisibilityBatch", "CreateQueue", "DeleteMessage",
-    "DeleteMessageBatch", "GetQueueAttributes", "GetQueueUrl", "ListDeadLetterSources", "ListQueues", "Message", "OnQueue",
-    "ReceiveMessage", "SendMessage", "SendMessageBatch", "SetQueueAttributes", "TagQueue", "UntagQueue", "check_batch",
-    "check_range",
-]  # fmt: skip
-
 MAX_BATCH_ENTRIES: Final = 10
 _ENTRY_ID: Final = re.compile(r"[A-Za-z0-9_-]{1,80}")
+_RANGE_REASONS: Final = {
+    "MaxNumberOfMessages": "Must be between 1 and 10, if provided.",
+    "WaitTimeSeconds": "Must be >= 0 and <= 20, if provided.",
+}
+"""The parameters for which Amazon words the error differently."""
 
 
-class _Body(msgspec.Struct, rename="pascal", forbid_unknown_fields=True, gc=False):
+class _Body(msgspec.Struct, rename="pascal", gc=False):
     pass
 
 
@@ -72,6 +70,21 @@ class TagQueue(OnQueue):
 
 class UntagQueue(OnQueue):
     tag_keys: list[str]
+
+
+class StartMoveTask(_Body):
+    source_arn: str
+    destination_arn: str = ""
+    max_number_of_messages_per_second: int | None = None
+
+
+class ListMoveTasks(_Body):
+    source_arn: str
+    max_results: int = 1
+
+
+class CancelMoveTask(_Body):
+    task_handle: str
 
 
 # -- messages -----------------------------------------------------------------------------------------------------
@@ -169,5 +182,5 @@ def check_batch(operation: str, entries: Sequence[_Entry]) -> None:
 def check_range(name: str, value: int, minimum: int, maximum: int) -> int:
     """Return ``value``, or raise ``SqsError`` if it is outside the inclusive range."""
     if not minimum <= value <= maximum:
-        raise invalid_parameter(name, value, f"{name} must be >= {minimum} and <= {maximum}.")
+        raise invalid_parameter(name, value, _RANGE_REASONS.get(name, f"{name} must be >= {minimum} and <= {maximum}."))
     return value

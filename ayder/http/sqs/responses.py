@@ -10,8 +10,6 @@ import msgspec
 
 from ayder.http.messages import Headers, Response
 
-__all__ = ["request_id", "response"]
-
 _CONTENT_TYPE: Final = b"application/x-amz-json-1.0"
 _REQUEST_ID: Final = str(uuid.uuid4())[:-12].encode() + b"%012x"
 _requests = itertools.count()

@@ -1,22 +1,22 @@
-"""The SQS endpoint, ``POST /``. It must be the root, because Celery keeps only the host and port of its broker URL."""
+"""The SQS endpoints: the root, because Celery keeps only the host and port of its broker URL, and each queue's URL."""
 
 from __future__ import annotations
 
+from functools import partial
+
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response
-from ayder.http.router import Audit, Body, Route
+from ayder.http.router import SQS_ACCOUNT, Audit, Body, Route
 from ayder.model.errors import AyderError
-
-__all__ = ["ROUTES"]
 
 _TIME_LIMIT_MS = 10_000
 
 
-def sqs(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
-    """Handle ``POST /``."""
+def sqs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle an SQS request."""
     import ayder.http.sqs.dispatch as dispatch  # noqa: PLC0415 - a node without SQS clients never loads it
 
-    return dispatch.handle(context, request)
+    return dispatch.handle(context, request, parameters[0].decode("latin-1") if parameters else "")
 
 
 def _render_error(error: AyderError) -> Response:
@@ -25,18 +25,13 @@ def _render_error(error: AyderError) -> Response:
     return render(error)
 
 
+# The router treats the routes as public. The handler authenticates, because the signature covers the body.
+_route = partial(
+    Route, handler=sqs, scope=None, body=Body.ACTIONS, read_only=False, always_forward=True, time_limit_ms=_TIME_LIMIT_MS,
+    render_error=_render_error, audit=Audit.BY_HANDLER,
+)  # fmt: skip
 ROUTES = (
-    # The router treats the route as public. The handler authenticates, because the signature covers the body.
-    Route(
-        "POST",
-        "/",
-        sqs,
-        None,
-        Body.ACTIONS,
-        summary="Call an Amazon SQS operation",
-        always_forward=True,
-        time_limit_ms=_TIME_LIMIT_MS,
-        render_error=_render_error,
-        audit=Audit.BY_HANDLER,
-    ),
+    _route("POST", "/", summary="Call an Amazon SQS operation"),
+    _route("POST", f"/{SQS_ACCOUNT}/{{queue}}", summary="Call an Amazon SQS operation at a queue's URL"),
+    _route("GET", f"/{SQS_ACCOUNT}/{{queue}}", summary="Call an Amazon SQS operation with query parameters"),
 )

@@ -13,6 +13,7 @@ from typing import Final
 
 import msgspec
 
+from ayder.broker.queues.dead_letters import append_times
 from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.http.awaiting import response_of
 from ayder.http.context import require_ready
@@ -21,10 +22,11 @@ from ayder.http.handlers.produce.ndjson import checked_headers
 from ayder.http.handlers.produce.submission import choose_partition
 from ayder.http.messages import Answer, Deferred, Response, Work
 from ayder.http.sqs import requests
-from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs, message_id_format
+from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs
 from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
 from ayder.http.sqs.message_attributes import (
     DEDUPLICATION_ID,
+    TRACE_HEADER,
     attribute_bytes,
     attribute_headers,
     attributes_md5,
@@ -32,15 +34,14 @@ from ayder.http.sqs.message_attributes import (
     md5_hex,
     trace_header,
 )
+from ayder.http.sqs.message_ids import MessageIds, start_timed_ids
 from ayder.http.sqs.queue_attributes import MAX_DELAY_S
-from ayder.http.sqs.responses import response
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import Record
 from ayder.model.runs import DIGEST_BYTES, encode_headers, encode_records, encode_values
 
-__all__ = ["send_message", "send_message_batch"]
-
 _ID: Final = re.compile(r"[!-~]{1,128}")
+_TRACE_ID: Final = re.compile(rb"[ -~]{1,1024}")
 _WRONG_QUEUE_TYPE: Final = "The request include parameter that is not valid for this queue type."
 _ANY_BODY: Final = bytes(DIGEST_BYTES)
 """Replaces the body's digest, because SQS treats a repeated deduplication id as a duplicate even if the body differs."""
@@ -82,7 +83,7 @@ def send_message_batch(call: Call, body: requests.SendMessageBatch) -> Answer:
             message.result["Id"] = entry.id
             messages.append(message)
     result = {"Successful": [message.result for message in messages], "Failed": failed}
-    return _send(call, queue, messages, result) if messages else response(result)
+    return _send(call, queue, messages, result) if messages else call.respond(result)
 
 
 # -- validation ---------------------------------------------------------------------------------------------------
@@ -94,7 +95,8 @@ def _require_fifo_parameters(queue: SqsQueue, messages: Sequence[requests.Messag
     """Raise ``SqsError`` if a message for a FIFO queue lacks an id. As in Amazon SQS, this fails a whole batch."""
     for message in messages if queue.is_fifo else ():
         if message.message_group_id is None:
-            raise missing_parameter("MessageGroupId")
+            error_name = "InvalidParameterValue" if isinstance(message, requests.SendEntry) else "MissingParameter"
+            raise SqsError(error_name, "The request must contain the parameter MessageGroupId.")
         if message.message_deduplication_id is None and not queue.metadata.content_deduplication:
             raise SqsError(
                 "InvalidParameterValue",
@@ -109,7 +111,8 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
         raise missing_parameter("MessageBody")
     if (_size(message) if attributes else len(value)) > metadata.max_message_bytes:
         reason = f"Message must be shorter than {metadata.max_message_bytes} bytes."
-        raise SqsError("InvalidParameterValue", f"One or more parameters are invalid. Reason: {reason}")
+        problem = "cannot be validated" if isinstance(message, requests.SendEntry) else "are invalid"
+        raise SqsError("InvalidParameterValue", f"One or more parameters {problem}. Reason: {reason}")
     if has_invalid_characters(value):
         raise SqsError("InvalidMessageContents", "The message body contains a control character or a Unicode noncharacter.")
     outgoing = _Outgoing(value, {"MD5OfMessageBody": md5_hex(value)})
@@ -120,6 +123,8 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
     if message.message_system_attributes:
         headers.append(trace_header(message.message_system_attributes))
         outgoing.result["MD5OfMessageSystemAttributes"] = attributes_md5(message.message_system_attributes)
+    elif (trace_id := call.request.headers.get(b"x-amzn-trace-id")) and _TRACE_ID.fullmatch(trace_id):
+        headers.append((TRACE_HEADER, trace_id))
     if delay_s := metadata.delay_s if message.delay_seconds is None else _delay_s(queue, message.delay_seconds):
         headers.append((DELIVER_AFTER_MS, b"%d" % (delay_s * 1000)))
     if message.message_group_id is not None:
@@ -147,7 +152,8 @@ def _delay_s(queue: SqsQueue, requested_s: int) -> int:
 
 def _identifier(parameter: str, text: str) -> bytes:
     if not _ID.fullmatch(text):
-        raise invalid_parameter(parameter, text, "It must have 1 to 128 alphanumeric or punctuation characters.")
+        reason = f"{parameter} can only include alphanumeric and punctuation characters. 1 to 128 in length."
+        raise invalid_parameter(parameter, text, reason)
     return text.encode()
 
 
@@ -175,7 +181,8 @@ def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object
 
 def _append(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> Deferred:
     broker, topic = call.context.broker, queue.topic
-    pending = _PendingSend(call, queue, result)
+    start_timed_ids(call.context)
+    pending = _PendingSend(call, queue, result, [])
     deadline_ns = broker.clock_ns() + call.context.config.http.default_produce_timeout_ms * 1_000_000
     runs, waiters = [], []
     for partition, idempotency_key, group in _grouped(call, queue, messages):
@@ -225,6 +232,8 @@ class _PendingSend(Deferred):
     call: Call
     queue: SqsQueue
     result: object
+    duplicates: list[tuple[_RunWaiter, int]]
+    """The runs that were stored earlier, with their offsets. Their ids depend on when that was."""
     remaining: int = 0
 
     def run_appended(self, deadline_ns: int) -> None:
@@ -239,10 +248,22 @@ class _PendingSend(Deferred):
             self._replicated(True)
 
     def _replicated(self, everywhere: bool) -> None:
-        if everywhere:
-            self.resolve(response(self.result))
-        else:
+        if not everywhere:
             self.failed(AyderError(ErrorCode.COMMIT_TIMEOUT, "the messages are committed, but not every node has confirmed them"))
+        elif self.duplicates:
+            self.continue_with(self._identify_duplicates)
+        else:
+            self.resolve(self.call.respond(self.result))
+
+    async def _identify_duplicates(self) -> Response:
+        for run, offset in self.duplicates:
+            try:
+                page = await self.call.context.fetcher.fetch(self.queue.topic.partitions[run.partition], offset, 1, 1)
+            except AyderError as error:
+                return error_response(error)
+            is_retained = page.count > 0 and page.start_offset == offset
+            run.identify(offset, append_times(page.slices[0])[0] if is_retained else 0)
+        return self.call.respond(self.result)
 
     def failed(self, error: AyderError) -> None:
         if self.response is None:
@@ -260,13 +281,20 @@ class _RunWaiter(msgspec.Struct):
     early: bool = False
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
+        if duplicate:
+            self.pending.duplicates.append((self, base_offset))
+        else:
+            state = self.pending.call.context.broker.state
+            self.identify(base_offset, state.timestamps.timestamp_of(state.log_time_ms))
+        self.pending.run_appended(self.deadline_ns)
+
+    def identify(self, base_offset: int, appended_ms: int) -> None:
         queue = self.pending.queue
-        id_format = message_id_format(self.pending.call.context, queue.topic)
+        ids = MessageIds(self.pending.call.context, queue.topic)
         for offset, message in enumerate(self.messages, base_offset):
-            message.result["MessageId"] = id_format % (self.partition, offset)
+            message.result["MessageId"] = ids.of(self.partition, offset, appended_ms)
             if queue.is_fifo:
                 message.result["SequenceNumber"] = f"{offset:020d}"
-        self.pending.run_appended(self.deadline_ns)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
         """Never called, because a send is not acknowledged before it is committed (``early`` is false)."""

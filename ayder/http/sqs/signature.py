@@ -1,7 +1,7 @@
 """Verifies AWS Signature Version 4 in the ``Authorization`` header.
 
-Any region is accepted. The signature must cover the body, ``Host``, ``X-Amz-Date`` and ``X-Amz-Target``; without the last, a
-captured request could be replayed as a different operation. Signatures are compared in constant time.
+Any region is accepted. The signature must cover the body, ``Host``, ``X-Amz-Date`` and any ``X-Amz-Target``; without the last,
+a captured request could be replayed as a different operation. Signatures are compared in constant time.
 
 Reference: "Create a signed AWS API request" in the AWS IAM User Guide.
 """
@@ -22,12 +22,10 @@ from ayder.http.middleware.forwarding import client_host
 from ayder.http.sqs.errors import SqsError
 from ayder.model.errors import AyderError
 
-__all__ = ["Signed", "verify"]
-
 _MAX_SKEW_S: Final = 15 * 60
 _DEV: Final = "dev"
 _SIGNATURE: Final = b"Signature="
-_REQUIRED_HEADERS: Final = (b"host", b"x-amz-date", b"x-amz-target")
+_REQUIRED_HEADERS: Final = (b"host", b"x-amz-date")
 _CREDENTIAL: Final = re.compile(
     rb"AWS4-HMAC-SHA256 +Credential=([!-.0-~]{1,128})/((\d{8})/([\w-]{0,64})/([\w-]{1,64})/aws4_request) *, *"
     rb"SignedHeaders=([!-+\--~]{1,1024}) *, *"
@@ -63,6 +61,8 @@ def verify(request: Request, authenticator: Authenticator, now_s: float) -> Sign
         raise SqsError("MissingAuthenticationToken", "The request must be signed with AWS Signature Version 4.", 403)
     prefix, _, signature = authorization.rpartition(_SIGNATURE)
     credential = _parse_credential(prefix)
+    if b"x-amz-target" in headers and b"x-amz-target" not in credential.headers:
+        raise SqsError("IncompleteSignature", "SignedHeaders must include x-amz-target.")
     timestamp = headers.get(b"x-amz-date", b"")
     if abs(now_s - _parse_timestamp(timestamp)) > _MAX_SKEW_S:
         message = f"The request was signed at {timestamp.decode()}, more than 15 minutes from the node's time. Check both clocks."
@@ -128,7 +128,8 @@ def _signer(secret: bytes, scope: bytes) -> hmac.HMAC:
 
 def _canonical_request(request: Request, credential: _Credential, body_hash: bytes) -> bytes:
     headers = request.headers
-    lines = [b"POST\n/", _canonical_query(request.query) if request.query else b""]
+    path = request.path if request.path == b"/" else quote_from_bytes(request.path).encode()  # encoded a second time
+    lines = [request.method.encode(), path, _canonical_query(request.query) if request.query else b""]
     for name in credential.headers:
         value = client_host(request) if name == b"host" else headers.get(name, b"")
         lines.append(b"%b:%b" % (name, b" ".join(value.split())))
@@ -137,6 +138,6 @@ def _canonical_request(request: Request, credential: _Credential, body_hash: byt
 
 
 def _canonical_query(query: bytes) -> bytes:
-    pairs = (part.partition(b"=")[::2] for part in query.split(b"&"))
+    pairs = (part.partition(b"=")[::2] for part in query.replace(b"+", b" ").split(b"&"))
     encoded = sorted([quote_from_bytes(unquote_to_bytes(text), safe="") for text in pair] for pair in pairs)
     return "&".join(map("=".join, encoded)).encode()

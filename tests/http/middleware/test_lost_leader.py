@@ -14,6 +14,7 @@ from ayder.http.middleware.repeats import ResponseLost, deduct_time_waited, is_r
 from ayder.http.router import Router
 from ayder.http.routes import table
 from ayder.http.sqs.dispatch import _is_repeatable as is_repeatable_in_sqs
+from ayder.http.sqs.requests import OnQueue
 from ayder.model.errors import AyderError, ErrorCode
 from tests.http.middleware.test_forwarding import PRODUCE, Recorder, body_of, chunked, leader_that, request
 from tests.support.event_streams import Subscriber
@@ -94,7 +95,7 @@ def test_only_requests_that_the_leader_deduplicates_are_repeatable(asked, expect
 )
 def test_which_sqs_operations_are_repeatable(name, queue, headers, expected):
     body = json.dumps({"QueueUrl": f"http://host/0/{queue}", "MessageBody": "x"}).encode()
-    assert is_repeatable_in_sqs(name, routed("POST", "/", body, **headers)) is expected
+    assert is_repeatable_in_sqs(name, routed("POST", "/", body, **headers), OnQueue(queue)) is expected
 
 
 def test_a_long_poll_that_moves_does_not_start_its_wait_again():

@@ -44,7 +44,7 @@ def test_every_operation_has_statuses_and_a_unique_id() -> None:
         statuses = {int(status) for status in operation["responses"]}
         assert statuses <= {200, 304, *STATUS.values()} and {400, 500, 503} <= statuses
         assert (route.scope is not None) == bool(operation["security"])
-        assert ({401, 403, 429} <= statuses) == (route.scope is not None or route.template == "/"), "SQS checks signatures"
+        assert ({401, 403, 429} <= statuses) == (route.scope is not None or "SQS" in route.summary), "SQS checks signatures"
         named = set(re.findall(r"\{(\w+)\*?\}", route.template))
         assert named == {each["name"] for each in operation["parameters"] if each["in"] == "path"}
 

@@ -1,5 +1,6 @@
 """Signature Version 4, access keys with their scopes and limits, and forwarding."""
 
+import base64
 import json
 import subprocess
 import sys
@@ -17,7 +18,7 @@ from ayder.http.auth import Authenticator
 from ayder.http.reload.access_keys import AccessKeys
 from ayder.http.sqs.dispatch import OPERATIONS
 from tests.support.in_process import running, scoped_tokens
-from tests.support.sqs import Sqs, error_name, redrive_policy, signed_headers
+from tests.support.sqs import Sqs, arn, error_name, redrive_policy, signed_headers
 from tests.support.three_nodes import three_nodes, until
 
 
@@ -95,7 +96,7 @@ async def test_the_dev_key_pair_works_exactly_where_the_dev_token_does(toml, acc
 
 async def test_other_requests_to_the_root_get_an_answer_that_their_sender_can_read(sqs):
     old = await sqs.post(b"Action=ListQueues&Version=2012-11-05", {"Content-Type": "application/x-www-form-urlencoded"})
-    assert old.status == 400 and b"<Code>AWS.SimpleQueueService.UnsupportedOperation</Code>" in old.body
+    assert old.status == 403 and b"<Code>MissingAuthenticationToken</Code>" in old.body
     for method in ("POST", "GET"):
         assert (await sqs.client.call(method, "/", ok=404)).json()["error"] == "not_found"
         await sqs.client.holding("").call(method, "/", ok=401)
@@ -103,6 +104,7 @@ async def test_other_requests_to_the_root_get_an_answer_that_their_sender_can_re
 
 ANY = {"producer", "consumer", "admin"}
 HANDLE = {"ReceiptHandle": "x"}
+TASK_HANDLE = base64.b64encode(json.dumps({"taskId": "t", "sourceArn": arn("q")}).encode()).decode()
 ALLOWED = {
     "SendMessage": ({"producer"}, {"MessageBody": "m"}),
     "SendMessageBatch": ({"producer"}, {}),
@@ -121,6 +123,9 @@ ALLOWED = {
     "SetQueueAttributes": ({"admin"}, {"Attributes": {}}),
     "TagQueue": ({"admin"}, {"Tags": {"a": "b"}}),
     "UntagQueue": ({"admin"}, {"TagKeys": ["a"]}),
+    "StartMessageMoveTask": ({"consumer"}, {"SourceArn": arn("q")}),
+    "ListMessageMoveTasks": (ANY, {"SourceArn": arn("q")}),
+    "CancelMessageMoveTask": ({"consumer"}, {"TaskHandle": TASK_HANDLE}),
     "DeleteQueue": ({"admin"}, {}),
 }
 
@@ -143,6 +148,17 @@ async def test_every_operation_requires_its_scope(tmp_path):
                 reply = await holding(client, name).request(operation, body)
                 assert (reply.status != 403) == (name in allowed), (operation, name, reply)
                 assert name in allowed or reply.headers[b"x-amzn-query-error"] == b"AccessDenied;Sender"
+
+
+async def test_a_move_task_needs_the_right_to_send_to_each_destination(tmp_path):
+    async with running(credentials(tmp_path, app="consume:dead,produce:a")) as client:
+        await Sqs(client).create("dead")
+        for name in "ab":
+            await Sqs(client).create(name, RedrivePolicy=redrive_policy("dead", 1))
+        app = holding(client, "app")
+        for fields in ({}, {"DestinationArn": arn("b")}):
+            assert await app.error("StartMessageMoveTask", SourceArn=arn("dead"), **fields) == "AccessDeniedException"
+        await app.ok("StartMessageMoveTask", SourceArn=arn("dead"), DestinationArn=arn("a"))
 
 
 async def test_an_access_key_has_rate_limits(tmp_path):

@@ -66,7 +66,7 @@ async def test_rejected_requests_change_nothing(sqs):
         assert await sqs.error("SetQueueAttributes", "q", Attributes=attributes) == expected, attribute
     for name in ("", "a.b", "-a", "n" * 81, "new.fifo", "new\n"):
         assert await sqs.error("CreateQueue", QueueName=name) == "InvalidParameterValue"
-    for operation in ("AddPermission", "RemovePermission", "StartMessageMoveTask", "ListMessageMoveTasks"):
+    for operation in ("AddPermission", "RemovePermission"):
         assert await sqs.error(operation, "q") == "UnsupportedOperation"
     assert await sqs.error("Explode", "q") == "InvalidAction"
     assert await sqs.error("PurgeQueue") == "MissingParameter"

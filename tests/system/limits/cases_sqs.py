@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.sqs import signed_headers
+from tests.support.sqs import signed_headers, signed_query
 from tests.system.limits.generator import MIB, PRODUCE_BODY, Range, Request, case, compact
 
 
@@ -18,3 +18,10 @@ def sqs_send(api, size, delay_s, attributes):
     message = {"MessageBody": "\n" * size, "DelaySeconds": delay_s, "MessageAttributes": named}
     attribute_bytes = sum(len(f"{name}Stringv") for name in named)
     return Request("/", *signed("SendMessage", QueueUrl=queue, **message), beyond=size + attribute_bytes > MIB)
+
+
+@case("POST /123456789012/{queue}", body_limit=PRODUCE_BODY, size=Range(MIB, minimum=1))
+def sqs_query_send(api, size):
+    name = api.name()
+    api.ok("POST", "/", *signed("CreateQueue", QueueName=name))
+    return Request(*signed_query("SendMessage", {"MessageBody": "x" * size}, "POST", f"/123456789012/{name}", host="localhost"))

@@ -134,7 +134,7 @@ class Probe:
         if not isinstance(body, bytes):
             body = compact(body).ljust(self.pad_to)
         size = len(body)
-        if self.coding and body and "X-Amz-Target" not in headers:  # an SQS signature covers the uncompressed body
+        if self.coding and body and "X-Amz-Date" not in headers:  # an SQS signature covers the uncompressed body
             body = gzip.compress(body, 1, mtime=0) if self.coding == "gzip" else zlib.compress(body, 1)
             headers["Content-Encoding"] = self.coding
         in_range = all(self.case.parameters[name].allows(value) for name, value in self.values.items())

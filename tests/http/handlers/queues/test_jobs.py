@@ -7,7 +7,6 @@ import trio
 import trio.testing
 
 from ayder.broker.queues import dead_letter_index, job_list, recent_workers
-from ayder.broker.queues.redrive import RedriveOptions, redrive
 from ayder.broker.state import in_flight
 from ayder.broker.state.machine import StateMachine
 from tests.broker.model import Sink
@@ -365,17 +364,3 @@ async def test_a_redrive_leaves_out_dead_letters_that_were_purged_acknowledged_o
         await client.post("/broker/queue/dead/ops/purge")
         assert (await client.post(f"{QUEUE}/redrive"))["redriven"] == 0
         assert (await client.post(f"{QUEUE}/redrive", {"include_acknowledged": True}))["redriven"] == 3
-
-
-async def test_a_move_removes_the_dead_letters_from_its_source_queue():
-    async with running() as client:
-        await with_dead_letters(client, "abc")
-        await receive(client, "limit=1", "/broker/queue/dead/sqs")
-        node, topic = client.node, client.node.broker.topic("t")
-        options = RedriveOptions(source=node.queues.find(node.broker.topic("dead"), "sqs"))
-        queue = node.queues.find(topic, "g")
-        result = await redrive(node.broker, node.fetcher, node.queues, queue, topic, lambda _letter: True, 10, None, options)
-        assert (result.redriven, values(await receive(client))) == (2, ["b", "c"])
-        assert {message["headers"]["ayder-dead-group"] for message in await receive(client, "", "/broker/queue/dead/sqs")} == {
-            "other"
-        }

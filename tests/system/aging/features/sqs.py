@@ -1,9 +1,11 @@
-"""An SQS queue whose messages are deleted, abandoned, purged or left to expire."""
+"""An SQS queue whose messages are deleted, abandoned, purged or left to expire, and a dead-letter queue."""
 
 import json
 from dataclasses import dataclass
 
-from tests.support.sqs import signed_headers
+import trio
+
+from tests.support.sqs import arn, redrive_policy, signed_headers, signed_query
 from tests.system.aging.application import DAY_MS, HALF_HOUR_MS, Feature
 from tests.system.aging.nodes import ENTRY
 
@@ -22,9 +24,11 @@ class Sqs(Feature):
         self.messages, self.ids, self.sent_at = {}, set(), []
         attributes = {"MessageRetentionPeriod": str(RETENTION_MS // 1000), "VisibilityTimeout": str(HALF_HOUR_MS // 1000)}
         self.url = (await self.call("CreateQueue", QueueName="tasks", Attributes=attributes))["QueueUrl"]
+        await self.call("CreateQueue", QueueName="parked")
+        await self.call("CreateQueue", QueueName="resumed", Attributes={"RedrivePolicy": redrive_policy("parked", 5)})
 
     def steps(self):
-        return {self.send: 5, self.work: 4, self.purge: 0.3, self.check: 1}
+        return {self.send: 5, self.work: 4, self.purge: 0.3, self.move: 1, self.check: 1}
 
     async def call(self, operation, **fields):
         body = json.dumps(fields).encode()
@@ -58,6 +62,25 @@ class Sqs(Feature):
                     await self.call("DeleteMessage", QueueUrl=self.url, ReceiptHandle=one["ReceiptHandle"])
                     del self.messages[one["Body"]]
         assert not self.visible(), f"SQS did not deliver {self.visible()}"
+
+    async def query(self, method, queue, action, **fields):
+        host = f"127.0.0.1:{self.app.nodes.port(ENTRY)}"
+        target, body, headers = signed_query(action, fields, method, f"/123456789012/{queue}", host=host)
+        response = await self.app.request(method, target, body, node=ENTRY, headers=headers)
+        assert response.status == 200, response
+        return response.body.decode()
+
+    async def move(self):
+        """Move a message out of a dead-letter queue, and use the Query protocol on the way."""
+        body = f"parked {next(self.app.numbers)}"
+        await self.query("POST", "parked", "SendMessage", MessageBody=body)
+        await self.call("StartMessageMoveTask", SourceArn=arn("parked"), DestinationArn=arn("resumed"))
+        with trio.fail_after(60):
+            while (await self.call("ListMessageMoveTasks", SourceArn=arn("parked")))["Results"][0]["Status"] == "RUNNING":
+                await trio.sleep(0.01)
+        assert f"<Body>{body}</Body>" in await self.query("GET", "resumed", "ReceiveMessage")
+        await self.call("PurgeQueue", QueueUrl="resumed")
+        self.app.effects.add("sqs_move_tasks")
 
     async def purge(self):
         await self.call("PurgeQueue", QueueUrl=self.url)

@@ -1,0 +1,254 @@
+"""Stores and runs SQS message move tasks, which move the messages of a dead-letter queue back, or to another queue.
+
+A task is a worker of the dead-letter queue. It leases messages, and one log entry then acknowledges them and appends their
+copies, provided that the leases still hold. A message that is deleted or purged meanwhile is therefore never copied.
+
+A task starts as ``RUNNING``, and ends in one of three final states:
+
+* ``COMPLETED``: no message is visible, or it has moved as many as were visible at its start. That limit stops a message that
+  fails again from circulating forever.
+* ``CANCELLED``: by request.
+* ``FAILED``: a message has no destination, or is too large to copy. The message stays in the dead-letter queue.
+
+Invariants: a queue has at most one running task, which is its newest. Tasks are stored in the KV store, so a new leader continues
+them. The count of moved messages is written after each batch, so a failover may leave it one batch short.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import groupby
+from typing import Final, Protocol
+
+import msgspec
+import trio
+
+from ayder.broker.broker import Broker
+from ayder.broker.queues.dead_letters import GROUP, SQS_GROUP, TOPIC, LeasedRecord, leased_records, move_to_origin, redrive_group
+from ayder.broker.queues.dispatcher import Dispatcher
+from ayder.broker.queues.last_attempts import Range, submit_and_wait
+from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions
+from ayder.broker.state.in_flight import FINISHED
+from ayder.broker.state.queues import Queue
+from ayder.broker.state.topics import Topic
+from ayder.kv.backend import KvDamaged
+from ayder.kv.command_waiter import CommandWaiter
+from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
+from ayder.model.commands import KV_DELETE, KV_PUT
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.supervision import Supervisor
+
+MOVE_TASK: Final = "sqs_move_tasks"
+RUNNING: Final = "RUNNING"
+COMPLETED: Final = "COMPLETED"
+CANCELLED: Final = "CANCELLED"
+FAILED: Final = "FAILED"
+KEPT_TASKS: Final = 10
+_PREFIX: Final = namespace_prefix("_sqs_moves")
+_BATCH_MESSAGES: Final = 250
+_BATCH_BYTES: Final = 4 << 20
+_LEASE_MS: Final = 1
+"""An expired lease is still valid for the move, and a failover leaves no message hidden from the next leader."""
+_RETRY_S: Final = 1.0
+
+
+class MoveTask(msgspec.Struct):
+    """One task. This is a stored format: do not rename fields, and give new ones a default."""
+
+    task_id: str
+    started_ms: int
+    destination: str = ""
+    """The queue that receives all messages. If it is empty, each message returns to the queue that it came from."""
+    origins: list[str] = []
+    """The queues to which messages may return. The caller's right to send to them was checked at the start."""
+    per_second: int | None = None
+    status: str = RUNNING
+    to_move: int = 0
+    moved: int = 0
+    failure: str = ""
+
+
+_decode_tasks = msgspec.json.Decoder(list[MoveTask]).decode
+
+
+class _Queues(Protocol):
+    """The part of the queue coordinator that a task uses."""
+
+    def find(self, topic: Topic, group: str) -> Queue | None: ...
+    def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher: ...
+    def require_control(self) -> None: ...
+    def release_nowait(self, queue: Queue, topic: Topic, ranges: Sequence[Range]) -> None: ...
+    async def receive(self, queue: Queue, topic: Topic, options: ReceiveOptions, wait_ms: int) -> LeasedBatch: ...
+
+
+class MoveTasks:
+    """The move tasks of all queues. They advance only while ``run`` is running on the leader."""
+
+    def __init__(self, broker: Broker, queues: _Queues, supervisor: Supervisor) -> None:
+        self._broker = broker
+        self._queues = queues
+        self._supervisor = supervisor
+        self._lock = trio.Lock()
+        """Held from reading a queue's tasks until they are written again."""
+        self._changed = trio.Event()
+        broker.driver.answerable_listeners.append(self._wake)
+
+    def _wake(self) -> None:
+        self._changed.set()
+
+    def of(self, source: Queue) -> list[MoveTask]:
+        """Return the most recent tasks of a dead-letter queue, newest first. Raises ``AyderError``."""
+        store = self._broker.state.kv
+        try:
+            entry = store.get(_key(source.queue_id))
+        except KvDamaged as damage:
+            store.report(damage)
+            entry = None
+        if entry is None and store.damage:
+            raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the move tasks, is being rebuilt; retry")
+        return [] if entry is None else _decode_tasks(entry.value)
+
+    async def start(self, source: Queue, task: MoveTask) -> bool:
+        """Store a new task, or return ``False`` if the queue has a running one. Raises ``AyderError``."""
+        async with self._lock:
+            tasks = self.of(source)
+            if tasks and tasks[0].status == RUNNING:
+                return False
+            self._queues.require_control()
+            try:
+                await self._store(source, [task, *tasks[: KEPT_TASKS - 1]])
+            finally:
+                self._wake()
+            return True
+
+    async def cancel(self, source: Queue, task_id: str) -> MoveTask | None:
+        """Cancel a task and return it, or return ``None`` if it is not running. Raises ``AyderError``."""
+        async with self._lock:
+            tasks = self.of(source)
+            if not tasks or (tasks[0].task_id, tasks[0].status) != (task_id, RUNNING):
+                return None
+            tasks[0].status = CANCELLED
+            await self._store(source, tasks)
+            return tasks[0]
+
+    async def _store(self, source: Queue, tasks: list[MoveTask]) -> None:
+        waiter = CommandWaiter(self._broker.clock_ns() + self._broker.config.http.default_produce_timeout_ms * 1_000_000)
+        self._broker.submit(KV_PUT, encode_put(_key(source.queue_id), msgspec.json.encode(tasks), ANY_VERSION, 0), waiter)
+        await waiter.result()
+
+    async def run(self) -> None:
+        """Advance the running tasks in turn, until cancelled."""
+        due_at: dict[int, float] = {}  # the time of each task's next batch, by the id of its queue
+        self._wake()
+        while True:
+            with trio.move_on_at(min(due_at.values(), default=math.inf)):
+                await self._changed.wait()
+            if not self._broker.driver.ready:
+                self._changed, due_at = trio.Event(), {}
+                continue
+            if self._changed.is_set():
+                self._changed = trio.Event()
+                due_at = {queue_id: due_at.get(queue_id, 0) for queue_id in await self._find_running()}
+            for queue_id in [queue_id for queue_id, at in due_at.items() if at <= trio.current_time()]:
+                pause_s: float | None = _RETRY_S
+                with self._supervisor.contain(MOVE_TASK, f"queue {queue_id}"), suppress(AyderError):
+                    async with self._lock:
+                        pause_s = await self._advance(queue_id)
+                if pause_s is None:
+                    del due_at[queue_id]
+                else:
+                    due_at[queue_id] = trio.current_time() + pause_s
+
+    async def _find_running(self) -> list[int]:
+        """Return the ids of the queues that have a running task, and delete the tasks of deleted queues."""
+        state, running = self._broker.state, []
+        after: bytes | None = b""
+        while after is not None:
+            try:
+                page = state.kv.page(_PREFIX, after, 100, 1 << 20)
+            except KvDamaged as damage:
+                state.kv.report(damage)
+                await trio.sleep(_RETRY_S)
+                self._wake()
+                break
+            for entry in page.entries:
+                queue_id = int(entry.key[len(_PREFIX) :])
+                if queue_id not in state.queues.by_id:
+                    with suppress(AyderError):  # the next search finds it again
+                        self._broker.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
+                elif _decode_tasks(entry.value)[0].status == RUNNING:
+                    running.append(queue_id)
+            after = page.next_after
+            await trio.lowlevel.checkpoint()
+        return running
+
+    async def _advance(self, queue_id: int) -> float | None:
+        """Move one batch, and return the seconds until the next, or ``None`` if the task is over. Raises ``AyderError``."""
+        source = self._broker.state.queues.by_id.get(queue_id)
+        tasks = [] if source is None else self.of(source)
+        if source is None or not tasks or tasks[0].status != RUNNING:
+            return None
+        if source.is_paused:
+            return _RETRY_S
+        task, dead = tasks[0], self._broker.state.catalogue.by_id[source.topic_id]
+        limit, moved_before = min(_BATCH_MESSAGES, task.per_second or _BATCH_MESSAGES, task.to_move - task.moved), task.moved
+        is_drained = limit <= 0
+        if not is_drained:
+            batch = await self._queues.receive(source, dead, ReceiveOptions(limit, _BATCH_BYTES, _LEASE_MS), 0)
+            is_drained = not batch.leased and batch.incomplete < Incomplete.COMMIT and not source.is_paused
+            await self._move(task, source, dead, batch)
+        if task.failure:
+            task.status = FAILED
+        elif is_drained or task.moved >= task.to_move:
+            task.status = COMPLETED
+        await self._store(source, tasks)
+        if task.status != RUNNING:
+            return None
+        return (task.moved - moved_before) / task.per_second if task.per_second else 0
+
+    async def _move(self, task: MoveTask, source: Queue, dead: Topic, batch: LeasedBatch) -> None:
+        """Move leased messages in order, stopping at the first that cannot be moved, and release the rest."""
+        letters = [letter for leased in batch.leased for letter in leased_records(leased.page, leased.lease)]
+        done = 0
+        try:
+            for name, same in groupby(letters, key=lambda letter: self._destination(task, dead, letter)):
+                group = list(same)
+                moved = await self._move_to(name, task, source, dead, group)
+                task.moved += moved
+                done += moved
+                if moved < len(group):
+                    break
+        finally:
+            left = [(letter.partition, letter.offset, 1, letter.lease) for letter in letters[done:]]
+            self._queues.release_nowait(source, dead, left)
+
+    def _destination(self, task: MoveTask, dead: Topic, letter: LeasedRecord) -> str | None:
+        """Return the queue for a message: empty if it is unknown, or ``None`` if a native redrive has handled the message."""
+        origin = letter.origin if letter.origin.get(GROUP) == SQS_GROUP else {}
+        progress = self._queues.find(dead, redrive_group(SQS_GROUP)) if origin else None
+        if progress and progress.in_flight[dead.partitions[letter.partition].uid].refusal(letter.offset, 0) == FINISHED:
+            return None
+        return task.destination or (origin[TOPIC] if origin.get(TOPIC) in task.origins else "")
+
+    async def _move_to(self, name: str | None, task: MoveTask, source: Queue, dead: Topic, letters: list[LeasedRecord]) -> int:
+        """Return how many of the leading messages were moved to the queue ``name``, and note any failure in ``task``."""
+        if name is None:
+            ops = [QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters]
+            await submit_and_wait(self._queues.dispatcher(source, dead), ops)
+            return len(letters)
+        target = self._broker.state.catalogue.by_name.get(name)
+        if target is None or self._queues.find(target, SQS_GROUP) is None:
+            task.failure = "AWS.SimpleQueueService.NonExistentQueue" if name else "CouldNotDetermineMessageSource"
+            return 0
+        moved = await move_to_origin(self._broker, source, letters, target, SQS_GROUP)
+        ranges = tuple((letter.partition, letter.offset, 1, letter.lease) for letter in letters[moved:])
+        if ranges and not self._broker.state.queues.refusals(source.queue_id, ranges):  # no lease was lost
+            task.failure = "A message is too large to move. Raise cluster.max_frame_bytes and raft.max_queued_bytes."
+        return moved
+
+
+def _key(queue_id: int) -> bytes:
+    return b"%b%d" % (_PREFIX, queue_id)

@@ -1,0 +1,161 @@
+"""Translates the Query protocol (form parameters in, XML out) to and from the shapes of the JSON protocol.
+
+A parameter's name is a path, such as ``SendMessageBatchRequestEntry.2.MessageAttribute.1.Value.DataType``. Lists and maps are
+flattened: in requests and responses alike, each element repeats the singular form of its field's name.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator, Mapping
+from typing import Any, Final
+from urllib.parse import parse_qsl
+
+import msgspec
+
+from ayder.http.messages import Request, Response
+from ayder.http.sqs.errors import SqsError, missing_parameter, retry_headers, translated
+from ayder.http.sqs.responses import request_id
+from ayder.model.errors import AyderError
+
+_MAX_PARAMETERS: Final = 2000
+_MAX_DEPTH: Final = 8
+_LISTS: Final = {
+    "AttributeName": "AttributeNames",
+    "MessageAttributeName": "MessageAttributeNames",
+    "MessageSystemAttributeName": "MessageSystemAttributeNames",
+    "TagKey": "TagKeys",
+    "StringListValue": "StringListValues",
+    "BinaryListValue": "BinaryListValues",
+    "SendMessageBatchRequestEntry": "Entries",
+    "DeleteMessageBatchRequestEntry": "Entries",
+    "ChangeMessageVisibilityBatchRequestEntry": "Entries",
+}
+"""The JSON field of each list parameter."""
+_MAP_KEYS: Final = {"Attributes": "Name", "MessageAttributes": "Name", "MessageSystemAttributes": "Name", "Tags": "Key"}
+"""The JSON fields that are maps, and what their elements call the key."""
+_ELEMENTS: Final = {
+    "QueueUrls": "QueueUrl",
+    "queueUrls": "QueueUrl",
+    "Messages": "Message",
+    "Failed": "BatchResultErrorEntry",
+}
+"""The XML element of each list in a response. Those of other lists are named after the action."""
+_WITHOUT_RESULT: Final = frozenset((
+    "ChangeMessageVisibility", "DeleteMessage", "DeleteQueue", "PurgeQueue", "SetQueueAttributes", "TagQueue", "UntagQueue",
+))  # fmt: skip
+_NAMESPACE: Final = 'xmlns="http://queue.amazonaws.com/doc/2012-11-05/"'
+_NOT_IN_XML: Final = re.compile("[\x00-\x08\x0b\x0c\x0e-\x1f\ud800-\udfff\ufffe\uffff]")
+_ESCAPES: Final = (("&", "&amp;"), ("<", "&lt;"), (">", "&gt;"), ('"', "&quot;"), ("\r", "&#xD;"))
+"""A parser would turn a literal carriage return into a line feed, and the message's checksum would no longer match."""
+
+
+# -- requests -----------------------------------------------------------------------------------------------------
+def parse_request(request: Request) -> tuple[str, dict[str, Any]]:
+    """Return a request's action and its parameters as a JSON body, in which numbers are still strings. Raises ``SqsError``."""
+    try:
+        text = b"&".join((request.query, request.body)).decode()
+        parameters = parse_qsl(text, keep_blank_values=True, errors="strict", max_num_fields=_MAX_PARAMETERS)
+    except ValueError:
+        message = f"The request must have at most {_MAX_PARAMETERS} parameters, in URL-encoded UTF-8."
+        raise SqsError("MalformedQueryString", message) from None
+    tree: dict[str, Any] = {}
+    for name, value in parameters:
+        *parents, leaf = name.split(".", _MAX_DEPTH)
+        node: Any = tree
+        for parent in parents:
+            node = node.setdefault(parent, {}) if isinstance(node, dict) else None
+        if not isinstance(node, dict) or node.setdefault(leaf, value) != value:
+            raise SqsError("MalformedQueryString", f"The parameter {name} conflicts with an earlier one.")
+    action = tree.get("Action")
+    if not action or not isinstance(action, str):
+        raise SqsError("MissingAction", "The request must contain the parameter Action.")
+    fields = _structure(tree)
+    if action == "CreateQueue" and "Tags" in fields:
+        fields["tags"] = fields.pop("Tags")
+    return action, fields
+
+
+def _structure(node: Any) -> Any:
+    """Convert the lists and maps below a node of the parameter tree."""
+    if not isinstance(node, dict):
+        return node
+    fields = {}
+    for name, child in node.items():
+        plural = _LISTS.get(name) or name.removesuffix("s") + "s"
+        if name in _LISTS.values():
+            plural = name
+        if plural not in _MAP_KEYS and plural not in _LISTS.values():
+            fields[name] = _structure(child)
+        elif plural in _MAP_KEYS:
+            fields[plural] = dict(_map_entry(name, entry, _MAP_KEYS[plural]) for entry in _elements(child))
+        else:
+            fields[plural] = [_structure(element) for element in _elements(child)]
+    return fields
+
+
+def _elements(node: Any) -> list[Any]:
+    """Return the elements of a list or map in order. A single element may omit its number, and an empty list is ``Name=``."""
+    if isinstance(node, dict) and all(number.isdigit() for number in node):
+        return [node[number] for number in sorted(node, key=lambda number: (len(number), number))]
+    return [node] if node else []
+
+
+def _map_entry(name: str, entry: Any, key_field: str) -> tuple[str, Any]:
+    if not isinstance(entry, dict) or not isinstance(entry.get(key_field), str):
+        raise missing_parameter(f"{name}.N.{key_field}")
+    return entry[key_field], _structure(entry.get("Value", ""))
+
+
+# -- responses ----------------------------------------------------------------------------------------------------
+def response(action: str, body: object) -> Response:
+    """Return the XML response to ``action``, given the body of its JSON response."""
+    result, identifier = "", request_id()
+    if action not in _WITHOUT_RESULT:
+        content = "".join(_members(action, msgspec.to_builtins(body)))
+        result = f"<{action}Result>{content}</{action}Result>" if content else f"<{action}Result/>"
+    metadata = f"<ResponseMetadata><RequestId>{identifier.decode()}</RequestId></ResponseMetadata>"
+    return _document(200, f"{action}Response", result + metadata, identifier)
+
+
+def render_error(error: AyderError) -> Response:
+    """Return the XML response for any error."""
+    sqs, identifier = translated(error), request_id()
+    message = sqs.message
+    if sqs.name == "QueueDoesNotExist":
+        message = "The specified queue does not exist for this wsdl version."
+    details = "".join(_members("", {"Type": sqs.fault, "Code": sqs.query_code, "Message": message}))
+    content = f"<Error>{details}<Detail/></Error><RequestId>{identifier.decode()}</RequestId>"
+    result = _document(sqs.status, "ErrorResponse", content, identifier)
+    result.headers += retry_headers(error)
+    return result
+
+
+def _document(status: int, root: str, content: str, identifier: bytes) -> Response:
+    text = f'<?xml version="1.0"?><{root} {_NAMESPACE}>{content}</{root}>'
+    return Response(status, text.encode(), b"text/xml", ((b"x-amzn-requestid", identifier),))
+
+
+def _members(action: str, fields: Mapping[str, Any]) -> Iterator[str]:
+    """Yield the XML elements of a structure. Element names never come from a user, because map keys are text."""
+    for name, value in fields.items():
+        if name in _MAP_KEYS:
+            for key, item in value.items():
+                yield _element(action, name.removesuffix("s"), {_MAP_KEYS[name]: key, "Value": item})
+        elif isinstance(value, list):
+            for item in value:
+                yield _element(action, _ELEMENTS.get(name, f"{action}ResultEntry"), item)
+        else:
+            yield _element(action, name, value)
+
+
+def _element(action: str, name: str, value: object) -> str:
+    if isinstance(value, dict):
+        content = "".join(_members(action, value))
+    elif isinstance(value, str):
+        content = _NOT_IN_XML.sub("\ufffd", value)  # possible only in tags and in error messages that quote a request
+        for character, escaped in _ESCAPES:
+            content = content.replace(character, escaped)
+    else:
+        content = str(value).lower()
+    return f"<{name}>{content}</{name}>"
