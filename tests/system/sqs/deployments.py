@@ -108,7 +108,8 @@ def deployed(folder: Path, kind: str) -> Iterator[Deployment]:
         proxy = (
             'proxy_pass http://ayder; proxy_http_version 1.1; proxy_set_header Connection ""; proxy_set_header Host $http_host;'
         )
-        locations = f"location / {{ {proxy} }} location = / {{ {proxy} proxy_next_upstream error non_idempotent; }}"
+        sqs_paths = '"^/([0-9]{12}/|$)"'
+        locations = f"location / {{ {proxy} }} location ~ {sqs_paths} {{ {proxy} proxy_next_upstream error non_idempotent; }}"
         servers = f"upstream ayder {{ {upstream} keepalive 16; }} server {{ listen 127.0.0.1:{port}; {locations} }}"
         with running_nginx(folder, servers, port):
             yield Deployment(folder, port, ("app", "the-secret"), cluster)
