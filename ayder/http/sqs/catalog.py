@@ -59,6 +59,8 @@ class Metadata(msgspec.Struct):
     deduplication_scope: str = "queue"
     throughput_limit: str = "perQueue"
     tags: dict[str, str] = {}
+    purges: int = 0
+    """Number of times that a FIFO queue was purged. It is part of its deduplication keys, so that a purge forgets them."""
 
 
 _decode_metadata = msgspec.json.Decoder(Metadata).decode

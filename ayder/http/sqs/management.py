@@ -189,7 +189,11 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
 
 
 async def purge_queue(call: Call, body: requests.OnQueue) -> Result:
-    await _purge(call.context, call.queue(body.queue_url, "consume").topic)
+    context, queue = call.context, call.queue(body.queue_url, "consume")
+    await _purge(context, queue.topic)
+    if queue.is_fifo:
+        with _after_first_write():
+            await store_metadata(context, queue.topic.name, replace(queue.metadata, purges=queue.metadata.purges + 1))
     return {}
 
 

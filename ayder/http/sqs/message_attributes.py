@@ -21,7 +21,7 @@ _PREFIX: Final = "sqs."
 _MAX_ATTRIBUTES: Final = 10
 _MAX_NAME: Final = 255 - len(_PREFIX)
 _MAX_HEADER_BYTES: Final = 0xFFFF
-_NAME_CHARACTERS: Final = re.compile(r"[A-Za-z0-9_.-]+")
+_NAME_CHARACTERS: Final = re.compile(r"[\w.-]+")
 _RESERVED_NAME: Final = re.compile(r"^(aws\.|amazon\.|\.)|\.\.|\.$", re.IGNORECASE)
 _TYPE: Final = re.compile(r"(String|Number|Binary)(\..{1,249})?")
 _NUMBER: Final = re.compile(r"[+-]?([0-9]+(\.[0-9]*)?|\.[0-9]+)([eE][+-]?[0-9]+)?")
@@ -63,7 +63,7 @@ def _value(attribute: AttributeValue) -> bytes:
 
 def attribute_bytes(attributes: Attributes) -> int:
     """Return the size that attributes add to a message."""
-    return sum(len(name) + len(one.data_type.encode()) + len(_value(one)) for name, one in attributes.items())
+    return sum(len(name.encode()) + len(one.data_type.encode()) + len(_value(one)) for name, one in attributes.items())
 
 
 def attributes_md5(attributes: Attributes) -> str:
@@ -93,12 +93,12 @@ def attribute_headers(attributes: Attributes) -> list[tuple[str, bytes]]:
     for name, attribute in attributes.items():
         if not _NAME_CHARACTERS.fullmatch(name):
             raise _invalid(
-                f"The message attribute name '{name}' is invalid. Attribute name can contain A-Z, a-z, 0-9, underscore (_), "
+                f"The message attribute name '{name}' is invalid. Attribute name can contain letters, digits, underscore (_), "
                 "hyphen (-), and period (.) characters."
             )
-        if len(name) > _MAX_NAME or _RESERVED_NAME.search(name):
+        if len(name.encode()) > _MAX_NAME or _RESERVED_NAME.search(name):
             raise _invalid(
-                f"The message attribute name '{name}' is invalid. A name has at most {_MAX_NAME} characters, does not start "
+                f"The message attribute name '{name}' is invalid. A name has at most {_MAX_NAME} bytes, does not start "
                 "with 'AWS.' or 'Amazon.', and has no leading, trailing or consecutive periods."
             )
         headers.append((_PREFIX + name, _header_value(name, attribute)))

@@ -113,9 +113,10 @@ def updated(call: Call, name: str, settings: Settings, attributes: Mapping[str, 
             new.retention_s = _number(attribute, text, *_RETENTION_S)
         elif attribute == "RedrivePolicy":
             new.dead_letter, new.max_receive_count = _redrive_policy(call, name, text)
-        elif attribute == "FifoQueue":
-            if _choice(attribute, text, _BOOLEAN) != is_fifo:
-                raise invalid_parameter(attribute, text, "A queue is a FIFO queue if and only if its name ends with .fifo.")
+        elif attribute == "FifoQueue" and is_fifo:
+            if not _choice(attribute, text, _BOOLEAN):
+                message = "Invalid value for the parameter FifoQueue. Reason: Modifying queue type is not supported."
+                raise SqsError("InvalidAttributeValue", message)
         elif attribute in ("DeduplicationScope", "FifoThroughputLimit"):
             raise SqsError("InvalidAttributeName", f"You can specify the {attribute} only when FifoQueue is set to true.")
         elif attribute not in _UNSUPPORTED:

@@ -134,7 +134,8 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
         deduplication_id = _identifier("MessageDeduplicationId", sha256(value).hexdigest() if given is None else given)
         headers.append((DEDUPLICATION_ID, deduplication_id))
         scope = outgoing.key if metadata.deduplication_scope == "messageGroup" else b""
-        outgoing.deduplication_key = _idempotency_key(scope, deduplication_id)
+        purges = (b"%d" % metadata.purges,) if metadata.purges else ()
+        outgoing.deduplication_key = _idempotency_key(scope, deduplication_id, *purges)
     elif given is not None:
         raise invalid_parameter("MessageDeduplicationId", given, _WRONG_QUEUE_TYPE)
     if headers:

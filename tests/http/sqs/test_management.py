@@ -55,7 +55,7 @@ async def test_rejected_requests_change_nothing(sqs):
         ("ContentBasedDeduplication", "true", "InvalidAttributeName"),
         ("VisibilityTimeout", "43201", "InvalidAttributeValue"),
         ("MessageRetentionPeriod", "59", "InvalidAttributeValue"),
-        ("FifoQueue", "true", "InvalidParameterValue"),
+        ("FifoQueue", "true", "InvalidAttributeName"),
         ("RedrivePolicy", "[", "InvalidParameterValue"),
         ("RedrivePolicy", redrive_policy("missing", 1), "InvalidParameterValue"),
         ("RedrivePolicy", redrive_policy("other.fifo", 1), "InvalidParameterValue"),
@@ -141,6 +141,14 @@ async def test_a_purge_removes_visible_leased_and_delayed_messages(sqs):
     assert await sqs.counts("q") == (0, 0, 0)
     await sqs.send("q", "later")
     assert await sqs.bodies("q") == ["later"]
+
+
+async def test_a_purge_forgets_deduplication_ids(sqs):
+    await sqs.create("q.fifo")
+    for body in ("purged", "kept"):
+        await sqs.ok("PurgeQueue", "q.fifo")
+        await sqs.send("q.fifo", body, MessageGroupId="g", MessageDeduplicationId="d")
+    assert await sqs.bodies("q.fifo") == ["kept"]
 
 
 async def test_attributes_tags_and_deduplication_survive_a_restart(tmp_path):

@@ -118,11 +118,11 @@ async def test_a_late_delete_fails_in_a_fifo_queue(sqs, clocks):
 
 async def test_the_trace_header_and_attribute_patterns(sqs):
     await sqs.create("q")
-    attributes = {name: {"DataType": "String", "StringValue": "v"} for name in ("Hello", "Hel.p", "Other")}
+    attributes = {name: {"DataType": "String", "StringValue": "v"} for name in ("Hello", "Hel.pß", "Other")}
     fields = {"QueueUrl": "q", "MessageBody": "m", "MessageAttributes": attributes}
     await sqs.request("SendMessage", fields, headers={"X-Amzn-Trace-Id": "Root=1"})
     (message,) = await sqs.receive("q", AttributeNames=["AWSTraceHeader"], MessageAttributeNames=["Hel.*"])
-    assert (message["Attributes"], set(message["MessageAttributes"])) == ({"AWSTraceHeader": "Root=1"}, {"Hello", "Hel.p"})
+    assert (message["Attributes"], set(message["MessageAttributes"])) == ({"AWSTraceHeader": "Root=1"}, {"Hello", "Hel.pß"})
 
 
 async def test_a_dead_letter_keeps_its_id_and_time_through_two_queues_and_a_recreated_source(sqs, clocks):
