@@ -19,6 +19,16 @@ def sqs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> An
     return dispatch.handle(context, request, parameters[0].decode("latin-1") if parameters else "")
 
 
+def sqs_at_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST`` at a queue's URL. Each route has its own handler, whose name is its OpenAPI operation id."""
+    return sqs(context, request, parameters)
+
+
+def sqs_query(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``GET`` at a queue's URL."""
+    return sqs(context, request, parameters)
+
+
 def _render_error(error: AyderError) -> Response:
     from ayder.http.sqs.errors import render  # noqa: PLC0415
 
@@ -27,11 +37,11 @@ def _render_error(error: AyderError) -> Response:
 
 # The router treats the routes as public. The handler authenticates, because the signature covers the body.
 _route = partial(
-    Route, handler=sqs, scope=None, body=Body.ACTIONS, read_only=False, always_forward=True, time_limit_ms=_TIME_LIMIT_MS,
+    Route, scope=None, body=Body.ACTIONS, read_only=False, always_forward=True, time_limit_ms=_TIME_LIMIT_MS,
     render_error=_render_error, audit=Audit.BY_HANDLER,
 )  # fmt: skip
 ROUTES = (
-    _route("POST", "/", summary="Call an Amazon SQS operation"),
-    _route("POST", f"/{SQS_ACCOUNT}/{{queue}}", summary="Call an Amazon SQS operation at a queue's URL"),
-    _route("GET", f"/{SQS_ACCOUNT}/{{queue}}", summary="Call an Amazon SQS operation with query parameters"),
+    _route("POST", "/", sqs, summary="Call an Amazon SQS operation"),
+    _route("POST", f"/{SQS_ACCOUNT}/{{queue}}", sqs_at_queue, summary="Call an Amazon SQS operation at a queue's URL"),
+    _route("GET", f"/{SQS_ACCOUNT}/{{queue}}", sqs_query, summary="Call an Amazon SQS operation with query parameters"),
 )

@@ -18,7 +18,13 @@ NOT_LOGGED = {
     "POST /hooks/{name}", "POST /hooks/{name}/{secret}", "POST /broker/query", "POST /broker/join",
     "PUT /kv/{ns}/{key*}", "POST /kv/{ns}/{key*}", "POST /schemas/{name}/check",
 }  # fmt: skip
-LOGGED_BY_HANDLER = {"POST /", "POST /broker/commit", "POST /broker/transaction", f"POST {QUEUE}/dead-letter"}
+LOGGED_BY_HANDLER = {
+    "POST /",
+    "POST /123456789012/{queue}",
+    "POST /broker/commit",
+    "POST /broker/transaction",
+    f"POST {QUEUE}/dead-letter",
+}
 COMMIT = {"topic": "t", "group": "g", "partition": 0, "offset": 0}
 
 
