@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 
 from ayder.http.context import Context
-from ayder.http.handlers import erase, schedules, schemas, tickets, topics, transactions, webhooks
+from ayder.http.handlers import erase, schedules, schema_values, schemas, tickets, topics, transactions, webhooks
 from ayder.http.handlers.admin import checkup, cluster, console, membership, operations
 from ayder.http.handlers.consume import commit, export, groups
 from ayder.http.handlers.consume import partition as consume_partition
@@ -47,6 +47,7 @@ def table(*, with_console: bool = True) -> tuple[Route, ...]:
         *consume_topic.ROUTES,
         *tickets.ROUTES,
         *export.ROUTES,
+        *schema_values.ROUTES,
         *topics.ROUTES,
         *erase.ROUTES,
         *commit.ROUTES,

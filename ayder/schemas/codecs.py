@@ -32,7 +32,7 @@ from ayder.schemas.registry_codecs import (
 from ayder.schemas.schema_text import plain_schema_text
 from ayder.schemas.subjects import Registered
 
-__all__ = ["SlowCodec", "build_codec", "compiled", "run_schema_work"]
+__all__ = ["SlowCodec", "build_codec", "compiled", "in_worker", "run_schema_work"]
 
 _ENTRY_POINTS: Final = "ayder.codecs"
 _SHORT_SCHEMA_CHARACTERS: Final = 4_096
@@ -86,10 +86,10 @@ async def run_schema_work(make: Callable[[], Made], *schema_texts: str | None) -
     """Return ``make()``, calling it in a worker thread if the schemas are long, as that can take tens of milliseconds."""
     if sum(len(text or "") for text in schema_texts) <= _SHORT_SCHEMA_CHARACTERS:
         return make()
-    return await _in_worker(make)
+    return await in_worker(make)
 
 
-async def _in_worker(work: Callable[[], Made]) -> Made:
+async def in_worker(work: Callable[[], Made]) -> Made:
     """Run ``work`` in a thread. Only one runs at a time, because more would only compete with the event loop for the GIL."""
     try:
         limiter = _worker.get()
@@ -232,7 +232,7 @@ class SlowCodec(_Bounded):
             await run_schema_work(partial(codec.build, found), found.content.text, codec.reader_text)
         if self._is_slow(value):  # the codec has been built, so the thread will not read the registry
             try:
-                self._result = await _in_worker(partial(super().decode, value))
+                self._result = await in_worker(partial(super().decode, value))
             except Undecodable as error:
                 self._result = error
             self._prepared = value

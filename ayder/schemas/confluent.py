@@ -1,4 +1,4 @@
-"""Parses the Confluent wire format, a header that identifies the schema that a payload was written with.
+"""Reads and writes the Confluent wire format, a header that identifies the schema that a payload was written with.
 
 The header is a zero byte followed by the schema id as a four-byte big-endian integer. For Protobuf, the message indexes
 follow: a count and then each index, all as zigzag varints. They locate the payload's message type by its position in the
@@ -12,12 +12,27 @@ from typing import Final
 
 from ayder.schemas.errors import Undecodable
 
-__all__ = ["HEADER_BYTES", "schema_id_of", "split_message_indexes", "without_header"]
-
 _HEADER: Final = struct.Struct(">BI")
 HEADER_BYTES: Final = _HEADER.size
 _MAX_INDEXES: Final = 16
 _MAX_VARINT_BITS: Final = 35
+
+
+def header_for(schema_id: int) -> bytes:
+    return _HEADER.pack(0, schema_id)
+
+
+def encode_message_indexes(indexes: list[int]) -> bytes:
+    return b"\0" if indexes == [0] else b"".join(map(zigzag, (len(indexes), *indexes)))
+
+
+def zigzag(number: int) -> bytes:
+    """Encode a signed 64-bit integer as a zigzag varint."""
+    rest, encoded = (number << 1) ^ (number >> 63), bytearray()
+    while rest > 0x7F:
+        encoded.append(rest & 0x7F | 0x80)
+        rest >>= 7
+    return bytes([*encoded, rest])
 
 
 def schema_id_of(value: bytes) -> int:
@@ -38,17 +53,17 @@ def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
     """Return a framed Protobuf value's message indexes (at least one) and its payload, or raise ``Undecodable``."""
     if len(value) <= _HEADER.size or value[0]:
         raise Undecodable("no Confluent header: expected a zero byte, a four-byte schema id and message indexes")
-    count, position = _zigzag(value, _HEADER.size)
+    count, position = _read_zigzag(value, _HEADER.size)
     if not 0 <= count <= _MAX_INDEXES:
         raise Undecodable(f"the Confluent header has {count} message indexes, but 0 to {_MAX_INDEXES} are allowed")
     indexes = []
     for _ in range(count):
-        index, position = _zigzag(value, position)
+        index, position = _read_zigzag(value, position)
         indexes.append(index)
     return tuple(indexes) or (0,), value[position:]
 
 
-def _zigzag(data: bytes, position: int) -> tuple[int, int]:
+def _read_zigzag(data: bytes, position: int) -> tuple[int, int]:
     """Read a zigzag varint and return it with the position that follows it."""
     value = shift = 0
     while position < len(data) and shift < _MAX_VARINT_BITS:

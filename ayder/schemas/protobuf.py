@@ -120,6 +120,26 @@ class ProtobufCodec:
                 str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
             ) from error
 
+    def to_binary(self, payload: bytes) -> bytes:
+        """Convert an unframed JSON payload to the binary encoding, or raise ``Undecodable``."""
+        value = self._class()
+        try:
+            self._parse_json(payload, value)
+            return value.SerializePartialToString(deterministic=True)
+        except _REFUSALS as error:
+            raise Undecodable(str(error)) from error
+
+    def message_indexes(self) -> list[int]:
+        """Return the position of the codec's message in its file, as a Confluent header gives it."""
+        kind: Any = self._class.DESCRIPTOR
+        indexes: list[int] = []
+        while kind is not None:
+            parent = kind.containing_type
+            siblings = self._file.message_types_by_name if parent is None else parent.nested_types_by_name
+            indexes.insert(0, list(siblings).index(kind.name))
+            kind = parent
+        return indexes
+
     def is_slow(self, payload: bytes) -> bool:
         """Return whether decoding this payload may block the event loop for too long."""
         return self._json and payload.count(b"{") > self._max_inline_objects

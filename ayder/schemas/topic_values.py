@@ -1,4 +1,4 @@
-"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one.
+"""Converts a topic's stored values to single-line JSON, using the topic's schema if it has one, and back.
 
 Setting or changing a topic's schema does not rewrite its records. A value that the current schema cannot decode is therefore
 tried with the earlier versions and then as plain JSON.
@@ -7,6 +7,7 @@ tried with the earlier versions and then as plain JSON.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from itertools import islice
 from typing import Final
 
@@ -15,13 +16,15 @@ import msgspec
 from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.schemas.codecs import SlowCodec, build_codec
-from ayder.schemas.confluent import schema_id_of
+from ayder.schemas.avro.encoder import encode_avro
+from ayder.schemas.codecs import SlowCodec, build_codec, in_worker
+from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
 from ayder.schemas.field_types import protobuf_field_names
+from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.registry import SchemaRegistry
-from ayder.schemas.registry_codecs import Schemas
+from ayder.schemas.registry_codecs import Schemas, codec_of
 from ayder.schemas.subjects import Registered
 
 _MAX_EARLIER_VERSIONS: Final = 16
@@ -60,6 +63,28 @@ def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> lis
         msgspec.structs.replace(decode, writer_schema_text=writer.content.text)
         for writer in islice(writers, _MAX_EARLIER_VERSIONS)
     ]
+
+
+async def from_json(schema: TopicSchema, writer: Registered, payload: bytes) -> bytes:
+    """Return the value to store for a JSON payload, in the topic's encoding and framing. Raises ``Undecodable``."""
+    if len(payload) > MAX_VALUE_BYTES:
+        raise Undecodable(f"the value has {len(payload)} bytes, but at most {MAX_VALUE_BYTES} can be encoded")
+    return await in_worker(partial(_stored_value, schema, writer, payload))
+
+
+def _stored_value(schema: TopicSchema, writer: Registered, payload: bytes) -> bytes:
+    content, is_binary = writer.content, schema.encoding == "binary"
+    header, value = header_for(writer.id), payload
+    if not is_binary:
+        codec_of(writer, Decode(type=content.type, apply_defaults=True), "json").decode(payload)
+    if content.type == "proto":
+        codec = ProtobufCodec(content.compiled, message_name=content.message, encoding="json")
+        header += encode_message_indexes(codec.message_indexes())
+        if is_binary:
+            value = codec.to_binary(payload)
+    elif is_binary:
+        value = encode_avro(content.text, payload)
+    return header + value if schema.framing == "confluent" else value
 
 
 def is_single_line_json(values: list[bytes]) -> bool:

@@ -8,7 +8,7 @@ import attrs
 
 from ayder.broker.queues.job_list import STATES as JOB_STATES
 from ayder.formats.csv_numbers import DECIMALS
-from ayder.http.handlers import erase, schedules, tickets, topics, transactions
+from ayder.http.handlers import erase, schedules, schema_values, tickets, topics, transactions
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
@@ -192,6 +192,13 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ),
     ("GET", "/broker/topics/{topic}/value-type"): OperationSpec(
         reply="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+    ),
+    ("POST", "/broker/topics/{topic}/decode"): OperationSpec(
+        reply="DecodedValues", body=schema_values.DecodeBody, errors=(*_JSON_ERRORS, _E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+    ),
+    ("POST", "/broker/topics/{topic}/encode"): OperationSpec(
+        reply="EncodedValue", raw_bodies=("application/json",),
+        errors=(_E.TOPIC_NOT_FOUND, _E.SCHEMA_MISMATCH, *_SCHEMA_READ_ERRORS),
     ),
     ("POST", "/broker/topics"): OperationSpec(
         reply="TopicCreated", body=topics.CreateTopicBody,

@@ -194,6 +194,10 @@ RESPONSES: Final[dict[str, Schema]] = {
         "archive_done": nullable({"type": "boolean", "description": "Whether the data is gone from the archive"}),
     }),
     "ValueType": fields({**OK, "topic": text(), "type": {"description": "The type of the values; null without a schema"}}),
+    "DecodedValues": fields({**OK, "values": array(fields({}, {
+        "json": text("The decoded value, as JSON text"), "error": text("Why the value cannot be decoded"),
+    }))}),
+    "EncodedValue": fields({**OK, "value_b64": text("The value to produce, in Base64")}),
     "TopicDeleted": fields({**OK, "topic": text(), "deleted": boolean()}),
     "TopicList": fields({
         **OK, "topics": array(fields({**_TOPIC, "partitions": integer(minimum=1)}, {

@@ -4,6 +4,7 @@ Examples:
   ayder consume orders                          print every value, one per line
   ayder consume orders --from @2h --to @1h      records from two hours ago to one hour ago
   ayder consume orders -f -g billing            resume the group billing and commit what is printed
+  ayder consume payments --decode               print Avro or Protobuf values as JSON
   ayder consume orders --format '%p %o %k %v\n'
 """
 
@@ -18,11 +19,12 @@ from contextlib import suppress
 from typing import Any, Final
 
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, say
 from ayder.cli.output.records import PLACEHOLDERS, Printer, formatter
 from ayder.cli.output.standard_streams import write_bytes
 from ayder.cli.parsing.values import Position, position
+from ayder.cli.remote.decoding import RecordDecoder
 from ayder.cli.remote.offsets import Offsets, offsets_at
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.waiting import add_idle_timeout_argument
@@ -72,6 +74,7 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("-p", "--partition", metavar="N", type=int, action="append", help="read only this partition (repeatable)")
     parser.add_argument("--format", metavar="TEXT", help=f"output template for each record: {PLACEHOLDERS}".replace("%", "%%"))
+    parser.add_argument("--decode", action="store_true", help="print values as JSON, decoded by the topic's schema")
     add_idle_timeout_argument(parser, "record")
 
 
@@ -88,6 +91,8 @@ def run(options: Options) -> int:
         raise UsageError("--count must not be negative; use --from -N for the last N records")
     node = Node(options)
     if options.curl:
+        if options.decode:
+            raise UsageError("--decode takes two requests; with curl, use GET /broker/topics/TOPIC/export, which decodes")
         _print_call(node, options)
         return DONE
     stop_signals = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
@@ -110,17 +115,20 @@ def _raise_stopped(number: int) -> None:
 def _print_records(node: Node, options: Options, text_of: Printer) -> None:
     ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
     commits = _Commits(node, options)
+    decoder = RecordDecoder(node.client, options.topic)
     # A progress line would mix with the records on a terminal.
     progress = Progress("records", quiet=options.quiet or is_terminal(error=False))
     try:
         for records in _before(_pages(node, options), ends):
-            text = text_of(records)
+            text = text_of(decoder.decode(records) if options.decode else records)
             write_bytes(text)
             commits.printed(records)
             progress.add(len(records), len(text))
     finally:
         progress.clear()
         commits.now()
+    if decoder.failures:
+        raise CommandExit(REFUSED, f"{decoder.failures} of the values could not be decoded; their lines have the field _error")
 
 
 def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:

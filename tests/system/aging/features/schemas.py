@@ -64,6 +64,9 @@ class Schemas(Feature):
     async def check(self):
         export = await self.app.request("GET", f"{PATH}/export")
         assert export.is_complete and [line["id"] for line in export.lines()] == self.trips
+        value = (await self.api("POST", f"{PATH}/encode", {"id": 7}))["value_b64"]
+        (decoded,) = (await self.api("POST", f"{PATH}/decode", {"values_b64": [value]}))["values"]
+        assert json.loads(decoded["json"])["id"] == 7
         assert "id" in (await self.api("GET", f"{PATH}/value-type"))["type"]["struct"]
         assert [one["name"] for one in (await self.api("GET", "/schemas"))["schemas"]] == ["trip"]
         assert [one["id"] for one in (await self.api("GET", "/schemas/trip/versions"))["versions"]] == self.ids

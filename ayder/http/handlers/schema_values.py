@@ -1,0 +1,87 @@
+"""Endpoints that convert values between JSON and the form in which a topic stores them, by the topic's schema.
+
+They read and store no records. The console and ``ayder consume --decode`` use them, because they have no Avro or Protobuf
+library, and a token for a topic may not be allowed to read the schema registry.
+"""
+
+from __future__ import annotations
+
+from typing import Annotated, Final
+
+import msgspec
+
+from ayder.broker.time_slices import TimeSlice
+from ayder.http.context import Context, linearizable
+from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.router import Body, Route, Scope
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name
+from ayder.schemas.errors import Undecodable
+from ayder.schemas.protobuf import with_path
+from ayder.schemas.topic_values import TopicValues, from_json, registered_for
+
+_MAX_VALUES: Final = 1000
+_MAX_REASON_CHARACTERS: Final = 500
+_MAX_DECODED_BYTES: Final = 64 << 20
+
+
+class DecodeBody(msgspec.Struct, forbid_unknown_fields=True):
+    """The body of a decode request: values as they are stored."""
+
+    values_b64: Annotated[list[bytes], msgspec.Meta(max_length=_MAX_VALUES)]
+
+
+_decode_body = msgspec.json.Decoder(DecodeBody).decode
+
+
+def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/topics/{topic}/decode``: decode values as an export would."""
+    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+    body: DecodeBody = decode_json(_decode_body, request.body)
+
+    async def run() -> Response:
+        decoder, time_slice = TopicValues(context.schemas, context.broker.topic(name).schema), TimeSlice()
+        outcomes, size = [], 0
+        for value in body.values_b64:
+            try:
+                text = await decoder.to_json(value)
+            except Undecodable as error:
+                outcomes.append({"error": str(error)[:_MAX_REASON_CHARACTERS]})
+            else:
+                outcomes.append({"json": text.decode()})
+                size += len(text)
+            if size > _MAX_DECODED_BYTES:
+                message = f"the decoded values exceed {_MAX_DECODED_BYTES} bytes; send fewer at a time"
+                raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_bytes=_MAX_DECODED_BYTES)
+            if time_slice.is_over:
+                await time_slice.next()
+        return json_response({"ok": True, "values": outcomes})
+
+    return linearizable(context, lambda: Work(run))
+
+
+def encode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    """Handle ``POST /broker/topics/{topic}/encode``: convert the JSON body to a value that the topic accepts."""
+    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+
+    async def run() -> Response:
+        schema = context.broker.topic(name).schema
+        if schema is None:
+            raise invalid("topic", "has no schema, so its values need no encoding")
+        try:
+            value = await from_json(schema, registered_for(context.schemas, schema), bytes(request.body))
+        except Undecodable as fault:
+            error = with_path(fault)
+            path, reason = error.path or "$", error.reason[:_MAX_REASON_CHARACTERS]
+            raise AyderError(ErrorCode.SCHEMA_MISMATCH, f"{path}: {reason}", path=path, reason=reason) from None
+        return json_response({"ok": True, "value_b64": value})
+
+    return linearizable(context, lambda: Work(run))
+
+
+_TOPIC: Final = "/broker/topics/{topic}"
+ROUTES = (
+    Route("POST", f"{_TOPIC}/decode", decode, Scope("read", 0), Body.ACTIONS, "Decode values by schema", read_only=True),
+    Route("POST", f"{_TOPIC}/encode", encode, Scope("produce", 0), Body.ACTIONS, "Encode a value by schema", read_only=True),
+)

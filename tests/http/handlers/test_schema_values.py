@@ -1,0 +1,128 @@
+"""Converting values between JSON and a topic's stored form."""
+
+from __future__ import annotations
+
+import base64
+import datetime
+import io
+import json
+from decimal import Decimal
+
+import fastavro
+import pytest
+
+from ayder.schemas.avro.codec import AvroCodec
+from ayder.schemas.avro.encoder import encode_avro
+from ayder.schemas.errors import Undecodable
+from tests.support.in_process import running, scoped_tokens
+
+
+def record(name, **fields):
+    return {"type": "record", "name": name, "fields": [{"name": field, "type": kind} for field, kind in fields.items()]}
+
+
+def logical(base, name, /, **more):
+    return {"type": base, "logicalType": name, **more}
+
+
+MONEY = logical("bytes", "decimal", precision=30, scale=2)
+MILLIS = logical("long", "timestamp-millis")
+PETS = ["null", record("Cat", lives="int"), record("zoo.Dog", tricks={"type": "array", "items": "string"})]
+PROTO = 'syntax = "proto3"; message First { int32 a = 1; } message Order { int64 id = 1; string first_name = 2; }'
+
+
+@pytest.mark.parametrize(
+    ("schema", "text", "expected"),
+    [
+        ("long", "-9223372036854775808", -(1 << 63)),
+        ("double", "1", 1.0),
+        ("float", "0.5", 0.5),
+        ("bytes", '"AP8="', b"\0\xff"),
+        (MONEY, "1234567890123456789012345678.90", Decimal("1234567890123456789012345678.90")),
+        (MONEY, "-1.28", Decimal("-1.28")),
+        (logical("fixed", "decimal", name="F", size=4, precision=6, scale=1), "-3", Decimal(-3)),
+        (MILLIS, '"1970-01-01T00:59:59.999+01:00"', datetime.datetime(1969, 12, 31, 23, 59, 59, 999000, datetime.UTC)),
+        (MILLIS, "1000", datetime.datetime(1970, 1, 1, 0, 0, 1, tzinfo=datetime.UTC)),
+        (logical("int", "date"), '"2024-02-29"', datetime.date(2024, 2, 29)),
+        (logical("long", "time-micros"), '"12:30:00.000001"', datetime.time(12, 30, 0, 1)),
+        ({"type": "map", "values": ["null", "boolean"]}, '{"ü":true,"b":null}', {"ü": True, "b": None}),
+        ({"type": "enum", "name": "E", "symbols": ["A", "B"]}, '"B"', "B"),
+        (PETS, '{"tricks":["sit"]}', {"tricks": ["sit"]}),
+        (PETS, '{"Dog":{"tricks":[]}}', {"tricks": []}),
+        (["int", "long"], "3000000000", 3_000_000_000),
+        ({"type": "record", "name": "R", "fields": [{"name": "b", "type": "bytes", "default": "ÿ"}]}, "{}", {"b": b"\xff"}),
+    ],
+)
+def test_fastavro_reads_what_is_encoded(schema, text, expected):
+    assert fastavro.schemaless_reader(io.BytesIO(encode_avro(json.dumps(schema), text.encode())), schema) == expected
+
+
+@pytest.mark.parametrize(
+    ("schema", "value"),
+    [
+        (logical("long", "timestamp-nanos"), "2026-01-02T03:04:05.123456789Z"),
+        (logical("long", "local-timestamp-micros"), "2026-01-02T03:04:05.000006"),
+        (logical("fixed", "uuid", name="U", size=16), "123e4567-e89b-12d3-a456-426614174000"),
+        (logical("fixed", "duration", name="D", size=12), {"months": 1, "days": 2, "milliseconds": 3}),
+    ],
+)
+def test_a_decoded_value_can_be_encoded_again(schema, value):
+    text = json.dumps(schema)
+    assert AvroCodec(text).decode(encode_avro(text, json.dumps(value).encode())) == value
+
+
+@pytest.mark.parametrize(
+    ("schema", "text", "problem"),
+    [
+        ("int", "2147483648", "out of range"),
+        ("int", "true", "expected"),
+        ("long", "1.5", "expected"),
+        ("float", "1e300", "too large"),
+        ("bytes", '"not base64!"', "Base64"),
+        (MONEY, "0.001", "does not fit"),
+        (MONEY, "1e-999999999", "does not fit"),
+        (MILLIS, '"2026-01-01T00:00:00"', "time zone"),
+        (MILLIS, '"2026-01-01T00:00:00.0001Z"', "more digits"),
+        (record("R", a="int"), '{"a":1,"b":2}', "unknown field 'b'"),
+        (record("R", a=["null", record("S", b="int")]), '{"a":{}}', r"\$\.a\.b: the field is missing"),
+        (PETS, "7", "no branch"),
+        ("int", "{", "not JSON"),
+    ],
+)
+def test_a_mismatch_is_explained(schema, text, problem):
+    with pytest.raises(Undecodable, match=problem):
+        encode_avro(json.dumps(schema), text.encode())
+
+
+async def test_every_encoding_and_framing_is_accepted_by_its_topic_and_decoded():
+    async with running() as client:
+        avro = json.dumps(record("Order", id="long", first_name="string"))
+        await client.call("PUT", "/schemas/avro", {"type": "avro", "schema": avro}, ok=200)
+        await client.call("PUT", "/schemas/proto", {"type": "proto", "schema": PROTO, "message": "Order"}, ok=200)
+        order = {"id": (1 << 62) + 1, "first_name": "Zoë"}
+        for name in ("avro", "proto"):
+            for encoding in ("json", "binary"):
+                for framing in ("none", "confluent"):
+                    topic, schema = f"{name}-{encoding}-{framing}", {"name": name, "encoding": encoding, "framing": framing}
+                    path = f"/broker/topics/{topic}"
+                    await client.call("POST", "/broker/topics", {"name": topic, "partitions": 1, "schema": schema}, ok=200)
+                    encoded = (await client.call("POST", f"{path}/encode", order, ok=200)).json()["value_b64"]
+                    await client.call("POST", f"{path}/produce", base64.b64decode(encoded), ok=200)
+                    reply = await client.call("POST", f"{path}/decode", {"values_b64": [encoded, "/w=="]}, ok=200)
+                    good, bad = reply.json()["values"]
+                    assert json.loads(good["json"]) == order and list(bad) == ["error"], topic
+                    mismatch = await client.call("POST", f"{path}/encode", {**order, "id": "x"}, ok=422)
+                    assert mismatch.json()["path"] == "$.id", topic
+
+
+async def test_scopes_and_bad_requests():
+    async with running(scoped_tokens(viewer="read:t", other="read:u")) as client:
+        await client.produce("t", b"1")
+        body = {"values_b64": ["MQ=="]}
+        await client.holding("viewer").call("POST", "/broker/topics/t/decode", body, ok=200)
+        await client.holding("other").call("POST", "/broker/topics/t/decode", body, ok=403)
+        await client.holding("viewer").call("POST", "/broker/topics/t/encode", b"1", ok=403)
+        await client.call("POST", "/broker/topics/t/encode", b"1", ok=400)
+        await client.call("POST", "/broker/topics/missing/decode", body, ok=404)
+        for values in (["not base64"], ["MQ=="] * 1001):
+            await client.call("POST", "/broker/topics/t/decode", {"values_b64": values}, ok=400)
