@@ -3,7 +3,7 @@
 // The token is kept in sessionStorage and sent as a header, never in a URL. `forward=1` makes a follower forward requests to the
 // leader, so every view works on every node of a cluster.
 
-import { parse } from "./values.js";
+import { parse, parseExact } from "./values.js";
 
 const ROOT = new URL("../", location.href);
 const STORAGE_KEY = "ayder.token";
@@ -68,13 +68,13 @@ async function send(method, path, { query = {}, body, headers = {}, signal }) {
 /**
  * Send a request and return the parsed JSON response. `path` is an array of segments: `["broker", "topics", name]`.
  *
- * Options are `query`, `body` (a string is sent as is, anything else as JSON), `headers` and `signal`. Throws `ApiError`, or the
- * error from `fetch` if the request is aborted.
+ * Options are `query`, `body` (a string is sent as is, anything else as JSON), `headers`, `signal` and `exact` (see
+ * `parseExact`). Throws `ApiError`, or the error from `fetch` if the request is aborted.
  */
 export async function call(method, path, options = {}) {
   const body = options.body === undefined || typeof options.body === "string" ? options.body : JSON.stringify(options.body);
   const response = await send(method, path, { ...options, body, query: { ...options.query, forward: 1 } });
-  const payload = parseBody(await response.text());
+  const payload = parseBody(await response.text(), options.exact);
   if (response.status === 401) dispatchEvent(new Event("ayder-signed-out"));
   if (!response.ok) throw new ApiError(response.status, payload);
   return payload;
@@ -106,9 +106,9 @@ export function asCurl(method, path, { query = {}, body, headers = {} } = {}) {
   return ["curl -sS", ...verb, '-H "Authorization: Bearer $TOKEN"', ...fields, ...data, quoted(String(target))].join(" ");
 }
 
-function parseBody(text) {
+function parseBody(text, exact = false) {
   try {
-    return parse(text);
+    return exact ? parseExact(text) : parse(text);
   } catch {
     return { message: text.slice(0, 200) || "the node sent an empty response" };
   }

@@ -50,6 +50,7 @@ export class Chart {
     const end = this.history.at(-1)?.time ?? Date.now();
     const span = Math.min(this.span, Math.max(MIN_SPAN_MS, end - (this.history[0]?.time ?? end)));
     const points = this.#downsample(end - span, span / MAX_POINTS);
+    const maxGap = GAP_MS + span / MAX_POINTS; // downsampled points are further apart than the readings
     const highest = Math.max(0, ...points.flatMap((point) => point.values.map((value) => value ?? 0)));
     const ticks = scale(highest, this.format === bytes);
     const x = (time) => LEFT + ((time - end + span) / span) * (width - LEFT - 6);
@@ -59,7 +60,7 @@ export class Chart {
     this.plot.replaceChildren(
       ...ticks.map((value) => this.#gridLine(value, y(value), width)),
       ...tickTimes(end, span, Math.floor((width - LEFT) / LABEL_WIDTH)).map((time) => timeLabel(time, x)),
-      ...this.lines.map((_line, at) => svg(`path.line-${at}`, { d: path(points, at, x, y) })),
+      ...this.lines.map((_line, at) => svg(`path.line-${at}`, { d: path(points, at, x, y, maxGap) })),
       ...(hovered && this.hovered !== null ? [pointer(hovered, x(hovered.time))] : []),
     );
   }
@@ -131,7 +132,7 @@ function pointer(point, at) {
 }
 
 /** Return one line's SVG path. It breaks at missing values and long gaps, and an isolated value becomes a dot. */
-function path(points, at, x, y) {
+function path(points, at, x, y, maxGap) {
   let last = null;
   let drawn = "";
   for (const point of points) {
@@ -140,7 +141,7 @@ function path(points, at, x, y) {
       last = null;
       continue;
     }
-    const joined = last !== null && point.time - last < GAP_MS;
+    const joined = last !== null && point.time - last < maxGap;
     drawn += `${joined ? "L" : "M"}${x(point.time).toFixed(1)} ${y(value).toFixed(1)}${joined ? "" : "m-1 0h2m-1 0"}`;
     last = point.time;
   }

@@ -8,11 +8,13 @@ import { h, show } from "./dom.js";
 import { groupsView } from "./groups.js";
 import { health } from "./health.js";
 import { keysView } from "./keys.js";
+import { fragment } from "./location.js";
 import { Monitor } from "./metrics.js";
 import { overview } from "./overview.js";
 import { closeDialogs, errorNotice, field, form } from "./parts.js";
 import { queryView } from "./query.js";
 import { queuesView } from "./queues.js";
+import { schedulesView } from "./schedules.js";
 import { schemasView } from "./schemas.js";
 import { streamsView } from "./streams.js";
 import { topicsView } from "./topics.js";
@@ -23,6 +25,7 @@ const VIEWS = {
   topics: ["Topics", topicsView],
   groups: ["Groups", groupsView],
   queues: ["Queues", queuesView],
+  schedules: ["Schedules", schedulesView],
   webhooks: ["Webhooks", webhooksView],
   keys: ["KV store", keysView],
   schemas: ["Schemas", schemasView],
@@ -39,9 +42,9 @@ let currentView = new AbortController();
 
 /** Parse the URL fragment. `#/topics/orders?from=earliest` has the name `topics`, the path `["orders"]` and a query. */
 function parseRoute() {
-  const [path, query] = location.hash.replace(/^#\/?/, "").split("?");
-  const [name, ...rest] = path.split("/").filter(Boolean).map(decoded);
-  return { name: name in VIEWS ? name : "overview", path: rest, query: new URLSearchParams(query) };
+  const { path, query } = fragment();
+  const [name, ...rest] = path.slice(1).split("/").filter(Boolean).map(decoded);
+  return { name: Object.hasOwn(VIEWS, name) ? name : "overview", path: rest, query };
 }
 
 function decoded(part) {

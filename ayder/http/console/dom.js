@@ -29,7 +29,10 @@ function populate(element, classes, attributes, children) {
     else if (value === true) element.setAttribute(name, "");
     else if (value !== false && value !== null && value !== undefined) element.setAttribute(name, value);
   }
-  element.append(...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false));
+  // Spreading the children into one call would overflow the stack if there are very many.
+  for (const child of children.flat(Infinity)) {
+    if (child !== null && child !== undefined && child !== false) element.append(child);
+  }
   return element;
 }
 
@@ -86,6 +89,12 @@ export function duration(milliseconds) {
   return rest ? `${whole} ${unit} ${rest} ${smaller}` : `${whole} ${unit}`;
 }
 
+/** Format a lag, given in seconds, to the nearest second. */
+export function lagText(seconds) {
+  if (seconds === 0) return "0 s";
+  return seconds > 0 && seconds < 1 ? "< 1 s" : duration(Math.round(seconds ?? NaN) * 1000);
+}
+
 const pad2 = (value) => String(value).padStart(2, "0");
 
 /** Format a time as 2026-12-17 18:47:45.123, in the browser's time zone. */
@@ -101,6 +110,15 @@ export function clock(milliseconds) {
   const at = new Date(milliseconds);
   return `${pad2(at.getHours())}:${pad2(at.getMinutes())}:${pad2(at.getSeconds())}`;
 }
+
+/** Make the browser download `parts` as one file. */
+export function saveFile(name, parts, type = "application/octet-stream") {
+  const url = URL.createObjectURL(new Blob(parts, { type }));
+  h("a", { href: url, download: name }).click();
+  setTimeout(() => URL.revokeObjectURL(url), 60_000);
+}
+
+export const sum = (items, of) => items.reduce((total, item, at) => total + of(item, at), 0);
 
 /** Format a count with its noun: "1 key", "2 keys". */
 export const plural = (number, noun, nouns = `${noun}s`) => `${count(number)} ${number === 1 ? noun : nouns}`;

@@ -1,8 +1,22 @@
 // Consumer group views: committed offsets, lag, offset reset and deletion.
 
 import { call, get, poll } from "./api.js";
-import { count, dateTime, duration, h, plural, show } from "./dom.js";
-import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
+import { count, dateTime, duration, h, lagText, plural, show, sum } from "./dom.js";
+import { recordUrl, topicLink } from "./location.js";
+import {
+  action,
+  askToConfirm,
+  dropdown,
+  field,
+  filterField,
+  form,
+  notify,
+  pageLinks,
+  problemCount,
+  properties,
+  Table,
+} from "./parts.js";
+import { offsetAtTime } from "./reading.js";
 
 const PAGE = 1000;
 
@@ -10,47 +24,65 @@ export const groupsView = (route) => (route.path.length ? groupView(route) : lis
 
 const groupUrl = (group) => `#/groups/${encodeURIComponent(group)}`;
 
+/** Return the columns for a group's lag. `figures` returns an item's `lag`, `lag_seconds` and `removed`. */
+const lagColumns = (figures = (item) => item) =>
+  [
+    ["Lag", "lag", count],
+    ["Time lag", "lag_seconds", lagText],
+    ["Lost to retention", "removed", problemCount],
+  ].map(([title, name, format]) => ({
+    title,
+    kind: "number",
+    of: (item) => format(figures(item)[name]),
+    by: (item) => figures(item)[name] ?? 0,
+  }));
+
+/** Return a group's lag from the metrics, where a queue has its own series. The time lag is that of the slowest topic. */
+function lagIn(reading, group) {
+  const values = (...names) =>
+    names.flatMap((name) => reading?.series(name, { group }) ?? []).map(({ value }) => value);
+  const records = values("ayder_group_lag_records");
+  if (!records.length) return {};
+  return {
+    lag: sum(records, Number),
+    lag_seconds: Math.max(0, ...values("ayder_group_lag_seconds", "ayder_queue_lag_seconds")),
+    removed: sum(values("ayder_group_removed_records_total", "ayder_queue_removed_records_total"), Number),
+  };
+}
+
 async function listView({ page, query, signal, monitor }) {
-  const lag = ({ group }) => monitor.reading?.value("ayder_group_lag_records", { group });
   const table = new Table(
     [
       { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
       { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
-      { title: "Lag", kind: "number", of: (item) => count(lag(item)), by: (item) => lag(item) ?? 0 },
+      ...lagColumns(({ group }) => lagIn(monitor.reading, group)),
     ],
-    { key: (item) => item.group, empty: "No consumer groups found. A group is created when it first commits an offset." },
+    { key: (item) => item.group, empty: "No consumer groups found. A group is created when it first reads a topic." },
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [groups, filterText] = [[], ""];
-  const update = () => table.update(groups.filter(({ group }) => group.toLowerCase().includes(filterText)));
-  const filter = filterField("Filter groups", (text) => {
-    filterText = text;
-    update();
-  });
-  page.append(h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter)), table.element, more);
+  let groups = null;
+  const update = () => groups && table.update(groups.filter(({ group }) => filter.matches(group)));
+  const filter = filterField("Filter groups", update);
+  page.append(h("div.title", {}, h("h1", {}, "Consumer groups"), h("div.tools", {}, filter.element)), table.element, more);
   monitor.follow(signal, update);
   await poll(5000, signal, async () => {
     const listed = await get(["broker", "groups"], { query: { limit: PAGE, after }, signal });
     groups = listed.groups;
     update();
-    show(
-      more,
-      after && h("a.button", { href: "#/groups" }, "First page"),
-      listed.next_after && h("a.button", { href: `#/groups?after=${encodeURIComponent(listed.next_after)}` }, "Next page"),
-    );
+    show(more, pageLinks(listed.next_after));
   });
 }
 
-/** Show the groups that have committed offsets in one topic. */
+/** Show the groups that read one topic. */
 export async function groupsOfTopic({ page, topic, signal }) {
   const table = new Table(
     [
       { title: "Group", kind: "wide", of: ({ group }) => h("a", { href: groupUrl(group) }, group), by: ({ group }) => group },
       { title: "Committed partitions", kind: "number", of: (item) => count(item.partitions), by: (item) => item.partitions },
-      { title: "Lag", kind: "number", of: (item) => count(item.lag), by: (item) => item.lag },
+      ...lagColumns(),
     ],
-    { key: (item) => item.group, empty: "No group has committed an offset in this topic." },
+    { key: (item) => item.group, empty: "No group reads this topic." },
   );
   page.append(table.element);
   await poll(3000, signal, async () => {
@@ -74,12 +106,7 @@ async function groupView({ page, path: [group], signal }) {
   const head = h("div");
   const table = new Table(
     [
-      {
-        title: "Topic",
-        kind: "wide",
-        of: ({ topic }) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic),
-        by: ({ topic }) => topic,
-      },
+      { title: "Topic", kind: "wide", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       { title: "Partition", kind: "number", of: (item) => item.partition, by: (item) => item.partition },
       { title: "Next offset", kind: "number", of: (item) => at(item, next(item)), by: next },
       { title: "High watermark", kind: "number", of: (item) => count(item.high_watermark), by: (item) => item.high_watermark },
@@ -94,15 +121,18 @@ async function groupView({ page, path: [group], signal }) {
     { key: (item) => `${item.topic} ${item.partition}` },
   );
   const reset = h("details.sheet");
-  let shownTopics = "";
+  let [shownTopics, latest] = ["", null];
   const load = async () => {
-    const { lag, partitions } = await get(["broker", "groups", group], { signal });
+    latest = await get(["broker", "groups", group], { signal });
+    const { lag, lag_seconds: seconds, removed, partitions } = latest;
     table.update(partitions);
     const topics = [...new Set(partitions.map(({ topic }) => topic))];
     show(
       head,
       properties([
         ["Lag", plural(lag, "record")],
+        ["Time lag", lagText(seconds)],
+        ["Lost to retention", problemCount(removed)],
         ["Topics", count(topics.length)],
         ["Partitions", count(partitions.length)],
       ]),
@@ -117,13 +147,12 @@ async function groupView({ page, path: [group], signal }) {
     h("div.title", {}, h("h1", {}, group), reset),
     head,
     table.element,
-    deleteSection(group),
+    deleteSection(group, () => latest),
   );
   await poll(2000, signal, load);
 }
 
-const at = ({ topic, partition }, offset) =>
-  h("a", { href: `#/topics/${encodeURIComponent(topic)}?partition=${partition}&from=offset&offset=${offset}` }, count(offset));
+const at = ({ topic, partition }, offset) => h("a", { href: recordUrl(topic, { partition, offset }) }, count(offset));
 
 /** Create the form that resets a group's offsets in one partition or all partitions of a topic. */
 function resetForm(group, topics, load) {
@@ -161,9 +190,16 @@ function resetForm(group, topics, load) {
     const where = partition.value ? `partition ${partition.value} of ${topic.value}` : `all partitions of ${topic.value}`;
     const target =
       { offset: `offset ${offset.value}`, time: time.value.replace("T", " ") }[to.value] ?? to.selectedOptions[0].text;
-    const consequence = `Resets ${where} to ${target}. Stop the group's consumers first, or their commits will undo the reset.`;
-    if (!(await askToConfirm(`Reset ${group}?`, consequence, "Reset"))) return;
     const only = partition.value ? { partition: Number(partition.value) } : {};
+    const offsetIn = {
+      earliest: (item) => item.log_start_offset,
+      latest: (item) => item.high_watermark,
+      offset: (item) => Math.min(Math.max(Number(offset.value), item.log_start_offset), item.high_watermark),
+      time: (item) => offsetAtTime(topic.value, item, new Date(time.value).getTime()),
+    }[to.value];
+    const effect = await describeReset(group, topic.value, only.partition, offsetIn);
+    const advice = "Stop the group's consumers first, or their commits will undo the reset.";
+    if (!(await askToConfirm(`Reset ${group}?`, `Resets ${where} to ${target}. ${effect} ${advice}`, "Reset"))) return;
     if (to.value === "offset") await moveTo(group, topic.value, only.partition, Number(offset.value));
     else {
       const position = to.value === "time" ? `time:${new Date(time.value).toISOString()}` : to.value;
@@ -172,6 +208,15 @@ function resetForm(group, topics, load) {
     notify(`Reset ${group} to ${target}.`);
     await load();
   });
+}
+
+/** Say how many records a reset would skip and repeat. `offsetIn` returns the group's new next offset in a partition. */
+async function describeReset(group, topic, partition, offsetIn) {
+  const { partitions } = await get(["broker", "groups", group]);
+  const affected = partitions.filter((item) => item.topic === topic && (partition === undefined || item.partition === partition));
+  const moves = await Promise.all(affected.map(async (item) => (await offsetIn(item)) - next(item)));
+  const [skipped, repeated] = [sum(moves, (move) => Math.max(0, move)), sum(moves, (move) => Math.max(0, -move))];
+  return `The group will skip ${plural(skipped, "record")} and read ${plural(repeated, "record")} again.`;
 }
 
 /** Reset a group to an offset. When all partitions are reset, the offset is clamped to each partition's range. */
@@ -187,14 +232,17 @@ async function moveTo(group, topic, partition, offset) {
   await call("POST", ["broker", "commit"], { body });
 }
 
-function deleteSection(group) {
+function deleteSection(group, latestInfo) {
   const outcome = h("div.outcome");
   const remove = action(
     "Delete group",
     async () => {
-      const lost = "The group's committed offsets and queues will be deleted. A new group with this name starts from scratch.";
+      const { lag, partitions } = latestInfo() ?? (await get(["broker", "groups", group]));
+      const lost =
+        `The group's queues and its offsets in ${plural(partitions.length, "partition")} will be deleted. It has ` +
+        `${plural(lag, "record")} left to process. A new group with this name starts from scratch.`;
       const sqs = group === "sqs" ? "Every SQS queue belongs to this group and will be deleted. " : "";
-      if (!(await askToConfirm(`Delete ${group}?`, sqs + lost, "Delete group", group))) return;
+      if (!(await askToConfirm(`Delete ${group}?`, sqs + lost, "Delete group", { name: group }))) return;
       await call("DELETE", ["broker", "groups", group]);
       notify(`${group} was deleted.`);
       location.hash = "#/groups";

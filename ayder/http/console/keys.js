@@ -2,7 +2,8 @@
 
 import { call, get, poll } from "./api.js";
 import { bytes, count, dateTime, duration, h, plural, show } from "./dom.js";
-import { action, askToConfirm, field, form, notify, properties, Table } from "./parts.js";
+import { setParameters } from "./location.js";
+import { action, askToConfirm, field, form, notify, pageLinks, properties, Table } from "./parts.js";
 import { edited } from "./edited_text.js";
 import { exactTextOf, fromBase64, textOf, valueView } from "./values.js";
 
@@ -10,6 +11,7 @@ const PAGE = 100;
 const PREVIEW = 200;
 const SCAN_PAGE = 1000;
 const MAX_SCANNED = 10_000;
+const FIRST_PAGE = { after: null, after_b64: null };
 
 export const keysView = (route) => [namespacesView, namespaceView, keyView][Math.min(route.path.length, 2)](route);
 
@@ -47,11 +49,7 @@ async function namespacesView({ page, query, signal }) {
   await poll(5000, signal, async () => {
     const listed = await get(["kv"], { query: { limit: PAGE, after }, signal });
     table.update(listed.namespaces);
-    show(
-      more,
-      after && h("a.button", { href: "#/keys" }, "First page"),
-      listed.next_after && h("a.button", { href: `#/keys?after=${listed.next_after}` }, "Next page"),
-    );
+    show(more, pageLinks(listed.next_after));
   });
 }
 
@@ -80,22 +78,25 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
   const search = h("input", { type: "search", value: query.get("prefix") ?? "", placeholder: "any", spellcheck: "false" });
   const substring = h("input", { type: "search", value: query.get("contains") ?? "", placeholder: "any", spellcheck: "false" });
   const more = h("p.buttons");
-  let after = {};
+  let after = Object.fromEntries([...query].filter(([name]) => name in FIRST_PAGE));
+  let next = {};
   const load = async () => {
     if (substring.value) return scan();
 
     const listed = await get(["kv", namespace], { query: { limit: PAGE, prefix: search.value, values: 1, ...after }, signal });
     table.update(listed.items);
-    const next = listed.next_after_b64 ? { after_b64: listed.next_after_b64 } : { after: listed.next_after };
+    next = listed.next_after_b64 ? { after_b64: listed.next_after_b64 } : { after: listed.next_after };
+    // `show` keeps a button whose label is unchanged, so its target is looked up when it is clicked.
     const pageButton = (text, to) =>
       action(text, () => {
-        after = to;
+        after = to();
+        setParameters({ ...FIRST_PAGE, ...after });
         return load();
       });
     show(
       more,
-      Object.keys(after).length > 0 && pageButton("First page", {}),
-      (listed.next_after ?? listed.next_after_b64) && pageButton("Next page", next),
+      Object.keys(after).length > 0 && pageButton("First page", () => ({})),
+      (listed.next_after ?? listed.next_after_b64) && pageButton("Next page", () => next),
     );
   };
   /** Show the keys that contain the search text, scanning at most `MAX_SCANNED` keys. */
@@ -121,8 +122,7 @@ async function namespaceView({ page, path: [namespace], query, signal }) {
   };
   const changed = () => {
     after = {};
-    const kept = Object.entries({ prefix: search.value, contains: substring.value }).filter(([, value]) => value);
-    history.replaceState(null, "", keyUrl(namespace) + (kept.length ? `?${new URLSearchParams(kept)}` : ""));
+    setParameters({ ...FIRST_PAGE, prefix: search.value, contains: substring.value });
     load().catch(() => {}); // the next poll reports the error
   };
   search.addEventListener("input", changed);
@@ -195,7 +195,7 @@ function editor(namespace, key, { value, cas: version }, remainingMs, load) {
   const remove = action(
     "Delete key",
     async () => {
-      const condition = `The key is deleted only if it is still at version ${version}.`;
+      const condition = `The key and its value (${bytes(content.length)}) are deleted only if it is still at version ${version}.`;
       if (!(await askToConfirm(`Delete ${key}?`, condition, "Delete key"))) return;
       await call("DELETE", ["kv", namespace, key], { query: { cas: version } });
       notify(`${key} was deleted.`);

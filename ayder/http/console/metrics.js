@@ -34,9 +34,13 @@ export class Reading {
     this.seconds = previous ? (this.time - previous.time) / 1000 : 0;
   }
 
+  series(name, labels = {}) {
+    return (this.families.get(name) ?? []).filter((item) => hasLabels(item, labels));
+  }
+
   /** Return the current value of a gauge or counter, summed over the matching series. */
   value(name, labels = {}) {
-    const series = (this.families.get(name) ?? []).filter((item) => hasLabels(item, labels));
+    const series = this.series(name, labels);
     return series.length ? series.reduce((sum, item) => sum + item.value, 0) : null;
   }
 
@@ -66,12 +70,10 @@ export class Reading {
   /** Return `[series, increase since the previous reading]` for each matching series. */
   #increase(name, labels) {
     const before = new Map((this.before.get(name) ?? []).map((item) => [item.key, item.value]));
-    return (this.families.get(name) ?? [])
-      .filter((item) => hasLabels(item, labels))
-      .map((item) => {
-        const old = before.get(item.key) ?? 0;
-        return [item, item.value >= old ? item.value - old : item.value];
-      });
+    return this.series(name, labels).map((item) => {
+      const old = before.get(item.key) ?? 0;
+      return [item, item.value >= old ? item.value - old : item.value];
+    });
   }
 }
 

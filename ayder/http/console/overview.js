@@ -3,14 +3,14 @@
 import { Chart } from "./chart.js";
 import { bytes, count, dateTime, duration, h, plural, short, show } from "./dom.js";
 import { health, levelOf } from "./health.js";
+import { setParameters } from "./location.js";
 import { dropdown, properties } from "./parts.js";
 
 const SPANS = [
-  [5 * 60_000, "last 5 minutes"],
-  [15 * 60_000, "last 15 minutes"],
-  [60 * 60_000, "last hour"],
+  [5, "last 5 minutes"],
+  [15, "last 15 minutes"],
+  [60, "last hour"],
 ];
-const STORAGE_KEY = "ayder.span";
 const traffic = (figures) => figures.map(([name, figure]) => ({ name, of: (point) => point[figure] }));
 const latency = (figures) => traffic(figures).map((line) => ({ ...line, peaks: true }));
 
@@ -59,15 +59,15 @@ const CHARTS = [
   ["Log size on disk", bytes, traffic([["size", "logBytes"]])],
 ];
 
-export function overview({ page, signal, monitor }) {
+export function overview({ page, query, signal, monitor }) {
   const charts = CHARTS.map(([title, format, lines]) => new Chart(title, lines, format));
-  const span = dropdown(SPANS, sessionStorage.getItem(STORAGE_KEY) ?? SPANS[2][0], { "aria-label": "Time range" });
+  const span = dropdown(SPANS, query.get("minutes") ?? 60, { "aria-label": "Time range" });
   const [banner, nodes, totals] = [h("div", { role: "status" }), h("div.nodes"), h("section")];
   const draw = () => {
-    for (const chart of charts) chart.update(monitor.history, Number(span.value));
+    for (const chart of charts) chart.update(monitor.history, Number(span.value) * 60_000);
   };
   span.addEventListener("change", () => {
-    sessionStorage.setItem(STORAGE_KEY, span.value);
+    setParameters({ minutes: span.value });
     draw();
   });
   page.append(
@@ -133,6 +133,7 @@ function statistics(reading) {
   const value = (name) => reading.value(name) ?? 0;
   const failed = value("ayder_streams_failed");
   const cpu = reading.rate("process_cpu_seconds_total");
+  const [payload, disk] = [value("ayder_log_payload_bytes"), value("ayder_log_bytes")];
   const { ready } = reading;
   const linked = (view, name) => h("a", { href: `#/${view}` }, count(value(name)));
   return [
@@ -143,7 +144,12 @@ function statistics(reading) {
       ["KV keys", linked("keys", "ayder_kv_keys"), ` · ${bytes(value("ayder_kv_live_bytes"))}`],
       ["Continuous queries", linked("streams", "ayder_streams"), failed ? ` · ${count(failed)} failed` : ""],
       ["Schemas", linked("schemas", "ayder_schemas")],
-      ["Log", `${bytes(value("ayder_log_bytes"))} in ${plural(value("ayder_log_segments"), "segment")}`],
+    ]),
+    h("h2", {}, "Storage"),
+    properties([
+      ["Payload size", bytes(payload)],
+      ["Disk use", bytes(disk), payload > 0 && ` · ${(disk / payload).toFixed(2)} × payload`],
+      ["Log", `${plural(value("ayder_log_segments"), "segment")} · ${bytes(value("ayder_log_packed_bytes"))} packed`],
     ]),
     h("h2", {}, "This node"),
     properties([

@@ -1,12 +1,14 @@
 // Components shared by the views: tables, forms, dialogs and notifications.
 
 import { ApiError, asCurl } from "./api.js";
-import { h, show } from "./dom.js";
+import { count, h, show } from "./dom.js";
+import { fragment, setParameters, withParameters } from "./location.js";
 
 /**
  * A sortable table that is updated in place. On a narrow screen, each row becomes a card with labelled values.
  *
  * Each column is `{title, of, kind, by}`: `of` renders an item's cell, `kind` is a CSS class, and `by` returns the sort key.
+ * The URL parameter `sort` holds the title of the sorted column, after a minus sign if the order is descending.
  */
 export class Table {
   constructor(columns, { key, empty = "Nothing here yet." }) {
@@ -19,6 +21,8 @@ export class Table {
     const head = h("thead", { role: "rowgroup" }, h("tr", { role: "row" }, this.heads));
     this.table = h("table", { role: "table" }, head, this.body);
     this.element = h("div.table-frame", {}, this.table, this.empty);
+    const [, minus, title] = /^(-?)(.*)$/s.exec(fragment().query.get("sort") ?? "");
+    this.#sortBy(columns.find((column) => column.by && column.title === title) ?? null, minus === "-");
   }
 
   update(items = this.items) {
@@ -39,16 +43,20 @@ export class Table {
   #sorter(column) {
     const number = column.kind === "number";
     const clicked = () => {
-      if (this.sorted !== column) [this.sorted, this.descending] = [column, number];
-      else if (this.descending === number) this.descending = !number;
-      else this.sorted = null;
-      this.columns.forEach((one, at) => {
-        if (one === this.sorted) this.heads[at].setAttribute("aria-sort", this.descending ? "descending" : "ascending");
-        else this.heads[at].removeAttribute("aria-sort");
-      });
+      if (this.sorted !== column) this.#sortBy(column, number);
+      else this.#sortBy(this.descending === number ? column : null, !number);
+      setParameters({ sort: this.sorted && `${this.descending ? "-" : ""}${column.title}` });
       this.update();
     };
     return h("button.sorter", { type: "button", onclick: clicked }, column.title);
+  }
+
+  #sortBy(sorted, descending) {
+    Object.assign(this, { sorted, descending });
+    this.columns.forEach((column, at) => {
+      if (column === sorted) this.heads[at].setAttribute("aria-sort", descending ? "descending" : "ascending");
+      else this.heads[at].removeAttribute("aria-sort");
+    });
   }
 
   #ordered() {
@@ -71,12 +79,25 @@ function compare(one, other) {
   return String(one).localeCompare(String(other), "en", { numeric: true });
 }
 
-/** Create a field that filters a list as the user types. `changed` receives the search text in lower case. */
-export function filterField(label, changed, value = "") {
+/** Create a field that filters a list as the user types, and is kept in the URL. Return its `element` and `matches(text)`. */
+export function filterField(label, changed) {
+  const value = fragment().query.get("filter");
   const input = h("input", { type: "search", placeholder: "Press / to filter", spellcheck: "false", value });
-  input.addEventListener("input", () => changed(input.value.trim().toLowerCase()));
-  return h("label.filter", {}, h("span.visually-hidden", {}, label), input);
+  input.addEventListener("input", () => {
+    setParameters({ filter: input.value });
+    changed();
+  });
+  return {
+    element: h("label.filter", {}, h("span.visually-hidden", {}, label), input),
+    matches: (text) => text.toLowerCase().includes(input.value.trim().toLowerCase()),
+  };
 }
+
+/** Create the links to the first and the next page of a list. `nextAfter` is null on the last page. */
+export const pageLinks = (nextAfter) => [
+  fragment().query.has("after") && h("a.button", { href: withParameters({ after: null }) }, "First page"),
+  nextAfter && h("a.button", { href: withParameters({ after: nextAfter }) }, "Next page"),
+];
 
 /** Create a list of labelled values from `[["Role", "leader"], …]`. Falsy entries are skipped. */
 export function properties(pairs) {
@@ -86,6 +107,9 @@ export function properties(pairs) {
     pairs.filter(Boolean).map(([name, ...value]) => h("div", {}, h("dt", {}, name), h("dd", {}, ...value))),
   );
 }
+
+/** Show a count that should be zero, such as that of lost records. */
+export const problemCount = (number) => (number ? h("span.badge.bad", {}, count(number)) : count(number));
 
 /** Turn an API error message into a sentence. A leading field name such as `ttl_ms` is not capitalised. */
 const sentence = (text) =>
@@ -173,7 +197,7 @@ export function notify(text, kind = "done") {
 }
 
 /** Ask the user to confirm a destructive action, and resolve to whether they did. If `name` is given, they must type it first. */
-export function askToConfirm(question, consequence, verb, name = null) {
+export function askToConfirm(question, consequence, verb, { name = null, decline = "Cancel" } = {}) {
   return new Promise((resolve) => {
     const typed =
       name === null ? null : h("input", { autocomplete: "off", spellcheck: "false", "aria-label": `Type ${name} to confirm` });
@@ -190,7 +214,7 @@ export function askToConfirm(question, consequence, verb, name = null) {
         h("h2", {}, question),
         h("p", {}, consequence),
         typed && h("label.field", {}, h("span", {}, "Type ", h("code", {}, name), " to confirm"), typed),
-        h("div.buttons", {}, yes, h("button", { value: "no", formnovalidate: true, autofocus: name === null }, "Cancel")),
+        h("div.buttons", {}, yes, h("button", { value: "no", formnovalidate: true, autofocus: name === null }, decline)),
       ),
     );
     dialog.addEventListener("close", () => {

@@ -2,7 +2,9 @@
 
 import { call } from "./api.js";
 import { h } from "./dom.js";
+import { recordUrl } from "./location.js";
 import { curlDetails, field, form } from "./parts.js";
+import { isEncoded, valueField } from "./schema_values.js";
 
 const NDJSON_RECORDS = "application/vnd.ayder.records+ndjson";
 
@@ -17,10 +19,13 @@ export function produceForm({ page, topic, info }) {
     placeholder: '{"item": "tea", "n": 3}',
     "aria-label": "Value",
   });
+  const storage = isEncoded(info.schema)
+    ? `Enter JSON, which is encoded with the schema ${info.schema.name}.`
+    : "Stored exactly as entered.";
   page.append(
     form(
       [
-        field("Value", value, "Stored exactly as entered. Press Ctrl+Enter to produce."),
+        field("Value", value, `${storage} Press Ctrl+Enter to produce.`),
         h(
           "div.fields",
           {},
@@ -31,14 +36,14 @@ export function produceForm({ page, topic, info }) {
       ],
       "Produce",
       async (_form, outcome) => {
-        const record = { value: value.value };
+        const record = await valueField(topic, info.schema, value.value);
         if (key.value) record.key = key.value;
         if (partition.value) record.partition = Number(partition.value);
         if (headers.value.trim()) record.headers = parseHeaders(headers.value);
         const request = ["POST", ["broker", "topics", topic, "produce-ndjson"]];
         request.push({ body: JSON.stringify(record), headers: { "Content-Type": NDJSON_RECORDS } });
         const done = await call(...request);
-        const where = `#/topics/${encodeURIComponent(topic)}?partition=${done.partition}&from=offset&offset=${done.first_offset}`;
+        const where = recordUrl(topic, { partition: done.partition, offset: done.first_offset });
         const durability = done.durable ? "durable" : "in memory only";
         outcome.replaceChildren(
           h(

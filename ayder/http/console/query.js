@@ -2,8 +2,9 @@
 
 import { ApiError, call, get } from "./api.js";
 import { count, h, plural } from "./dom.js";
+import { setParameters } from "./location.js";
 import { curlDetails, field, form, notify, Table } from "./parts.js";
-import { parse, valueView } from "./values.js";
+import { Digits, parseExact, valueView } from "./values.js";
 
 const STORAGE_KEY = "ayder.query";
 const LONG = 30;
@@ -14,21 +15,24 @@ const HINT =
   "Or the JSON body for POST /broker/query or /broker/join. Press Ctrl+Enter to run.";
 
 export async function queryView({ page, query, signal }) {
-  const text = h("textarea.code", { rows: 14, spellcheck: "false", "aria-label": "Query", required: true });
+  const text = h("textarea.code", { rows: 6, spellcheck: "false", "aria-label": "Query", required: true });
   const result = h("section", { "aria-live": "polite" });
   const queryForm = form([field("Query", text, HINT)], "Run", async () => {
     result.replaceChildren(); // do not leave a stale result on screen if this query fails
     sessionStorage.setItem(STORAGE_KEY, text.value);
+    setParameters({ q: text.value, topic: null });
     const started = performance.now();
     const body = isJson(text.value) ? text.value : JSON.stringify({ query: text.value });
-    const request = ["POST", ["broker", "left" in parsed(body) ? "join" : "query"], { body, signal }];
+    const request = ["POST", ["broker", "left" in parsed(body) ? "join" : "query"], { body, signal, exact: true }];
     const response = await call(...request);
     result.replaceChildren(...resultView(response, performance.now() - started), curlDetails(...request));
   });
   page.append(h("h1", {}, "Query"), queryForm, result, continuous(text, result));
   const topic = query.get("topic");
-  text.value = (topic ? null : sessionStorage.getItem(STORAGE_KEY)) ?? example(topic ?? (await anyTopic(signal)));
+  const remembered = topic ? null : sessionStorage.getItem(STORAGE_KEY);
+  text.value = query.get("q") ?? remembered ?? example(topic ?? (await anyTopic(signal)));
   text.focus();
+  if (query.get("q")) queryForm.requestSubmit();
 }
 
 const anyTopic = (signal) =>
@@ -44,7 +48,7 @@ const isJson = (text) => /^\s*[{[]/.test(text);
 
 function parsed(text) {
   try {
-    return Object(parse(text));
+    return Object(parseExact(text));
   } catch (error) {
     const message = `the query is not JSON: ${error.message}`;
     throw new ApiError(400, { message, error: "invalid_json", outcome: "not_applied" });
@@ -54,7 +58,8 @@ function parsed(text) {
 /** Return the JSON definition of a continuous query. The node translates the one-line syntax. */
 async function definition(text) {
   if (isJson(text)) return parsed(text);
-  const { request, limit, warnings } = await call("POST", ["broker", "query"], { body: { query: text }, query: { dry_run: 1 } });
+  const options = { body: { query: text }, query: { dry_run: 1 }, exact: true };
+  const { request, limit, warnings } = await call("POST", ["broker", "query"], options);
   const refuse = (message) => new ApiError(400, { message, error: "invalid_request", outcome: "not_applied" });
   if (limit !== null) throw refuse("a continuous query never ends, so it cannot use limit");
   if (request.left && request.window.size_ms === ANY_TIME_MS) throw refuse("a continuous join needs a clause such as within 1h");
@@ -94,10 +99,14 @@ function flat(row) {
 /** Create a table with one column per field, in order of first appearance. */
 function rowTable(rows) {
   const names = [...new Set(rows.flatMap((row) => Object.keys(row)))];
-  const cell = (value) =>
-    value === undefined ? "" : ["string", "number"].includes(typeof value) ? String(value) : h("code", {}, JSON.stringify(value));
-  const isNumber = (name) => rows.every((row) => ["number", "undefined"].includes(typeof row[name]));
-  const plain = (value) => (typeof value === "object" ? JSON.stringify(value) : value);
+  const isNumeric = (value) => typeof value === "number" || value instanceof Digits;
+  const cell = (value = "") =>
+    typeof value === "string" || isNumeric(value) ? String(value) : h("code", {}, JSON.stringify(value));
+  const isNumber = (name) => rows.every((row) => row[name] === undefined || isNumeric(row[name]));
+  const plain = (value) => {
+    if (isNumeric(value)) return Number(value);
+    return typeof value === "object" ? JSON.stringify(value) : value;
+  };
   const long = (name) => rows.some((row) => JSON.stringify(row[name])?.length > LONG);
   const columns = names.map((name) => ({
     title: name,
@@ -128,7 +137,8 @@ function continuous(text, result) {
     result.replaceChildren();
     const into = { ...(topic.value && { topic: topic.value }), ...(keys.value && { kv: keys.value }) };
     const body = { ...(await definition(text.value)), ...(Object.keys(into).length > 0 && { into }) };
-    const response = await call("PUT", ["streams", name.value], { body, query: { dry_run: dry.checked ? 1 : null } });
+    const options = { body, query: { dry_run: dry.checked ? 1 : null }, exact: true };
+    const response = await call("PUT", ["streams", name.value], options);
     if (dry.checked) {
       const warnings = (response.warnings ?? []).map((warning) => notice("forbidden", "status", "Warning", warning));
       result.replaceChildren(h("h2", {}, "Dry run output"), ...warnings, valueView(JSON.stringify(response)));

@@ -1,65 +1,59 @@
-// Queue views: ready, in-flight and delayed records, settings, dead letters and purging.
+// Queue views: the list of queues, and one queue with its jobs, dead letters, workers and settings.
 
 import { call, get, poll } from "./api.js";
-import { count, duration, h, plural, show } from "./dom.js";
 import { deadLetters } from "./dead_letters.js";
-import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
+import { count, duration, h, lagText, plural, show } from "./dom.js";
+import { unfinishedJobs } from "./jobs.js";
+import { queueUrl, topicLink } from "./location.js";
+import {
+  action,
+  askToConfirm,
+  dropdown,
+  field,
+  filterField,
+  form,
+  notify,
+  pageLinks,
+  problemCount,
+  properties,
+  Table,
+} from "./parts.js";
 
-const SHOWN = 100;
+const PAGE = 200;
 const SHOWN_PROBLEMS = 20;
+const SHOWN_WORKERS = 50;
 
 export const queuesView = (route) => (route.path.length === 2 ? queueView(route) : listView(route));
 
-const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
-const topicLink = (topic) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic);
+const pausedBadge = ({ paused }) => (paused ? [" ", h("span.badge.warn", {}, "paused")] : []);
 
-/** Extract the list of queues and their record counts from the metrics. */
-function queuesIn(reading) {
-  const series = (reading?.families.get("ayder_queue_ready_records") ?? []).filter(({ labels }) => labels.topic !== "_other");
-  return series.map(({ labels: { group, topic } }) => {
-    const value = (name) => reading.value(`ayder_queue_${name}`, { group, topic }) ?? 0;
-    return {
-      group,
-      topic,
-      ready: value("ready_records"),
-      inFlight: value("in_flight_records"),
-      delayed: value("delayed_records"),
-      dead: value("dead_records_total"),
-      oldest: value("oldest_seconds"),
-    };
-  });
-}
-
-async function listView({ page, signal, monitor }) {
+async function listView({ page, query, signal }) {
   const number = (title, name) => ({ title, kind: "number", of: (item) => count(item[name]), by: (item) => item[name] });
+  const nameOf = (item) => [h("a", { href: queueUrl(item) }, item.group), pausedBadge(item)];
   const table = new Table(
     [
-      { title: "Queue", kind: "wide", of: (item) => h("a", { href: queueUrl(item) }, item.group), by: ({ group }) => group },
+      { title: "Queue", kind: "wide", of: nameOf, by: ({ group }) => group },
       { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       number("Ready", "ready"),
-      number("In flight", "inFlight"),
+      number("In flight", "in_flight"),
       number("Delayed", "delayed"),
-      { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead },
-      {
-        title: "Oldest record",
-        kind: "number",
-        of: ({ oldest }) => (oldest ? duration(oldest * 1000) : "–"),
-        by: (item) => item.oldest,
-      },
+      { title: "Dead letters", kind: "number", of: deadBadge, by: (item) => item.dead_letters ?? Infinity },
+      { title: "Lost to retention", kind: "number", of: (item) => problemCount(item.removed), by: (item) => item.removed },
+      { title: "Time lag", kind: "number", of: (item) => lagText(item.lag_seconds), by: (item) => item.lag_seconds },
+      { title: "Oldest record", kind: "number", of: (item) => duration(item.oldest_ms), by: (item) => item.oldest_ms ?? 0 },
     ],
     { key: queueUrl, empty: "No queues found. A queue is created when a worker first receives from a topic." },
   );
-  let filterText = "";
-  const update = () =>
-    table.update(queuesIn(monitor.reading).filter(({ group, topic }) => `${group} ${topic}`.toLowerCase().includes(filterText)));
-  const filter = filterField("Filter queues", (text) => {
-    filterText = text;
+  let listed = [];
+  const update = () => table.update(listed.filter(({ group, topic }) => filter.matches(`${group} ${topic}`)));
+  const filter = filterField("Filter queues", update);
+  const [problems, more] = [h("div"), h("p.buttons")];
+  page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter.element)), problems, table.element, more);
+  await poll(3000, signal, async () => {
+    const response = await get(["broker", "queues"], { query: { limit: PAGE, after: query.get("after") }, signal });
+    listed = response.queues;
     update();
-  });
-  const problems = h("div");
-  page.append(h("div.title", {}, h("h1", {}, "Queues"), h("div.tools", {}, filter)), problems, table.element);
-  monitor.follow(signal, update);
-  await poll(5000, signal, async () => {
+    show(more, pageLinks(response.next_after));
     const { queues } = await get(["broker", "queues"], { query: { problems: 1, limit: SHOWN_PROBLEMS }, signal });
     const link = (item) => [h("a", { href: queueUrl(item) }, `${item.group} on ${item.topic}`), " is "];
     show(problems, queues.map((item) => problemNotices(item, link(item))));
@@ -69,63 +63,66 @@ async function listView({ page, signal, monitor }) {
 const problemNotices = ({ problems = [] }, subject = ["This queue is "]) =>
   problems.map(({ kind, message }) => h("div.notice", {}, ...subject, `${kind}: ${message}.`));
 
-const deadBadge = (item) => (item.dead ? h("span.badge.bad", {}, count(item.dead)) : "0");
+const deadBadge = ({ dead_letters: letters }) => (letters === null ? "counting …" : problemCount(letters));
 
 async function queueView({ page, path: [topic, group], signal }) {
   const path = ["broker", "queue", topic, group];
-  const [head, letters, outcome] = [h("div"), h("section"), h("div.outcome")];
-  const record = (item) => `#/topics/${encodeURIComponent(topic)}?partition=${item.partition}&from=offset&offset=${item.offset}`;
-  const table = new Table(
-    [
-      { title: "Record", kind: "wide", of: (item) => h("a", { href: record(item) }, `${item.partition} : ${item.offset}`) },
-      { title: "State", of: stateOf },
-      { title: "Attempt", kind: "number", of: (item) => count(item.attempt), by: (item) => item.attempt },
-      { title: "Time left", kind: "number", of: timeLeft, by: (item) => item.ends_in_ms },
-    ],
-    { key: (item) => `${item.partition} ${item.offset}`, empty: "No records are in flight or delayed." },
-  );
-  let dead;
-  const load = async () => {
-    const info = await get(path, { query: { limit: SHOWN }, signal });
-    table.update(info.records);
-    show(head, problemNotices(info), queueStats(info));
-    if (!dead || letters.dataset.topic !== (info.dead_letter ?? "")) {
-      letters.dataset.topic = info.dead_letter ?? "";
-      dead = deadLetters(path, info, load, signal);
+  const describe = () => get(path, { query: { limit: 1 }, signal });
+  const [head, pausing, letters, workers, outcome] = [h("div"), h("div"), h("section"), h("section"), h("div.outcome")];
+  let [info, dead] = [null, null];
+  const reload = async () => {
+    info = await describe();
+    show(head, problemNotices(info), info.paused && pausedNotice(), queueStats(info));
+    show(pausing, info.paused ? resume : pause);
+    show(workers, recentWorkers(info.recent_workers ?? []));
+    if (dead?.topic !== info.dead_letter) {
+      dead = { topic: info.dead_letter, ...deadLetters(queue, info.dead_letter) };
       letters.replaceChildren(...dead.parts);
     }
-    await dead.follow(info.dead);
+    await Promise.all([jobs.load(), dead.load()]);
   };
+  const queue = { path, reload, signal };
+  const jobs = unfinishedJobs(queue, topic);
+  const control = (label, verb) => action(label, () => call("POST", [...path, verb]).then(reload), { where: outcome });
+  const [pause, resume] = [control("Pause", "pause"), control("Resume", "resume")];
+  page.append(
+    h("p.breadcrumbs", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " /"),
+    h("div.title", {}, h("h1", {}, group), pausing),
+    outcome,
+    head,
+  );
+  info = await describe();
+  page.append(jobs.element, letters, workers, settings(path, info, reload), purgeSection(queue, group, () => info));
+  await poll(2000, signal, reload);
+}
+
+const pausedNotice = () =>
+  h("div.notice.forbidden", {}, h("strong", {}, "This queue is paused. "), "Workers receive no jobs until you resume it.");
+
+function recentWorkers(polls) {
+  const title = h("h2", {}, "Recent workers");
+  if (!polls.length) return [title, h("p.quiet", {}, "No worker has polled the leader in the last 5 minutes.")];
+  const polled = (ago) => `polled ${duration(Math.max(1, Math.round(ago / 1000)) * 1000)} ago`;
+  const shown = polls.slice(0, SHOWN_WORKERS).map((item) => [item.worker || "unnamed workers", polled(item.polled_ms_ago)]);
+  return [title, properties([...shown, polls.length > shown.length && ["Others", count(polls.length - shown.length)]])];
+}
+
+function purgeSection({ path, reload }, group, latestInfo) {
+  const outcome = h("div.outcome");
   const purge = action(
     "Purge queue",
     async () => {
-      const lost = "This queue will skip every record now in the topic. Other groups can still read the records.";
-      if (!(await askToConfirm(`Purge ${group}?`, lost, "Purge", group))) return;
+      const { ready, in_flight: leased, delayed } = latestInfo();
+      const kinds = `${count(ready)} ready, ${count(leased)} in flight, ${count(delayed)} delayed`;
+      const lost = `This queue will skip ${plural(ready + leased + delayed, "job")} (${kinds}). The records are kept.`;
+      if (!(await askToConfirm(`Purge ${group}?`, lost, "Purge", { name: group }))) return;
       notify(`${plural((await call("POST", [...path, "purge"])).purged, "record")} purged.`);
-      await load();
+      await reload();
     },
     { kind: "danger", where: outcome },
   );
-  page.append(
-    h("p.breadcrumbs", {}, h("a", { href: "#/queues" }, "Queues"), " / ", topicLink(topic), " /"),
-    h("h1", {}, group),
-    head,
-    letters,
-    h("h2", {}, "In flight and delayed"),
-    table.element,
-    settings(path, await get(path, { query: { limit: 1 }, signal }), load),
-    h("section.danger", {}, h("h2", {}, "Purge"), h("p", {}, "Skip all records now in the topic."), purge, outcome),
-  );
-  await poll(2000, signal, load);
+  return h("section.danger", {}, h("h2", {}, "Purge"), h("p", {}, "Skip all records now in the topic."), purge, outcome);
 }
-
-/** Create a record's state badge. A record whose lease has expired is redelivered to the next worker that asks. */
-function stateOf({ state, due, ends_in_ms: left }) {
-  if (state !== "in_flight") return h("span.badge", {}, due ? "due" : state);
-  return left ? h("span.badge.good", {}, "in flight") : h("span.badge.warn", {}, "lease expired");
-}
-
-const timeLeft = ({ ends_in_ms: left }) => (left ? duration(left) : "–");
 
 const ORDERS = { none: "none", key: "by key", partition: "by partition" };
 
@@ -135,9 +132,11 @@ const queueStats = (info) =>
     ["In flight", count(info.in_flight)],
     ["Delayed", count(info.delayed)],
     info.due > 0 && ["Delayed, now due", count(info.due)],
-    ["Total dead letters", info.dead ? h("span.badge.bad", {}, count(info.dead)) : "0"],
-    info.removed > 0 && ["Removed by retention", count(info.removed)],
-    ["Oldest record", info.oldest_ms === null ? "–" : duration(info.oldest_ms)],
+    ["Dead letters", deadBadge(info)],
+    info.dead > 0 && ["Total dead letters", count(info.dead)],
+    info.removed > 0 && ["Lost to retention", problemCount(info.removed)],
+    ["Time lag", lagText(info.lag_seconds)],
+    ["Oldest record", duration(info.oldest_ms)],
     ["Ordering", ORDERS[info.order]],
     ["Maximum attempts", info.max_attempts ?? "no limit"],
     info.workers && ["Workers", count(new Set(info.workers.filter(Boolean)).size)],

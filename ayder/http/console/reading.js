@@ -1,6 +1,7 @@
 // Paginated readers that merge the records of one or more partitions by timestamp.
 
 import { get, getLines } from "./api.js";
+import { decodeMessages } from "./schema_values.js";
 
 const PAGE = 50;
 const MAX_KEY_MATCHES = 2000;
@@ -15,6 +16,12 @@ async function fetchPage(topic, partition, query, signal) {
     if (error.status !== 416) throw error;
     return request({ offset: error.payload.log_start_offset });
   }
+}
+
+/** Return the offset of a partition's first record that was stored at or after `time`, or else its high watermark. */
+export async function offsetAtTime(topic, { partition }, time, signal) {
+  const page = await fetchPage(topic, partition, { from: `time:${new Date(time).toISOString()}`, limit: 1 }, signal);
+  return page.messages[0]?.offset ?? page.high_watermark;
 }
 
 /** Reads one partition from older to newer records. `begin` is the first page's query: `offset` or `from`. */
@@ -106,17 +113,18 @@ class KeyBackwards extends Backwards {
  * Merges several partitions by timestamp, fetching `size` records at a time.
  *
  * With `from` set to "latest" it reads backwards. With "earliest" it reads forwards, and with "offset" or "time" forwards from
- * `at`. If `key` is not empty, only records with that key are read.
+ * `at`. If `key` is not empty, only records with that key are read. `info` is the API's description of the topic.
  */
 export class MergedRecords {
-  constructor(topic, partitions, { from, at, key = "", size = PAGE }) {
+  constructor(info, partitions, { from, at, key = "", size = PAGE }) {
+    this.info = info;
     const [backwards, forwards] = key ? [KeyBackwards, KeyForwards] : [Backwards, Forwards];
     const kind = from === "latest" ? backwards : forwards;
     const begin = { earliest: { from: "earliest" }, offset: { offset: at }, time: { from: `time:${at}` } }[from];
     this.precedes = kind.precedes;
     this.sources = partitions
       .filter((item) => item.high_watermark > item.log_start_offset)
-      .map((item) => Object.assign(new kind(topic, item, size, begin), { key }));
+      .map((item) => Object.assign(new kind(info.topic, item, size, begin), { key }));
   }
 
   get ended() {
@@ -126,7 +134,10 @@ export class MergedRecords {
   /** Return the next record by timestamp, or null at the end. Records of one partition always stay in offset order. */
   async next(signal) {
     const empty = this.sources.filter((item) => !item.buffer.length && !item.ended);
-    if (empty.length) await Promise.all(empty.map((item) => item.fill(signal)));
+    if (empty.length) {
+      await Promise.all(empty.map((item) => item.fill(signal)));
+      await decodeMessages(this.info, empty.flatMap((item) => item.buffer), signal);
+    }
     const open = this.sources.filter((item) => item.buffer.length);
     if (!open.length) return null;
     return open.reduce((best, item) => (this.precedes(item.buffer[0], best.buffer[0]) ? item : best)).buffer.shift();
@@ -142,7 +153,8 @@ export class Tail {
 
   /** Return the records since the last call, oldest first. If a partition grew by more than a page, return its newest page. */
   async arrived(signal) {
-    const { partitions } = await get(["broker", "topics", this.topic], { signal });
+    const info = await get(["broker", "topics", this.topic], { signal });
+    const { partitions } = info;
     for (const { partition, high_watermark: end } of partitions) {
       if (end < this.next.get(partition)) this.next.set(partition, 0); // a new rocket epoch, or a recreated topic
     }
@@ -155,6 +167,7 @@ export class Tail {
         return page.messages;
       }),
     );
+    await decodeMessages(info, pages.flat(), signal);
     return pages.flat().sort((a, b) => a.timestamp_ms - b.timestamp_ms);
   }
 }

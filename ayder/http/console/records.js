@@ -1,14 +1,18 @@
 // Records view of a topic: start position, search, live tail and download. The controls' state is kept in the URL.
 
 import { get, poll } from "./api.js";
-import { count, dateTime, h, plural, show } from "./dom.js";
+import { bytes, count, dateTime, h, plural, saveFile, show } from "./dom.js";
+import { topicUrl } from "./location.js";
 import { dropdown, errorNotice, field, notify, properties } from "./parts.js";
 import { MergedRecords, Tail } from "./reading.js";
-import { fromBase64, textOf, valueView } from "./values.js";
+import { decodedValue, storedBytes } from "./schema_values.js";
+import { fromBase64, textOf, unescaped, valueView } from "./values.js";
 
 const ROWS = 50;
 const MAX_LIVE_ROWS = 500;
 const MAX_SCANNED = 5000;
+const MAX_PAGE_CHARACTERS = 32 << 20;
+const SEARCH_PAGE = 250;
 const PREVIEW = 300;
 const MAX_DOWNLOAD = 100_000;
 const DOWNLOAD_PAGE = 1000;
@@ -78,12 +82,14 @@ class Records {
       partition: this.partition,
       from: this.from,
       offset: this.offset,
-      time: this.time,
       key: this.key,
       contains: this.search,
     })) {
       if (query.has(name)) control.value = query.get(name);
     }
+    const time = Date.parse(query.get("time"));
+    if (!Number.isNaN(time)) this.time.value = dateTime(time).slice(0, 19).replace(" ", "T");
+    if (!this.from.value) this.from.value = "latest";
     this.live.checked = query.has("live");
   }
 
@@ -93,11 +99,12 @@ class Records {
     if (this.partition.value) query.set("partition", this.partition.value);
     if (this.from.value !== "latest") query.set("from", this.from.value);
     if (this.from.value === "offset") query.set("offset", this.offset.value);
-    if (this.from.value === "time") query.set("time", this.time.value);
+    // The time is in UTC, so that the link shows the same records in every time zone.
+    if (this.from.value === "time" && this.time.value) query.set("time", new Date(this.time.value).toISOString());
     if (this.key.value) query.set("key", this.key.value);
     if (this.search.value) query.set("contains", this.search.value);
     if (this.live.checked) query.set("live", "1");
-    return `#/topics/${encodeURIComponent(this.topic)}${query.size ? `?${query}` : ""}`;
+    return `${topicUrl(this.topic)}${query.size ? `?${query}` : ""}`;
   }
 
   #changed() {
@@ -115,7 +122,7 @@ class Records {
     if (this.from.value === "time" && !this.time.value) return; // no time has been chosen yet
     await this.#runTask(async (signal) => {
       const partitions = await this.#selectedPartitions(signal);
-      this.reader = this.#createReader(partitions);
+      this.reader = this.#createReader(partitions, this.search.value ? SEARCH_PAGE : ROWS);
       this.list.replaceChildren();
       if (this.key.value) show(this.state, "Searching …");
       await this.#read(signal);
@@ -124,14 +131,14 @@ class Records {
   }
 
   async #selectedPartitions(signal) {
-    const { partitions } = await get(["broker", "topics", this.topic], { signal });
-    return partitions.filter((byte) => !this.partition.value || String(byte.partition) === this.partition.value);
+    this.info = await get(["broker", "topics", this.topic], { signal });
+    return this.info.partitions.filter((item) => !this.partition.value || String(item.partition) === this.partition.value);
   }
 
   /** Create a reader at the selected start position. */
   #createReader(partitions, size) {
     const at = this.from.value === "time" ? new Date(this.time.value).toISOString() : this.offset.value;
-    return new MergedRecords(this.topic, partitions, { from: this.from.value, at, key: this.key.value, size });
+    return new MergedRecords(this.info, partitions, { from: this.from.value, at, key: this.key.value, size });
   }
 
   /** Run `task` until it finishes, the controls change or the view closes, and display any error. */
@@ -148,19 +155,21 @@ class Records {
   /** Append the next page of matching records, scanning at most `MAX_SCANNED` records. */
   async #read(signal) {
     this.more.hidden = true;
-    let [found, scanned] = [0, 0];
-    while (found < ROWS && scanned < MAX_SCANNED) {
+    let [matched, scanned, characters] = [0, 0, 0];
+    while (matched < ROWS && scanned < MAX_SCANNED && characters < MAX_PAGE_CHARACTERS) {
       const message = await this.reader.next(signal);
+      signal.throwIfAborted();
       if (message === null) break;
       scanned += 1;
       if (!this.#matches(message)) continue;
-      found += 1;
+      matched += 1;
+      characters += (message.value ?? message.value_b64).length;
       this.list.append(row(message));
       if (scanned % ROWS === 0) show(this.state, `Scanned ${count(scanned)} records …`);
     }
     const shown = this.list.childElementCount;
     const searched = this.search.value ? ` found in ${count(scanned)} scanned` : "";
-    const first = h("a", { href: `#/topics/${encodeURIComponent(this.topic)}/produce` }, "Produce one");
+    const first = h("a", { href: topicUrl(this.topic, "produce") }, "Produce one");
     const none = this.key.value ? "No records have this key." : ["No records found. ", first];
     show(this.state, shown || searched ? `${plural(shown, "record")}${searched}.` : none);
     this.save.hidden = !shown;
@@ -181,7 +190,7 @@ class Records {
           if (this.#matches(message)) lines.push(`${JSON.stringify(message)}\n`);
           if (scanned % 1000 === 0) this.save.textContent = `Downloading: ${count(lines.length)}`;
         }
-        saveFile(`${this.topic}.ndjson`, lines);
+        saveFile(`${this.topic}.ndjson`, lines, "application/x-ndjson");
         notify(`${plural(lines.length, "record")} downloaded${reader.ended ? "" : ", the limit for one file"}.`);
       });
     } finally {
@@ -202,25 +211,23 @@ class Records {
   }
 
   #matches(message) {
-    const wanted = this.search.value.toLowerCase();
-    return (
-      !wanted ||
-      [keyOf(message), bodyOf(message).text, ...Object.entries(message.headers ?? {}).flat()].some((text) =>
-        text?.toLowerCase().includes(wanted),
-      )
-    );
+    if (!this.search.value) return true;
+    const wanted = folded(this.search.value);
+    const value = valueText(message) ?? lenient.decode(storedBytes(message));
+    const texts = [keyOf(message) ?? "", value, ...Object.entries(message.headers ?? {}).flat()];
+    return texts.some((text) => folded(unescaped(text)).includes(wanted));
   }
 }
 
-/** Make the browser download `parts` as one file. */
-function saveFile(name, parts) {
-  const url = URL.createObjectURL(new Blob(parts, { type: "application/x-ndjson" }));
-  h("a", { href: url, download: name }).click();
-  setTimeout(() => URL.revokeObjectURL(url), 60_000);
-}
+const lenient = new TextDecoder();
+const folded = (text) => text.normalize().toLowerCase();
 
-const bodyOf = ({ value, value_b64: encoded }) =>
-  encoded === undefined ? { text: value, content: null } : { text: null, content: fromBase64(encoded) };
+/** Return a message's value as text, decoded by its schema if it has one, or null if it is binary. */
+function valueText(message) {
+  const decoded = decodedValue(message);
+  if (decoded?.json) return decoded.json;
+  return message.value ?? null;
+}
 
 function keyOf({ key, key_b64: encoded }) {
   if (encoded === undefined) return key;
@@ -230,8 +237,8 @@ function keyOf({ key, key_b64: encoded }) {
 
 /** Create an expandable row for a record. Its details are rendered when it is first expanded. */
 function row(message, kind = "") {
-  const { text, content } = bodyOf(message);
-  const preview = text === null ? h("em", {}, plural(content.length, "byte")) : text.slice(0, PREVIEW);
+  const text = valueText(message);
+  const preview = text === null ? h("em", {}, plural(storedBytes(message).length, "byte")) : unescaped(text).slice(0, PREVIEW);
   const line = h(
     "summary",
     {},
@@ -246,12 +253,14 @@ function row(message, kind = "") {
   );
   const element = h("details.record", { class: kind }, line);
   element.addEventListener("toggle", () => {
-    if (element.open && !element.querySelector(".inside")) element.append(recordDetails(message, text, content));
+    if (element.open && !element.querySelector(".inside")) element.append(recordDetails(message, text));
   });
   return element;
 }
 
-function recordDetails(message, text, content) {
+function recordDetails(message, text) {
+  const [content, decoded] = [storedBytes(message), decodedValue(message)];
+  const saveValue = () => saveFile(`${message.partition}-${message.offset}.bin`, [content]);
   const headers = Object.entries(message.headers ?? {});
   const copy = h("button.plain", { type: "button", onclick: () => navigator.clipboard?.writeText(text) }, "Copy value");
   return h(
@@ -261,10 +270,13 @@ function recordDetails(message, text, content) {
       ["Partition", message.partition],
       ["Offset", count(message.offset)],
       ["Time", dateTime(message.timestamp_ms)],
+      ["Size", bytes(content.length)],
       keyOf(message) && ["Key", h("code", {}, keyOf(message))],
       ...headers.map(([name, value]) => [h("code", {}, name), h("code", {}, value)]),
     ]),
+    decoded?.error && h("div.notice.forbidden", {}, h("strong", {}, "Not decoded: "), decoded.error),
     valueView(text, content),
     text !== null && navigator.clipboard ? copy : null,
+    h("button.plain", { type: "button", onclick: saveValue }, decoded?.json ? "Save encoded value" : "Save value"),
   );
 }

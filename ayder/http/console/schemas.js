@@ -1,8 +1,8 @@
 // Schema registry views: schemas, versions, compatibility checks and registration.
 
 import { call, get, poll } from "./api.js";
-import { count, h, show } from "./dom.js";
-import { action, askToConfirm, dropdown, field, filterField, form, notify, properties, Table } from "./parts.js";
+import { count, h, plural, show } from "./dom.js";
+import { action, askToConfirm, dropdown, field, filterField, form, notify, pageLinks, properties, Table } from "./parts.js";
 import { valueView } from "./values.js";
 
 const PAGE = 1000;
@@ -25,12 +25,9 @@ async function listView({ page, query, signal }) {
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [schemas, filterText] = [[], ""];
-  const update = () => table.update(schemas.filter(({ name }) => name.toLowerCase().includes(filterText)));
-  const filter = filterField("Filter schemas", (text) => {
-    filterText = text;
-    update();
-  });
+  let schemas = [];
+  const update = () => table.update(schemas.filter(({ name }) => filter.matches(name)));
+  const filter = filterField("Filter schemas", update);
   const name = h("input", { required: true, autocomplete: "off", spellcheck: "false" });
   const newSchema = h(
     "details.sheet",
@@ -38,13 +35,12 @@ async function listView({ page, query, signal }) {
     h("summary.button", {}, "New schema"),
     registration(() => name.value, field("Name", name)),
   );
-  page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter), newSchema), table.element, more);
+  page.append(h("div.title", {}, h("h1", {}, "Schemas"), h("div.tools", {}, filter.element), newSchema), table.element, more);
   await poll(5000, signal, async () => {
     const listed = await get(["schemas"], { query: { limit: PAGE, after }, signal });
     schemas = listed.schemas;
     update();
-    const next = listed.next_after && `#/schemas?after=${encodeURIComponent(listed.next_after)}`;
-    show(more, next && h("a.button", { href: next }, "Next page"));
+    show(more, pageLinks(listed.next_after));
   });
 }
 
@@ -106,8 +102,8 @@ async function schemaView({ page, path: [name, version], signal }) {
   const remove = action(
     "Delete schema",
     async () => {
-      const lost = "All versions will be deleted. To decode values written with them, you will have to supply the schema.";
-      if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", name))) return;
+      const lost = `${plural(versions.length, "version")} will be deleted. Decoding old values will need your own copy.`;
+      if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete schema", { name }))) return;
       await call("DELETE", ["schemas", name]);
       notify(`${name} was deleted.`);
       location.hash = "#/schemas";

@@ -54,7 +54,8 @@ async function streamView({ page, path: [name], signal }) {
   const remove = action(
     "Delete",
     async () => {
-      const lost = "The query and its state will be deleted. Output that it has already written is kept.";
+      const { records_in: read } = await get(["streams", name], { signal });
+      const lost = `The query and its state, built from ${plural(read, "record")}, will be deleted. Its output is kept.`;
       if (!(await askToConfirm(`Delete ${name}?`, lost, "Delete"))) return;
       await call("DELETE", ["streams", name]);
       notify(`${name} was deleted.`);
@@ -63,7 +64,7 @@ async function streamView({ page, path: [name], signal }) {
     { kind: "danger", where: outcome },
   );
   const load = async () => {
-    const info = await get(["streams", name], { signal });
+    const info = await get(["streams", name], { signal, exact: true });
     inputs.update(info.inputs);
     show(head, progress(info));
     show(definition, h("h2", {}, "Definition"), valueView(JSON.stringify(info.definition)));

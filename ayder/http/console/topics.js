@@ -1,11 +1,25 @@
 // Topic views: the topic list, and one topic with its records, partitions, groups and settings.
 
 import { call, get, poll } from "./api.js";
-import { bytes, count, duration, h, plural, short, show } from "./dom.js";
+import { bytes, count, duration, h, plural, short, show, sum } from "./dom.js";
 import { groupsOfTopic } from "./groups.js";
-import { action, askToConfirm, dropdown, errorNotice, field, filterField, form, notify, properties, Table } from "./parts.js";
+import { topicUrl } from "./location.js";
+import {
+  action,
+  askToConfirm,
+  dropdown,
+  errorNotice,
+  field,
+  filterField,
+  form,
+  notify,
+  pageLinks,
+  properties,
+  Table,
+} from "./parts.js";
 import { produceForm } from "./produce.js";
 import { recordsView } from "./records.js";
+import { retentionFields, retentionForm, retentionText } from "./retention.js";
 import { topicSchema } from "./topic_schema.js";
 
 const PAGE = 1000;
@@ -15,11 +29,7 @@ export function topicsView(route) {
   return path.length ? topicView(route) : listView(route);
 }
 
-const topicUrl = (topic, tab = "") => `#/topics/${encodeURIComponent(topic)}${tab && `/${tab}`}`;
-const retentionText = ({ ttl_ms: age, max_bytes: size }) =>
-  [age ? duration(age) : "", size ? bytes(size) : ""].filter(Boolean).join(", ") || "forever";
 const perSecond = (rate) => (rate === null ? "–" : short(rate)); // a rate needs two readings
-const sum = (items, of) => items.reduce((total, item) => total + of(item), 0);
 
 /** Link to a topic, with a badge if it is held only in memory. */
 const nameOf = ({ topic, storage }) => [
@@ -49,23 +59,16 @@ async function listView({ page, query, signal, monitor }) {
   );
   const more = h("p.buttons");
   const after = query.get("after");
-  let [topics, filterText] = [[], ""];
-  const update = () => table.update(topics.filter(({ topic }) => topic.toLowerCase().includes(filterText)));
-  const filter = filterField("Filter topics", (text) => {
-    filterText = text;
-    update();
-  });
-  page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter), newTopic()), table.element, more);
+  let topics = null;
+  const update = () => topics && table.update(topics.filter(({ topic }) => filter.matches(topic)));
+  const filter = filterField("Filter topics", update);
+  page.append(h("div.title", {}, h("h1", {}, "Topics"), h("div.tools", {}, filter.element), newTopic()), table.element, more);
   monitor.follow(signal, update);
   await poll(5000, signal, async () => {
     const listed = await get(["broker", "topics"], { query: { limit: PAGE, after, sizes: 1 }, signal });
     topics = listed.topics;
     update();
-    show(
-      more,
-      after && h("a.button", { href: "#/topics" }, "First page"),
-      listed.next_after && h("a.button", { href: `#/topics?after=${encodeURIComponent(listed.next_after)}` }, "Next page"),
-    );
+    show(more, pageLinks(listed.next_after));
   });
 }
 
@@ -85,7 +88,7 @@ function newTopic() {
     ],
     "sealed",
   );
-  const [age, size] = limits("default");
+  const [age, size] = retentionFields("default");
   const parts = h(
     "div.fields",
     {},
@@ -105,15 +108,6 @@ function newTopic() {
     location.hash = topicUrl(name.value);
   });
   return h("details.sheet", {}, h("summary.button", {}, "New topic"), sheet);
-}
-
-/** Create the retention fields: age in hours and size in MiB. 0 means no limit, and an empty field gives undefined. */
-function limits(empty, { ttl_ms: age = 0, max_bytes: size = 0 } = {}) {
-  const limit = (label, unit, value) => {
-    const input = h("input", { type: "number", min: 0, step: "any", value: value ? value / unit : "", placeholder: empty });
-    return { field: field(label, input), value: () => (input.value ? Math.round(Number(input.value) * unit) : undefined) };
-  };
-  return [limit("Retention (hours)", 3_600_000, age), limit("Retention (MiB per partition)", 1 << 20, size)];
 }
 
 // -- one topic ---------------------------------------------------------------------------------------------------------
@@ -146,18 +140,25 @@ async function topicView(route) {
   );
   const info = await get(["broker", "topics", topic], { signal });
   show(head, summary(info));
-  const [, view] = TABS[tab] ?? TABS.records;
-  poll(5000, signal, async () => show(head, summary(await get(["broker", "topics", topic], { signal })))).catch((error) => {
+  const [, view] = TABS[Object.hasOwn(TABS, tab) ? tab : "records"];
+  let latest = info;
+  poll(2000, signal, async () => {
+    latest = await get(["broker", "topics", topic], { signal });
+    show(head, summary(latest));
+  }).catch((error) => {
     if (!signal.aborted) show(head, errorNotice(error));
   });
-  await view({ ...route, page: content, topic, info });
+  await view({ ...route, page: content, topic, info, latestInfo: () => latest });
 }
+
+const recordsIn = (info) => sum(info.partitions, (item) => item.high_watermark - item.log_start_offset);
+const bytesIn = (info) => sum(info.partitions, (item) => item.bytes);
 
 function summary(info) {
   return properties([
     ["Partitions", count(info.partition_count)],
-    ["Records", count(sum(info.partitions, (item) => item.high_watermark - item.log_start_offset))],
-    ["Size", bytes(sum(info.partitions, (item) => item.bytes))],
+    ["Records", count(recordsIn(info))],
+    ["Size", bytes(bytesIn(info))],
     ["Retention", retentionText(info.partitions[0].retention)],
     ["Storage", info.storage === "rocket" ? h("span.badge.rocket", {}, "rocket: in memory") : "on disk"],
     info.write_mode && ["Write mode", info.write_mode],
@@ -190,12 +191,7 @@ async function partitionsView({ page, topic, signal }) {
   await poll(2000, signal, async () => table.update((await get(["broker", "topics", topic], { signal })).partitions));
 }
 
-async function settingsView({ page, topic, info, signal }) {
-  const [age, size] = limits("no limit", info.partitions[0].retention);
-  const retention = form([h("h2", {}, "Retention"), h("div.fields", {}, age.field, size.field)], "Set retention", async () => {
-    await call("POST", ["broker", "retention"], { body: { topic, ttl_ms: age.value() ?? 0, max_bytes: size.value() ?? 0 } });
-    notify("Retention updated.");
-  });
+async function settingsView({ page, topic, info, latestInfo, signal }) {
   const minimum = info.partition_count;
   const number = h("input", { type: "number", min: minimum, max: 1024, value: minimum, required: true });
   const moves = h("p", {}, "Partitions can be added but not removed. Adding them can change which partition a key maps to.");
@@ -208,8 +204,10 @@ async function settingsView({ page, topic, info, signal }) {
   const remove = action(
     "Delete topic",
     async () => {
-      const lost = "The topic's records, committed offsets and idempotency keys will be deleted.";
-      if (!(await askToConfirm(`Delete ${topic}?`, lost, "Delete topic", topic))) return;
+      const current = latestInfo();
+      const amount = `${plural(recordsIn(current), "record")} (${bytes(bytesIn(current))})`;
+      const lost = `${amount} will be deleted, with the topic's queues, committed offsets and idempotency keys.`;
+      if (!(await askToConfirm(`Delete ${topic}?`, lost, "Delete topic", { name: topic }))) return;
       await call("DELETE", ["broker", "topics", topic]);
       notify(`${topic} was deleted.`);
       location.hash = "#/topics";
@@ -217,7 +215,7 @@ async function settingsView({ page, topic, info, signal }) {
     { kind: "danger", where: outcome },
   );
   page.append(
-    retention,
+    retentionForm(topic, info.partitions[0].retention, signal),
     partitions,
     await topicSchema(topic, info.schema, signal).catch(errorNotice),
     h("section.danger", {}, h("h2", {}, "Delete"), h("p", {}, "Deleting a topic cannot be undone."), remove, outcome),

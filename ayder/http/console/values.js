@@ -1,30 +1,47 @@
 // Displays a value as indented JSON, plain text or a hex dump. All content becomes text nodes.
 
-import { bytes, h } from "./dom.js";
+import { bytes, h, plural } from "./dom.js";
 
-const MAX_HIGHLIGHTED = 200_000;
-const MAX_SHOWN = 1_000_000;
+const MAX_HIGHLIGHTED = 100_000;
+const MAX_FORMATTED = 1_000_000;
+const MAX_INDENT = 40;
+const SHOWN_AT_ONCE = 200_000;
 const MAX_DUMPED = 4096;
 const TOKEN = /"(?:[^"\\]+|\\.)*"|[{}[\],:]|[^\s{}[\],:"]+/g;
 const strict = new TextDecoder("utf-8", { fatal: true });
 const exact = new TextDecoder("utf-8", { ignoreBOM: true });
 
 /** The source text of a JSON number that JavaScript would alter, such as 2^63 or 12.50. It serialises unchanged. */
-class Digits extends String {
+export class Digits extends String {
   toJSON() {
     return JSON.rawJSON(String(this));
   }
 }
 
-/** Parse JSON without losing numeric precision, in browsers that expose each number's source text. */
-export const parse = (text) =>
-  JSON.parse(text, (_key, value, context) =>
-    typeof value === "number" && context?.source !== undefined && String(value) !== context.source
-      ? new Digits(context.source)
-      : value,
-  );
+const parseKeeping = (text, isKept) =>
+  JSON.parse(text, (_key, value, context) => {
+    const isAltered = typeof value === "number" && context?.source !== undefined && String(value) !== context.source;
+    return isAltered && isKept(value) ? new Digits(context.source) : value;
+  });
 
-export const fromBase64 = (text) => Uint8Array.from(atob(text), (character) => character.charCodeAt(0));
+/** Parse an API response. Numbers are usable in arithmetic, except that those above 2^53 keep their digits. */
+export const parse = (text) => parseKeeping(text, (value) => Math.abs(value) > Number.MAX_SAFE_INTEGER);
+
+/** Parse JSON that holds users' data, keeping every number as written, in browsers that expose its source text. */
+export const parseExact = (text) => parseKeeping(text, () => true);
+
+export function fromBase64(text) {
+  const characters = atob(text);
+  const content = new Uint8Array(characters.length);
+  for (let at = 0; at < characters.length; at += 1) content[at] = characters.charCodeAt(at);
+  return content;
+}
+
+export function toBase64(content) {
+  let characters = "";
+  for (let at = 0; at < content.length; at += 8192) characters += String.fromCharCode(...content.subarray(at, at + 8192));
+  return btoa(characters);
+}
 
 /** Decode UTF-8 like `textOf`, but keep any byte-order mark. */
 export const exactTextOf = (content) => (textOf(content) === null ? null : exact.decode(content));
@@ -38,9 +55,9 @@ export function textOf(content) {
   }
 }
 
-/** Return whether `text` is a JSON object or array that is small enough to format. */
-export function isJson(text) {
-  if (!/^\s*[{[]/.test(text) || text.length > MAX_SHOWN) return false;
+/** Return whether `text` is a JSON object, array or string. */
+function isJson(text) {
+  if (!/^\s*[{["]/.test(text)) return false;
   try {
     JSON.parse(text);
     return true;
@@ -49,12 +66,16 @@ export function isJson(text) {
   }
 }
 
-/** Indent and highlight JSON token by token, so that numbers and escapes stay as written. */
-export function formatJson(text) {
+/** If `text` is JSON, replace its escape sequences with the characters that they stand for. */
+export const unescaped = (text) =>
+  text.includes("\\") && isJson(text) ? text.replace(/\\(?:u.{4}|.)/g, (sequence) => JSON.parse(`"${sequence}"`)) : text;
+
+/** Indent JSON token by token, so that numbers and escapes stay as written. `render` converts each name and scalar. */
+function formatJson(text, render) {
   const parts = [];
   let depth = 0;
   const tokens = text.match(TOKEN) ?? [];
-  const line = () => `\n${"  ".repeat(depth)}`;
+  const line = () => `\n${"  ".repeat(Math.min(depth, MAX_INDENT))}`;
   tokens.forEach((token, at) => {
     const next = tokens[at + 1];
     const empty = next === "}" || next === "]";
@@ -66,10 +87,12 @@ export function formatJson(text) {
       parts.push(tokens[at - 1] === "{" || tokens[at - 1] === "[" ? "" : line(), token);
     } else if (token === ",") parts.push(token, line());
     else if (token === ":") parts.push(": ");
-    else parts.push(text.length > MAX_HIGHLIGHTED ? token : h(`span.${kindOf(token, next)}`, {}, token));
+    else parts.push(render(token, next));
   });
   return parts;
 }
+
+const highlighted = (token, next) => h(`span.${kindOf(token, next)}`, {}, token);
 
 function kindOf(token, next) {
   if (token.startsWith('"')) return next === ":" ? "name" : "string";
@@ -96,10 +119,23 @@ export function dump(content) {
 export function valueView(text, content = null) {
   if (text === null) return h("pre.value.binary", {}, dump(content));
   if (text === "") return h("p.quiet", {}, "The value is empty.");
-  if (isJson(text)) return h("pre.value", {}, formatJson(text));
-  return h(
-    "pre.value",
-    {},
-    text.length > MAX_SHOWN ? `${text.slice(0, MAX_SHOWN)}\n… ${bytes(text.length - MAX_SHOWN)} more` : text,
-  );
+  if (text.length > MAX_FORMATTED || !isJson(text)) return longText(text);
+  const plain = formatJson(text, (token) => token).join("");
+  return plain.length > MAX_HIGHLIGHTED ? longText(plain) : h("pre.value", {}, formatJson(text, highlighted));
+}
+
+/** Show a text in parts, because laying out several megabytes at once would freeze the page. */
+function longText(text) {
+  const shown = h("pre.value", {}, text.slice(0, SHOWN_AT_ONCE));
+  if (text.length <= SHOWN_AT_ONCE) return shown;
+  let end = SHOWN_AT_ONCE;
+  const label = () => `Show more (${plural(text.length - end, "character")} left)`;
+  const more = h("button.plain", { type: "button" }, label());
+  more.addEventListener("click", () => {
+    shown.append(text.slice(end, end + SHOWN_AT_ONCE));
+    end += SHOWN_AT_ONCE;
+    more.hidden = end >= text.length;
+    more.textContent = label();
+  });
+  return h("div", {}, shown, more);
 }

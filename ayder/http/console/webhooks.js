@@ -2,13 +2,12 @@
 
 import { get, poll } from "./api.js";
 import { count, h, show } from "./dom.js";
+import { queueUrl, topicLink } from "./location.js";
 import { Table } from "./parts.js";
 
 const LEVELS = { active: "good", retrying: "warn", down: "bad", gone: "bad", error: "bad" };
 
 const number = (title, name) => ({ title, kind: "number", of: (hook) => count(hook[name]), by: (hook) => hook[name] });
-const topicLink = ({ topic }) => h("a", { href: `#/topics/${encodeURIComponent(topic)}` }, topic);
-const queueUrl = ({ topic, group }) => `#/queues/${encodeURIComponent(topic)}/${encodeURIComponent(group)}`;
 
 const rejections = ({ rejected }) =>
   Object.entries(rejected)
@@ -19,7 +18,7 @@ export async function webhooksView({ page, signal }) {
   const inbound = new Table(
     [
       { title: "Path", kind: "wide", of: ({ name }) => `/hooks/${name}`, by: ({ name }) => name },
-      { title: "Topic", of: topicLink, by: ({ topic }) => topic },
+      { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       { title: "Scheme", of: ({ scheme }) => scheme },
       number("Stored", "stored"),
       number("Duplicates", "duplicates"),
@@ -31,7 +30,7 @@ export async function webhooksView({ page, signal }) {
   const outbound = new Table(
     [
       { title: "Queue", kind: "wide", of: (hook) => h("a", { href: queueUrl(hook) }, hook.group), by: ({ group }) => group },
-      { title: "Topic", of: topicLink, by: ({ topic }) => topic },
+      { title: "Topic", of: ({ topic }) => topicLink(topic), by: ({ topic }) => topic },
       { title: "Receiver", kind: "long", of: ({ receiver }) => receiver },
       { title: "State", of: ({ state }) => h("span.badge", { class: LEVELS[state] ?? null }, state.replace("_", " ")) },
       number("Pending", "pending"),

@@ -28,6 +28,16 @@ _FLAGS: Final = (
 )  # fmt: skip
 _TIMEOUT_S: Final = 60.0
 _KEYS: Final = {"Enter": (13, "\r"), "Escape": (27, ""), "Tab": (9, "")}
+_WATCH_FOR_BAD_VALUES: Final = r"""
+new MutationObserver((changes) => {
+  for (const node of changes.flatMap((change) => [...change.addedNodes])) {
+    const text = node.outerHTML ?? node.textContent ?? "";
+    const at = text.search(/NaN|undefined|Infinity|Invalid Date|\[object |Console error/);
+    if (at >= 0) console.error("shown:", text.slice(Math.max(0, at - 100), at + 200));
+  }
+}).observe(document, { childList: true, subtree: true });
+"""
+"""Logs an error as soon as the page shows a value that only a bug produces, even if it is replaced at once."""
 
 
 class Browser:
@@ -83,6 +93,7 @@ class Browser:
         self.errors.clear()
         for domain in ("Page", "Runtime", "Log"):
             self.send(f"{domain}.enable")
+        self.send("Page.addScriptToEvaluateOnNewDocument", source=_WATCH_FOR_BAD_VALUES)
         try:
             yield self
         finally:
@@ -120,6 +131,8 @@ class Browser:
             elif message["method"] == "Runtime.exceptionThrown":
                 details = message["params"]["exceptionDetails"]
                 self.errors.append(details.get("exception", {}).get("description") or details["text"])
+            elif message["method"] == "Runtime.consoleAPICalled" and message["params"]["type"] == "error":
+                self.errors.append(" ".join(str(argument.get("value")) for argument in message["params"]["args"]))
             elif message["method"] == "Log.entryAdded" and message["params"]["entry"]["level"] == "error":
                 entry = message["params"]["entry"]
                 self.errors.append(f"{entry['text']} {entry.get('url', '')}")
@@ -186,6 +199,15 @@ class Browser:
         self.until(f"!!({find})")
         self.evaluate(f"(() => {{ const one = {find}.control; one.focus(); one.select?.(); }})()")
         self.type(text)
+
+    def choose(self, label: str, value: str) -> None:
+        """Select an option, by its value, in the drop-down list with this label."""
+        self.until(
+            "(() => { const list = [...document.querySelectorAll('label')]"
+            f".find((label) => label.checkVisibility() && label.innerText.startsWith({json.dumps(label)}))?.control;"
+            f" if (!list) return false; list.value = {json.dumps(value)};"
+            " return list.dispatchEvent(new Event('change', {bubbles: true})); })()"
+        )
 
     def save_to(self, folder: Path) -> None:
         """Set the download directory."""

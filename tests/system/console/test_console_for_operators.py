@@ -75,6 +75,12 @@ def test_charts_start_with_the_nodes_history(browser: Browser, node: Node) -> No
     browser.until("document.querySelector('path.line-0')?.getAttribute('d').includes('L')")
 
 
+def test_an_hour_of_history_is_drawn_as_unbroken_lines(browser: Browser, node: Node) -> None:
+    sign_in(browser, node)
+    lines = "[...document.querySelectorAll('path.line-0')].map((path) => path.getAttribute('d'))"
+    browser.until(f"{lines}.length === 6 && {lines}.every((line) => line.split('L').length > 110)")
+
+
 def test_a_group_can_be_opened_from_its_topic_reset_and_deleted(browser: Browser, node: Node) -> None:
     node.call("POST", "/broker/topics", {"name": "parcels", "partitions": 2})
     node.produce("parcels", *({"value": f"{n}", "partition": n % 2, "timestamp_ms": 1_700_000_000_000} for n in range(20)))
@@ -220,14 +226,16 @@ def test_dead_letters_can_be_redriven(browser: Browser, node: Node) -> None:
     browser.click("td a", "mailer")
     browser.see("In flight\n2")
     browser.see("Total dead letters\n1")
-    browser.until("document.querySelectorAll('tbody tr').length === 3")
+    browser.until("document.querySelectorAll('tbody tr').length === 5")
     browser.fill("Reason prefix", "disk")
-    browser.click("button", "Redrive")
+    browser.click("form button", "Redrive")
     browser.see("0 records sent back to the queue.")
     browser.fill("Reason prefix", "smtp")
-    browser.click("button", "Redrive")
+    browser.click("form button", "Redrive")
     browser.see("1 record sent back to the queue.")
     browser.see("Ready\n3")
+    browser.see("Dead letters\n0")
+    browser.see("No dead letters.")
 
 
 def test_a_stuck_queue_is_shown_and_one_setting_is_changed(browser: Browser, node: Node) -> None:
@@ -261,7 +269,7 @@ def test_no_column_is_clipped_on_a_phone(browser: Browser, node: Node) -> None:
         ("topics/phone/partitions", "First offset"),
         ("groups", "readers"), ("groups/readers", "Next offset"), ("queues", "callers"), ("queues/phone/callers", "Time left"),
         ("keys", "phone"), ("keys/phone", "Version"), ("cluster", "This is a standalone node"),
-        ("schemas", "Schemas"), ("query", "Query"),
+        ("schemas", "Schemas"), ("schedules", "Schedules"), ("query", "Query"),
     ):  # fmt: skip
         go(browser, f"#/{place}")
         browser.until(f"document.querySelector('main').innerText.includes({json.dumps(text)})")

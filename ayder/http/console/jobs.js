@@ -1,0 +1,226 @@
+// Job lists of the queue view. The user selects jobs in a list and applies an action to them.
+
+import { call, get } from "./api.js";
+import { bytes, count, dateTime, duration, h, plural, show } from "./dom.js";
+import { fragment, recordUrl, setParameters, withParameters } from "./location.js";
+import { action, askToConfirm, errorNotice, Table } from "./parts.js";
+
+const PAGE = 25;
+const MAX_REQUESTS = 10;
+const STATES = ["waiting", "delayed", "leased", "retrying"];
+const LEVELS = { leased: "good", retrying: "warn" };
+const BINARY = /[\0-\x08\x0e-\x1f]|\ufffd./;
+const REFUSALS = {
+  leased: "a worker is processing it",
+  not_leased: "it is no longer leased",
+  not_dead: "it is no longer a dead letter",
+  finished: "it has finished",
+};
+
+/**
+ * The actions on jobs, by the last segment of their endpoint's path.
+ *
+ * `states` are those in which the action applies, and `counted` is the response's field that counts the changed jobs. An action
+ * with a `consequence` asks for confirmation.
+ */
+const ACTIONS = {
+  "run-now": { label: "Run now", states: ["delayed", "retrying"], counted: "due", done: "now due" },
+  cancel: {
+    label: "Cancel jobs",
+    states: ["waiting", "delayed", "retrying"],
+    counted: "cancelled",
+    done: "cancelled",
+    question: (jobs) => `Cancel ${jobs}?`,
+    consequence: "This queue will never deliver a cancelled job. Other groups can still read its record.",
+  },
+  "dead-letter": {
+    label: "Dead-letter",
+    states: ["leased"],
+    counted: "dead",
+    done: "dead-lettered",
+    question: (jobs) => `Dead-letter ${jobs}?`,
+    consequence: "The lease ends without a retry. A worker that is processing the job is not interrupted.",
+  },
+  redrive: { label: "Redrive selected", states: ["dead"], counted: "redriven", done: "sent back to the queue" },
+  discard: {
+    label: "Discard selected",
+    states: ["dead"],
+    counted: "discarded",
+    done: "discarded",
+    question: (jobs) => `Discard ${jobs}?`,
+    consequence: "A discarded dead letter cannot be redriven. Its record stays in the dead-letter topic.",
+  },
+};
+
+const positionText = ({ partition, offset }) => `${partition} : ${offset}`;
+const jobKey = (job) => `${positionText(job)} ${job.dead_letter ? positionText(job.dead_letter) : ""}`;
+const longText = (text) => (text ? h("span", { title: text }, text) : "–");
+
+function valueCell({ key, preview, value_bytes: size }) {
+  const value = BINARY.test(preview) ? h("em", {}, bytes(size)) : h("span.preview", { title: preview }, preview);
+  return [key && [h("strong", {}, key), " "], value].filter(Boolean);
+}
+
+/** One page of a queue's jobs, with a check box for each and buttons that act on the selection. */
+class JobList {
+  #choices = new Map();
+  #latestRequest = 0;
+
+  /**
+   * `queue` is `{path, reload, signal}`: the queue's API path, a function that refreshes the whole view, and the view's signal.
+   * `parameter` is the URL parameter that holds this list's cursor, and `link` returns the URL of a job's record.
+   */
+  constructor(queue, { state, parameter, link, columns, verbs, empty }) {
+    Object.assign(this, { queue, state, parameter });
+    [this.problem, this.pages, this.outcome] = [h("div"), h("span.buttons"), h("div.outcome", { "aria-live": "polite" })];
+    this.table = new Table(
+      [
+        { title: "Job", kind: "wide", of: (job) => this.#choice(job, link(job)) },
+        { title: "Key and value", kind: "content brief", of: valueCell },
+        ...columns,
+        { title: "Failure reason", kind: "text long", of: (job) => longText(job.reason) },
+      ],
+      { key: jobKey, empty },
+    );
+    this.all = h("input", { type: "checkbox", onchange: () => this.#selectAll(this.all.checked) });
+    this.buttons = new Map(verbs.map((verb) => [verb, this.#button(verb)]));
+    this.tools = h("div.buttons", {}, h("label.switch", {}, this.all, "Select all"), [...this.buttons.values()], this.pages);
+    this.element = h("div", {}, this.problem, this.table.element, this.tools, this.outcome);
+    this.#selectionChanged();
+  }
+
+  /** Fetch and show the current page. A rejected request is shown in place of the list, so the rest of the view still works. */
+  async load() {
+    const request = ++this.#latestRequest;
+    const cursor = fragment().query.get(this.parameter);
+    let page = { jobs: [], next_cursor: null };
+    let problem = null;
+    try {
+      page = await this.#fetchPage(cursor);
+    } catch (error) {
+      if (!(error.status >= 400 && error.status < 500)) throw error;
+      problem = errorNotice(error);
+    }
+    if (request !== this.#latestRequest) return;
+    const keys = new Set(page.jobs.map(jobKey));
+    for (const key of this.#choices.keys()) if (!keys.has(key)) this.#choices.delete(key);
+    show(this.problem, problem);
+    this.table.update(page.jobs);
+    this.table.element.hidden = problem !== null;
+    this.tools.hidden = !page.jobs.length && !cursor && !page.next_cursor;
+    // The old buttons stay while their labels are the same, so they must look up the cursor when they are clicked.
+    this.nextCursor = page.next_cursor;
+    const first = cursor && action("First page", () => this.#turnTo(null));
+    show(this.pages, first, page.next_cursor && action("Next page", () => this.#turnTo(this.nextCursor)));
+    this.#selectionChanged();
+  }
+
+  /** The node examines a limited number of records per request, so a page may take several. */
+  async #fetchPage(start) {
+    const { path, signal } = this.queue;
+    const jobs = [];
+    let cursor = start;
+    for (let requests = 0; requests < MAX_REQUESTS; requests += 1) {
+      const page = await get([...path, "jobs"], { query: { state: this.state, limit: PAGE - jobs.length, cursor }, signal });
+      jobs.push(...page.jobs);
+      cursor = page.next_cursor;
+      if (cursor === null || jobs.length === PAGE) break;
+    }
+    return { jobs, next_cursor: cursor };
+  }
+
+  /** Return a job's check box and link. They are created once, so that the selection survives a refresh. */
+  #choice(job, href) {
+    if (!this.#choices.has(jobKey(job))) {
+      const label = `Select job ${positionText(job)}`;
+      const box = h("input", { type: "checkbox", "aria-label": label, onchange: () => this.#selectionChanged() });
+      this.#choices.set(jobKey(job), h("label.choice", {}, box, h("a", { href }, positionText(job))));
+    }
+    return this.#choices.get(jobKey(job));
+  }
+
+  #turnTo(cursor) {
+    setParameters({ [this.parameter]: cursor });
+    return this.load();
+  }
+
+  #selectAll(isSelected) {
+    for (const cell of this.#choices.values()) cell.control.checked = isSelected;
+    this.#selectionChanged();
+  }
+
+  /** Return the selected jobs to which an action applies. */
+  #selected(verb) {
+    const isSelected = (job) => this.#choices.get(jobKey(job)).control.checked;
+    return this.table.items.filter((job) => isSelected(job) && ACTIONS[verb].states.includes(job.state));
+  }
+
+  #selectionChanged() {
+    for (const [verb, holder] of this.buttons) holder.disabled = !this.#selected(verb).length;
+    this.all.checked = this.#choices.size > 0 && [...this.#choices.values()].every((cell) => cell.control.checked);
+  }
+
+  /** Create an action's button. It is in a field set, which stays disabled without a selection while `action` enables it. */
+  #button(verb) {
+    const kind = ACTIONS[verb].consequence ? "danger" : "";
+    return h("fieldset.bare", {}, action(ACTIONS[verb].label, () => this.#apply(verb), { kind, where: this.outcome }));
+  }
+
+  async #apply(verb) {
+    const { label, counted, done, question, consequence } = ACTIONS[verb];
+    const jobs = this.#selected(verb).map(({ partition, offset }) => ({ partition, offset }));
+    const confirm = () => askToConfirm(question(plural(jobs.length, "job")), consequence, label, { decline: "Keep" });
+    if (consequence && !(await confirm())) return;
+    let [changed, response] = [0, {}];
+    const problems = [];
+    do {
+      response = await call("POST", [...this.queue.path, verb], { body: { jobs, cursor: response.next_cursor } });
+      changed += response[counted];
+      for (const job of response.refused ?? []) {
+        problems.push(`${positionText(job)} was not changed: ${REFUSALS[job.reason] ?? job.reason}.`);
+      }
+      if (response.failed) problems.push(`${plural(response.failed, "job")} could not be moved.`);
+    } while (response.next_cursor);
+    const lines = [`${plural(changed, "job")} ${done}.`, ...problems].map((line) => h("p", {}, line));
+    this.outcome.replaceChildren(h(`div.notice.${problems.length ? "forbidden" : "done"}`, {}, lines));
+    this.#selectAll(false);
+    await this.queue.reload();
+  }
+}
+
+/** Create the section with the jobs that are neither finished nor dead. Return its `element` and its `load` function. */
+export function unfinishedJobs(queue, topic) {
+  const wanted = fragment().query.get("state");
+  const state = STATES.includes(wanted) ? wanted : "";
+  const list = new JobList(queue, {
+    state,
+    parameter: "cursor",
+    link: (job) => recordUrl(topic, job),
+    columns: [
+      { title: "State", of: (job) => h("span.badge", { class: LEVELS[job.state] }, job.state) },
+      { title: "Attempt", kind: "number", of: (job) => count(job.attempt), by: (job) => job.attempt },
+      { title: "Time left", kind: "number", of: (job) => duration(job.ends_in_ms || null), by: (job) => job.ends_in_ms ?? 0 },
+    ],
+    verbs: ["run-now", "cancel", "dead-letter"],
+    empty: `No ${state || "unfinished"} jobs.`,
+  });
+  const tabs = ["", ...STATES].map((name) => {
+    const href = withParameters({ state: name, cursor: null });
+    return h("a", { href, "aria-current": name === state ? "page" : null }, name ? name[0].toUpperCase() + name.slice(1) : "All");
+  });
+  return { element: h("section", {}, h("h2", {}, "Jobs"), h("div.tabs.close", {}, tabs), list.element), load: () => list.load() };
+}
+
+/** Create the list of the dead letters that can still be redriven. `letters` is the dead-letter topic. */
+export const deadJobs = (queue, letters) =>
+  new JobList(queue, {
+    state: "dead",
+    parameter: "dead_cursor",
+    link: (job) => recordUrl(letters, job.dead_letter),
+    columns: [
+      { title: "Attempts", kind: "number", of: (job) => count(job.attempt) },
+      { title: "Time", of: (job) => dateTime(job.timestamp_ms).slice(0, 19) },
+    ],
+    verbs: ["redrive", "discard"],
+    empty: "No dead letters.",
+  });
