@@ -17,6 +17,7 @@ NOT_LOGGED = {
     *(f"POST {QUEUE}/{action}" for action in ("receive", "ack", "nack", "release", "extend")),
     "POST /hooks/{name}", "POST /hooks/{name}/{secret}", "POST /broker/query", "POST /broker/join",
     "PUT /kv/{ns}/{key*}", "POST /kv/{ns}/{key*}", "POST /schemas/{name}/check",
+    "POST /broker/topics/{topic}/decode", "POST /broker/topics/{topic}/encode",
 }  # fmt: skip
 LOGGED_BY_HANDLER = {
     "POST /",

@@ -173,6 +173,7 @@ def test_every_endpoint_documents_its_scope(route: Route) -> None:
     said = {
         "admin": "Scope `admin`",
         "produce": "Scope `produce:{topic}`",
+        "read": "Scope `read:{topic}`",
         "consume": "Scope `consume:{topic}`",
         "describe": "visible to the token",
         "kv": "Scope `kv:{ns}`",

@@ -86,6 +86,18 @@ def remove_topic_schema(api, name):
     return Request(f"/broker/topics/{topic.ljust(name, '_')}/schema", watch=(f"/broker/topics/{topic}",))
 
 
+@case("POST /broker/topics/{topic}/decode", body_limit=PRODUCE_BODY, values=Range(1000))
+def decoded_values(api, values):
+    return Request(f"/broker/topics/{api.shared_topic()}/decode", {"values_b64": ["MQ=="] * values})
+
+
+@case("POST /broker/topics/{topic}/encode", body_limit=PRODUCE_BODY, size=Range(MIB, 2))
+def encoded_value(api, size):
+    api.ok("PUT", "/schemas/string", STRING)
+    topic = api.topic(schema={"name": "string", "encoding": "binary"})
+    return Request(f"/broker/topics/{topic}/encode", b'"' + b"v" * (size - 2) + b'"')
+
+
 @case("POST /broker/topics/{topic}/produce", body_limit=PRODUCE_BODY, size=Range(MIB, 2))
 def checked_value(api, size):
     api.ok("PUT", "/schemas/string", STRING)
