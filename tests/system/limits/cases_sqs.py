@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from tests.support.sqs import signed_headers, signed_query
+from tests.support.sqs import signed_headers
 from tests.system.limits.generator import MIB, PRODUCE_BODY, Range, Request, case, compact
 
 
@@ -21,7 +21,8 @@ def sqs_send(api, size, delay_s, attributes):
 
 
 @case("POST /123456789012/{queue}", body_limit=PRODUCE_BODY, size=Range(MIB, minimum=1))
-def sqs_query_send(api, size):
+def sqs_send_at_queue_url(api, size):
     name = api.name()
     api.ok("POST", "/", *signed("CreateQueue", QueueName=name))
-    return Request(*signed_query("SendMessage", {"MessageBody": "x" * size}, "POST", f"/123456789012/{name}", host="localhost"))
+    path, body = f"/123456789012/{name}", compact({"MessageBody": "x" * size})
+    return Request(path, body, signed_headers("SendMessage", body, host="localhost", target=path))
