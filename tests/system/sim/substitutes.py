@@ -135,7 +135,9 @@ def _patches(now_ms: Callable[[], float], disks: _Disks, knobs: Knobs) -> Iterab
 
     simulated_trio = SimulatedTrio(now_ms)
     seconds = simulated_trio.current_time
-    simulated_time = SimpleNamespace(sleep=lambda _: None, monotonic_ns=now_ns, monotonic=seconds, perf_counter=seconds)
+    simulated_time = SimpleNamespace(
+        sleep=lambda _: None, monotonic_ns=now_ns, monotonic=seconds, perf_counter=seconds, thread_time=seconds
+    )
     yield from ((module, "trio", simulated_trio) for module in _modules_importing(trio))
     yield from ((module, "time", simulated_time) for module in _modules_importing(time))
     yield system_clocks, "wall_clock_ms", _wall_clock_ms
