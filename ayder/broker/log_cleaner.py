@@ -33,7 +33,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
@@ -50,6 +50,7 @@ from ayder.broker.scrubber import Scrubber
 from ayder.model.clocks import next_wake
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
+from ayder.model.errors import AyderError
 from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull
 from ayder.storage.reserve import reserve_of, segment_limit
@@ -163,6 +164,16 @@ class LogCleaner:
     async def seal_until(self, target: LogIndex) -> None:
         """See ``Sealer.seal_until``."""
         await self.sealer.seal_until(target)
+
+    async def checkpoint_kv_export(self) -> None:
+        """Write a checkpoint at or after the newest intact KV export, unless there is one. The caller must set a timeout.
+
+        A snapshot can only contain an export that precedes its checkpoint, and an idle node would not write one by itself.
+        """
+        exported_index = 0 if self._kv is None else await self._kv.exported_index()
+        if exported_index > self.sealer.checkpoint_index:
+            with suppress(StorageFull, AyderError):  # the sealer logs a full disk, and AyderError means that the node is stopping
+                await self.sealer.seal_until(exported_index)
 
     async def append_entry(self) -> bool:
         """See ``Sealer.append_entry``."""

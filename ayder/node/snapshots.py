@@ -126,6 +126,9 @@ class NodeSnapshots:
             return None
         return last.term, last.log_time_ms, membership
 
+    async def catch_up(self) -> None:
+        await self._cleaner.checkpoint_kv_export()
+
     def measure(self) -> tuple[LogIndex, int]:
         """Return the index and size in bytes of the snapshot that ``pin`` would pin. Blocks and raises like ``pin``."""
         index, state = self._newest_checkpoint()

@@ -19,14 +19,15 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from typing import Protocol
 
 import attrs
 import trio
+from crc32c import crc32c
 
 from ayder.model.entries import LogIndex, NodeId
-from ayder.model.errors import CorruptLog
+from ayder.model.errors import AyderError, CorruptLog
 from ayder.raft.consensus import Consensus
 from ayder.raft.interfaces import Network
 from ayder.raft.membership import Membership
@@ -63,6 +64,9 @@ class SnapshotHolder(Protocol):
         Raises ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
         """
         ...
+
+    async def catch_up(self) -> None:
+        """Write a checkpoint if ``pin`` may have failed for lack of a recent one. The caller must set a timeout."""
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Decode the state in a fully received snapshot. If ``CorruptLog`` or ``OSError`` is raised, nothing has changed."""
@@ -108,6 +112,9 @@ class SnapshotSender:
         self._requests: dict[NodeId, deque[SnapshotRequest]] = {}
         self._offered: dict[NodeId, LogIndex] = {}
         """The log index of the snapshot last offered to each peer."""
+        self._checksums: dict[int, tuple[int, int]] = {}
+        """For each part of the pinned snapshot, how many bytes have been read in sequence from its start, and their CRC-32C."""
+        self._is_pinned_damaged = False
 
     @property
     def pinned_index(self) -> LogIndex | None:
@@ -165,23 +172,58 @@ class SnapshotSender:
         if pinned is None or pinned.manifest.index != request.index or not 0 < request.length <= CHUNK_BYTES:
             return b""
         try:
-            return await trio.to_thread.run_sync(pinned.read, request.part, request.offset, request.length)
+            data = await trio.to_thread.run_sync(pinned.read, request.part, request.offset, request.length)
         except (LookupError, OSError) as error:
             logger.error("cannot read a snapshot part", extra={"index": request.index, "reason": str(error)})
             return b""
+        if pinned is self._pinned:
+            self._verify(pinned.manifest.parts[request.part], request, data)
+        return data
+
+    def _verify(self, part: Part, request: SnapshotRequest, data: bytes) -> None:
+        """Checksum a part as it is sent, and give up the snapshot if the file has been damaged since it was pinned.
+
+        A follower would otherwise reject it and ask for it again, which keeps it pinned for ever.
+        """
+        length, crc = self._checksums.get(request.part, (0, 0)) if request.offset else (0, 0)
+        if request.offset != length:
+            return
+        length, crc = self._checksums[request.part] = length + len(data), crc32c(data, crc)
+        if length == part.size and crc != part.crc:
+            logger.error("a file of the snapshot that is being sent is damaged", extra={"part": part.name})
+            self._is_pinned_damaged = True
+            self._pin_wanted.set()
 
     async def run(self) -> None:
         """Pin a snapshot's files when a follower needs them, and release them when unused. Runs until cancelled."""
         while True:
             with trio.move_on_after(PIN_IDLE_S / 4):
                 await self._pin_wanted.wait()
+            if self._is_pinned_damaged:
+                await self._replace(None)
             if self._pin_wanted.is_set():
                 pinned = await self._pin()
                 self._pin_wanted = trio.Event()  # this set also serves the followers that asked meanwhile
                 if not pinned:
-                    await trio.sleep(_PIN_RETRY_S)
+                    await self._recover()
             elif self._pinned is not None and trio.current_time() - self._used_at > PIN_IDLE_S:
                 await self._replace(None)
+
+    async def _recover(self) -> None:
+        """Use the pause after a failure to make the next snapshot possible, or else let another node send it (guarantee R-17).
+
+        A checkpoint can only be written once the log is committed, and the quorum for that may depend on the very follower that
+        needs the snapshot. So a leader that cannot commit its log during the pause transfers leadership.
+        """
+        consensus = self._consensus
+        last_index, retry_at = consensus.last_index, trio.current_time() + _PIN_RETRY_S
+        with trio.move_on_after(_PIN_RETRY_S):
+            await self._holder.catch_up()
+        await trio.sleep_until(retry_at)
+        if consensus.commit_index < last_index and consensus.transfer_to is None:
+            with suppress(AyderError):  # this node no longer leads, or there is no other voter
+                successor = consensus.transfer_leadership()
+                logger.warning("transferring leadership to a node that may be able to send a snapshot", extra={"peer": successor})
 
     async def _pin(self) -> bool:
         try:
@@ -200,6 +242,8 @@ class SnapshotSender:
         before, self._pinned = self._pinned, pinned
         self._requests.clear()
         self._offered.clear()
+        self._checksums.clear()
+        self._is_pinned_damaged = False
         if before is not None:
             await trio.to_thread.run_sync(before.release)
 

@@ -50,6 +50,9 @@ class Holder:
             paths.append(path)
         return PinnedSet(Manifest(self.index, 3, 1000, CLUSTER, MEMBERS.encode(), tuple(parts)), self.files, paths)
 
+    async def catch_up(self) -> None:
+        await trio.lowlevel.checkpoint()
+
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         if self.refuses:
             raise CorruptLog("the state cannot be read")

@@ -46,6 +46,7 @@ class Core:
     node_id: NodeId
     current_term: int = 4
     commit_index: int = 5
+    last_index: int = 5
     membership: Membership = MEMBERS
     offers: list[InstallSnapshot] = attrs.field(factory=list)
     moved: int = 0

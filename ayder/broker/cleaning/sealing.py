@@ -206,6 +206,11 @@ class Sealer:
         self._broker.driver.request_maintenance()
 
     @property
+    def checkpoint_index(self) -> LogIndex:
+        """The log index of the newest checkpoint. Until the first segment is sealed, it may be that of the one before."""
+        return self._checkpoint_index
+
+    @property
     def covered_index(self) -> LogIndex:
         """The highest log index at which a covered segment may end."""
         if self._broker.driver.alone:

@@ -142,9 +142,7 @@ def test_every_cluster_size_is_generated() -> None:
 
 
 def test_snapshots_are_transferred_in_chunks_and_installed() -> None:
-    totals: collections.Counter[str] = collections.Counter()
-    for seed in SEEDS_WITH_SNAPSHOTS:  # they were chosen for runs in which the level is not raised
-        totals.update(attrs.asdict(World(seed, attrs.evolve(Knobs.of_seed(seed), raise_feature_level="manual")).run()))
+    totals = run_seeds(SEEDS_WITH_SNAPSHOTS)
     assert totals["installs"] >= 1 and totals["chunks"] > 20
 
 
