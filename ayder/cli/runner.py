@@ -113,7 +113,8 @@ def flags_of(command: str) -> list[str]:
 
 def _overview(name: str, actions: dict[str, Action]) -> str:
     lines = [f"usage: ayder {name} {'|'.join(actions)} ...", ""]
-    lines += [f"    {action:<9}{about.summary}" for action, about in actions.items()]
+    width = max(9, *(len(action) + 2 for action in actions))
+    lines += [f"    {action:<{width}}{about.summary}" for action, about in actions.items()]
     return "\n".join([*lines, "", f"Run `ayder {name} {next(iter(actions))} --help` to see the options of a subcommand."])
 
 

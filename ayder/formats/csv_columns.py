@@ -5,7 +5,8 @@ A numeric cell becomes a number, an empty cell ``null``, and any other cell a st
 * In a column that contains codes such as ``007`` or ``A12``, integers remain strings. Otherwise only some of the codes would
   equal those from a JSON source.
 * A column that contains only true and false becomes boolean.
-* Among numbers or booleans, a marker such as ``NA`` becomes ``null``. Among text it does not, because NA is also Namibia.
+* On request, a marker such as ``NA`` becomes ``null`` among numbers or booleans. Among text it does not, because NA is also
+  Namibia.
 """
 
 from __future__ import annotations
@@ -43,10 +44,11 @@ NumberReader = Callable[[str], str | None]
 class Column:
     """Collects the kinds of cells in one column."""
 
-    def __init__(self, name: str, *, is_strict: bool) -> None:
-        """``is_strict`` turns off markers and warnings."""
+    def __init__(self, name: str, *, is_strict: bool, drops_markers: bool) -> None:
+        """``is_strict`` turns off warnings, and ``drops_markers`` turns markers into ``null``."""
         self.name = name
         self._is_strict = is_strict
+        self._drops_markers = drops_markers
         self._examples: dict[tuple[bool, bool], str] = {}
         """The first cell of each kind, by its ``number_formats``, apart from booleans and markers."""
         self._boolean = self._marker = self._serial = ""
@@ -60,7 +62,7 @@ class Column:
             word = cell.lower()
             if word in _BOOLEANS:
                 self._boolean = self._boolean or cell
-            elif word in _MARKERS and not self._is_strict:
+            elif word in _MARKERS:
                 self._marker = self._marker or cell
             else:
                 formats = number_formats(cell)
@@ -75,7 +77,8 @@ class Column:
         mixed_boolean = self._boolean if self._examples else ""
         return next((cell for cell in self._examples.values() if number(cell) is None), mixed_boolean)
 
-    def _markers_are_null(self, number: NumberReader) -> bool:
+    def _has_missing_values(self, number: NumberReader) -> bool:
+        """Return whether the column has markers, and otherwise only numbers or only booleans."""
         return bool(self._marker and (self._examples or self._boolean) and not self._text(number))
 
     def reader(self, number: NumberReader) -> Callable[[str], Any]:
@@ -87,9 +90,9 @@ class Column:
             digits = number(cell)
             return cell if digits is None else msgspec.Raw(digits.encode())
 
-        if self._boolean and not self._examples:
+        if self._boolean and not self._examples and (self._drops_markers or not self._marker):
             return lambda cell: _BOOLEANS.get(cell.lower())
-        if self._markers_are_null(number):
+        if self._drops_markers and self._has_missing_values(number):
             return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
         if self._has_codes:
             return lambda cell: cell if cell.isdecimal() else plain(cell)
@@ -101,8 +104,11 @@ class Column:
             return
         column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
         has_numbers = any(number(cell) for cell in self._examples.values())
-        if self._markers_are_null(number):
-            yield f"{column}: {self._marker!r} is taken for a missing value and becomes null"
+        if self._has_missing_values(number) and not self._drops_markers:
+            yield (
+                f"{column}: {self._marker!r} looks like a missing value, and makes SQL treat the column as text; pass "
+                "missing=null to store it as null"
+            )
         elif has_numbers and not self._has_codes and (text := self._text(number)):
             yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
         elif _WITH_UNIT.fullmatch(text := self._text(number)):

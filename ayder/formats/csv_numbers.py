@@ -33,6 +33,8 @@ _SPACED: Final = re.compile("(?<=[0-9])[\u00a0\u2009\u202f'\u2019](?=[0-9]{3}(?!
 _SPACED_NUMBER: Final = re.compile("-?[1-9][0-9]{0,2}(?:[\u00a0\u2009\u202f'\u2019][0-9]{3})+(?:[.,][0-9]+)?", re.ASCII)
 _STARTS: Final = "-0123456789.,+\u2212"
 _BARE_FRACTION: Final = re.compile("^(-?)(?=[.,][0-9])")
+_INFORMAL: Final = re.compile(r"[+\u2212]|-?[.,]|.*[eE][0-9]")
+"""Matches the start of numbers such as ``+1.5``, ``.5`` and ``1.5e3``, which may well be text, as the calibre ``.22`` is."""
 _SIGNED_FRACTION: Final = re.compile(r"\+[0-9]{0,3}[.,][0-9]{1,6}|\+[0-9]+[.,][0-9]{1,2}")
 """A number with a plus sign. Integers are excluded, and so is ``+1.2025550100``, because they may be phone numbers."""
 
@@ -77,8 +79,12 @@ def _regular(cell: str) -> str:
 
 
 def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
-    """Infer the number format from the cells that are unambiguous."""
+    """Infer the number format from the cells that are unambiguous.
+
+    Informal numbers count only if no other cell has a separator, and they stay text rather than make a file ambiguous.
+    """
     first: dict[str, str] = {}
+    informal: set[str] = set()
     for line, row in rows:
         for name, cell in zip(names, row, strict=False):
             if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
@@ -89,14 +95,18 @@ def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[st
                 is_comma = False  # Spreadsheets that use a decimal comma choose another delimiter.
             if is_point or is_comma:
                 kind = "either" if is_point and is_comma else "point" if is_point else "comma"
-                if kind not in first:
+                if _INFORMAL.match(cell):
+                    informal.add(kind)
+                elif kind not in first:
                     first[kind] = f"line {line}: {name!r} is {cell}"
     if "point" in first and ("comma" not in first or delimiter == ","):
         return "point"
     if "comma" in first and "point" not in first:
         return "comma"
     if not first:
-        return "point"
+        if informal - {"either"} == {"comma"}:
+            return "comma"
+        return "point" if not informal or informal - {"either"} == {"point"} else "json"
     if "point" in first:
         what = f"{first['comma']}, and in {first['point']}"
     else:

@@ -60,8 +60,12 @@ def csv_objects(
     decimals: Decimals | None = None,
     meter: WorkMeter = UNMETERED,
     warn: Callable[[str], object] = lambda _text: None,
+    *,
+    drops_markers: bool = False,
 ) -> Iterator[bytes]:
-    """Return up to ``max_rows`` data rows as JSON objects. ``decimals`` selects the number format.
+    """Return up to ``max_rows`` data rows as JSON objects.
+
+    ``decimals`` selects the number format, and ``drops_markers`` turns markers of missing values, such as ``NA``, into ``null``.
 
     Before returning the iterator, this calls ``warn`` for columns that may not mean what they seem to, or raises ``ValueError``,
     which describes the problem and its line.
@@ -74,7 +78,7 @@ def csv_objects(
     delimiter = given[1] if given is not None else _delimiter(text)
     lines_before = 0 if given is None else 1
     names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
-    columns = [Column(name, is_strict=decimals == "json") for name in names]
+    columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers) for name in names]
     observed = _observed(rows, columns)
     number = number_reader(observed, names, delimiter, decimals)
     for _ in observed:  # ``number_reader`` reads no rows when ``decimals`` is given

@@ -9,10 +9,10 @@ import pytest
 from ayder.formats.csv_rows import csv_objects
 
 
-def read(name, cells, decimals=None):
+def read(name, cells, decimals=None, **options):
     warnings = []
     text = "".join(f"{cell};x\n" for cell in [name, *cells])
-    rows = csv_objects(text.encode(), 100, decimals, warn=warnings.append)
+    rows = csv_objects(text.encode(), 100, decimals, warn=warnings.append, **options)
     return [json.loads(row)[name] for row in rows], " ".join(warnings)
 
 
@@ -23,13 +23,20 @@ def test_numbers_as_people_write_them():
 
 
 @pytest.mark.parametrize("marker", ["NA", "#N/A", "NULL", "nan", "\\N", "-", "."])
-def test_a_marker_among_numbers_or_booleans_is_null(marker):
-    values, warning = read("mass", ["9", marker, "100.5"])
-    assert values == [9, None, 100.5]
-    assert repr(marker) in warning
-    assert read("ok", ["TRUE", marker])[0] == [True, None]
-    assert read("country", ["DE", marker]) == (["DE", marker], "")
+def test_a_marker_among_numbers_or_booleans_gets_a_warning_or_becomes_null(marker):
+    for cell, kept, converted in (("9", 9, 9), ("TRUE", "TRUE", True)):
+        values, warning = read("x1", [cell, marker])
+        assert values == [kept, marker]
+        assert repr(marker) in warning and "missing=null" in warning
+        assert read("x1", [cell, marker], drops_markers=True) == ([converted, None], "")
+    assert read("country", ["DE", marker], drops_markers=True) == (["DE", marker], "")
     assert read("mass", ["9", marker], "json") == ([9, marker], "")
+
+
+def test_informal_numbers_never_make_a_file_ambiguous():
+    assert read("p", ["12,50", ".22", "+1.5", "1.5e3"])[0] == [12.5, ".22", "+1.5", "1.5e3"]
+    assert read("p", ["+1.250", "7"])[0] == ["+1.250", 7]
+    assert read("p", [".5", ",5"])[0] == [".5", ",5"]
 
 
 def test_numbers_among_text_get_a_warning():

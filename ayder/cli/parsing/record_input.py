@@ -185,13 +185,24 @@ def batches(descriptor: int, limit: int, linger_s: float | None, beginning: byte
 
 
 def csv_batches(
-    data: bytes, limit: int, decimals: Decimals | None, warn: Callable[[str], object] = lambda _text: None
+    data: bytes,
+    limit: int,
+    decimals: Decimals | None,
+    warn: Callable[[str], object] = lambda _text: None,
+    *,
+    drops_markers: bool = False,
 ) -> Iterator[Batch]:
     """Batch the rows of a CSV file as JSON objects. Invalid input raises ``InvalidCsv`` before the first batch."""
     from ayder.formats.csv_rows import csv_objects  # noqa: PLC0415  (no other input needs it)
 
     try:
-        rows = csv_objects(data, sys.maxsize, decimals, warn=warn)
+        rows = csv_objects(
+            data,
+            sys.maxsize,
+            decimals,
+            warn=lambda text: warn(text.replace("pass missing=", "pass --missing ")),
+            drops_markers=drops_markers,
+        )
     except ValueError as error:
         said = str(error).replace("decimal=", "--decimal ")
         raise InvalidCsv(f"cannot read the input as CSV: {said}") from None

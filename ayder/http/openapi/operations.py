@@ -177,6 +177,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
                 "value, key, headers and partition, as with the content type application/vnd.ayder.records+ndjson"
             )),
             query("decimal", text("Decimal notation of the numbers in the CSV file", choices=DECIMALS)),
+            query("missing", text("What markers such as NA become among a CSV file's numbers", choices=("text", "null"))),
             query("key_field", text("JSON field or CSV column that holds each record's key")),
         ),
         errors=(*_PRODUCE_ERRORS, _E.INVALID_JSON),

@@ -309,7 +309,8 @@ RESPONSES: Final[dict[str, Schema]] = {
     "Acked": fields({**OK, "acked": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "Nacked": fields(
         {**OK, "nacked": integer(minimum=1), **_REFUSED},
-        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0)},
+        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0),
+         "warning": text("Present if the query string has a delay, which is ignored")},
     ),
     "Extended": fields({**OK, "extended": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "QueuePut": fields({**OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),

@@ -90,6 +90,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         choices=("point", "comma", "json"),
         help="decimal separator for --csv; json accepts only JSON numbers, so 12,50 stays text",
     )
+    parser.add_argument(
+        "--missing", choices=("text", "null"), help="for --csv, what markers such as NA become among numbers (default: text)"
+    )
     parser.add_argument("--file", metavar="FILE", nargs="+", default=[], help="send each file as one record")
     parser.add_argument("--batch", metavar="N", type=int, default=1000, help="maximum records per request (default: %(default)s)")
     parser.add_argument(
@@ -325,6 +328,8 @@ def _form(options: Options) -> RecordForm:
         raise UsageError("--repartition requires --json and cannot be combined with --partition")
     if options.decimal and not options.csv:
         raise UsageError("--decimal requires --csv")
+    if options.missing and not options.csv:
+        raise UsageError("--missing requires --csv")
     headers = dict[str, str]()
     for text in options.header:
         name, found, value = text.partition("=")
@@ -385,7 +390,13 @@ def _batches(options: Options, form: RecordForm, linger_s: float | None) -> Iter
     if options.csv:
         if options.linger is not None:
             say("--linger is ignored, because --csv reads the whole input to infer the columns' types")
-        return csv_batches(read_bytes("-"), options.batch, options.decimal, lambda text: say(f"warning: {text}"))
+        return csv_batches(
+            read_bytes("-"),
+            options.batch,
+            options.decimal,
+            lambda text: say(f"warning: {text}"),
+            drops_markers=options.missing == "null",
+        )
     if options.values:
         lines = [value.encode(errors="surrogateescape") for value in options.values]
         return (Batch(lines[at : at + options.batch], at + 1) for at in range(0, len(lines), options.batch))

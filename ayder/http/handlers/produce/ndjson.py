@@ -116,13 +116,16 @@ def csv_lines(
     decimals: Decimals | None = None,
     meter: WorkMeter = UNMETERED,
     warn: Callable[[str], object] = lambda _text: None,
+    *,
+    drops_markers: bool = False,
 ) -> Lines:
     """Convert the rows of a CSV file to JSON objects.
 
     Raise ``AyderError`` as ``split_lines`` does, and payload_too_large as soon as the objects exceed ``max_bytes``.
     """
     try:
-        lines = _joined(_within(csv_objects(body, max_records + 1, decimals, meter, warn), max_bytes, meter))
+        objects = csv_objects(body, max_records + 1, decimals, meter, warn, drops_markers=drops_markers)
+        lines = _joined(_within(objects, max_bytes, meter))
     except ValueError as error:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the body is not a CSV file: {error}", parameter="body") from None
     if not lines.count:

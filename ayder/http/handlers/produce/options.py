@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -13,6 +13,7 @@ from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, MAX_DELAY_M
 from ayder.formats.rfc3339 import parse_time
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context
+from ayder.http.handlers.produce.delay_warnings import with_warning
 from ayder.http.handlers.produce.ndjson import TypedRecord, checked_headers
 from ayder.http.handlers.write_acks import AckOptions, ack_options
 from ayder.http.messages import HeadMemo, Request
@@ -102,13 +103,16 @@ def _parse_options(context: Context, raw: bytes) -> ProduceOptions:
     query, topics = Query(raw), context.config.topics
     ack = ack_options(query)
     partition = query.integer("partition", NO_PARTITION, least=NO_PARTITION, most=(1 << 31) - 1)
+    delivery = _delivery(query)
+    if not delivery:
+        ack = with_warning(ack, query.ignored_delay("did you mean deliver_after_ms (milliseconds) or deliver_at?"))
     return ProduceOptions(
         partition=None if partition == NO_PARTITION else partition,
         key=query.raw("key", max_bytes=topics.max_key_bytes),
         idempotency_key=query.raw("idempotency_key", max_bytes=topics.max_idempotency_key_bytes),
         ack=ack,
         epoch=query.text("epoch"),
-        delivery=_delivery(query),
+        delivery=delivery,
     )
 
 
@@ -119,7 +123,6 @@ def _delivery(query: Query) -> tuple[tuple[str, bytes], ...]:
     if after_ms is not None:
         return ((DELIVER_AFTER_MS, b"%d" % after_ms),)
     if not at:
-        query.refuse_delay("there is no such parameter; did you mean deliver_after_ms (milliseconds) or deliver_at?")
         return ()
     try:
         parse_time(at)
@@ -171,6 +174,7 @@ def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead
     if memo is None:
         idempotency_key = idempotency_key_of(context, idempotency_key, request.headers)
         headers = encode_headers(record_headers(context, request.headers))
+        options = _warn_of_delay_header(options, request.headers)
     else:
         groups: _RecordHeaders | None = memo.record_headers
         if groups is None:
@@ -184,6 +188,7 @@ def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead
                 headers = _TRACEPARENT_PREFIX + parent if is_short else encode_headers((("traceparent", parent),))
         elif groups.others:
             headers = encode_headers(record_headers(context, _captured(request, groups.others)))
+            options = _warn_of_delay_header(options, groups.others)
     if options.delivery:
         headers += encode_headers(options.delivery)
     return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, headers)
@@ -210,7 +215,17 @@ def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHea
     if request.headers.get(b"content-type", b"").lower().startswith(CLOUDEVENTS_BATCH):
         given[b"content-type"] = b"application/cloudevents+json"
     headers = encode_headers(record_headers(context, given)) if given else b""
-    return ProduceHead(topic.decode("utf-8", "replace"), options, idempotency_key, headers)
+    return ProduceHead(topic.decode("utf-8", "replace"), _warn_of_delay_header(options, given), idempotency_key, headers)
+
+
+def _warn_of_delay_header(options: ProduceOptions, names: Iterable[bytes]) -> ProduceOptions:
+    """Return the options, with a warning if one of these request headers looks like a delay, which is ignored."""
+    for name in names:
+        if name.startswith(OWN_DELAY_PREFIX) and is_delay_name(name.removeprefix(b"ayder-")):
+            hint = f"Ayder-Header-{DELIVER_AFTER_MS} or Ayder-Header-{DELIVER_AT}"
+            warning = f"the request header {name.decode('latin-1')} was ignored; did you mean {hint}?"
+            return replace(options, ack=with_warning(options.ack, warning))
+    return options
 
 
 def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple[str, bytes], ...]:
@@ -218,10 +233,6 @@ def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple
 
     Raises ``AyderError`` (invalid_request) if they exceed the limits.
     """
-    for name in headers:
-        if name.startswith(OWN_DELAY_PREFIX) and is_delay_name(name.removeprefix(b"ayder-")):
-            hint = f"Ayder-Header-{DELIVER_AFTER_MS} or Ayder-Header-{DELIVER_AT}"
-            raise invalid(name.decode("latin-1"), f"there is no such request header; did you mean {hint}?")
     found = [
         (name[len(_HEADER_PREFIX) :].decode("latin-1"), value)
         for name, value in headers.items()

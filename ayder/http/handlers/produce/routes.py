@@ -208,8 +208,11 @@ async def _produce_csv(
     """Produce one record per CSV row. Conversion stops at ``raft.max_queued_bytes``, because nothing larger can be stored."""
     config = context.config
     convert = partial(csv_lines, request.body, config.topics.max_batch_records, config.raft.max_queued_bytes, decimals)
+    drops_markers = Query(request.query).text("missing", choices=("text", "null")) == "null"
     warnings: list[str] = []
-    lines = await parse_in_thread(partial(convert, warn=warnings.append), request.reservation, Threads.CSV)
+    lines = await parse_in_thread(
+        partial(convert, warn=warnings.append, drops_markers=drops_markers), request.reservation, Threads.CSV
+    )
     head = replace(head, options=replace(head.options, ack=with_warning(head.options.ack, "; ".join(warnings))))
     if key_field:
         return await _produce_keyed(context, request, head, lambda _meter: lines, key_field, Threads.CSV)

@@ -1,24 +1,27 @@
-"""A delay that would be ignored is rejected or reported, and requests that work as intended still succeed."""
+"""A delay that would be ignored is reported, and the request succeeds, as it did in earlier releases."""
 
 import pytest
 
 from tests.support.in_process import running
 
 PRODUCE = "/broker/topics/t/produce"
-MISSPELT = ["delay", "delay_ms", "delayMs", "DelaySeconds", "deliverAfterMs", "deliver_after", "deliverAt", "deliver-at"]
+MISSPELT = ["delay", "delay_ms", "delayMs", "DelaySeconds", "deliverAfterMs", "deliver_after", "deliverAt"]
 
 
-async def test_a_misspelt_delay_is_rejected_by_every_route_that_takes_one():
+async def test_a_misspelt_delay_gets_a_warning_from_every_route_that_takes_one():
     transaction = {"operations": [{"produce": {"topic": "t", "value": "x"}}]}
     routes = {f"{PRODUCE}?key=k&": b"x", f"{PRODUCE}-ndjson?": b"x", "/broker/transaction?": transaction}
-    routes["/broker/queue/t/g/nack?"] = {"receipts": ["r"]}
+    routes |= {f"{PRODUCE}-ndjson?format=records&": {"value": "x"}, f"{PRODUCE}-ndjson?format=csv&key_field=a&": b"a\n1"}
     async with running() as client:
-        for target, body in routes.items():
-            for name in MISSPELT:
-                assert (await client.post(f"{target}{name}=5", body, ok=400))["parameter"] == name
+        for name in MISSPELT:
+            for target, body in routes.items():
+                assert name in (await client.post(f"{target}{name}=5", body))["warning"]
+            (job,) = (await client.post("/broker/queue/t/g/receive?limit=1"))["messages"]
+            nacked = await client.post(f"/broker/queue/t/g/nack?{name}=5", {"receipts": [job["receipt"]]})
+            assert nacked["nacked"] == 1 and name in nacked["warning"]
         for target in (PRODUCE, f"{PRODUCE}-ndjson"):
-            await client.call("POST", target, b"x", headers={b"ayder-deliver-after-ms": b"5"}, ok=400)
-        assert (await client.get("/broker/topics"))["topics"] == []
+            reply = await client.call("POST", target, b"x", headers={b"ayder-deliver-after-ms": b"5"}, ok=200)
+            assert "Ayder-Header-" in reply.json()["warning"]
 
 
 @pytest.mark.parametrize(
