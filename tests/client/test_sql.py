@@ -84,12 +84,13 @@ def test_results_match_duckdb_on_a_file(ayder, tmp_path):
         "select count(*) from sql_same a join sql_same b using (s)",
         "select count(*) from sql_same a natural join sql_same b",
         "select t from sql_same t",
-        "select t.to_json() from sql_same t",
         "select #2 from sql_same",
         "select b from sql_same t(a, b)",
         "select n * 2 as y, list_transform([1], lambda v: v + x) from sql_same where n in (select late from sql_same)",
         "with c as (select n from sql_same) select count(*), (select count(*) from sql_same) from c",
     ]
+    if not duckdb.__version__.startswith("1."):  # DuckDB 1 has no method calls on a row
+        queries.append("select t.to_json() from sql_same t")
     with duckdb.connect() as connection:
         connection.execute(f"create table sql_same as from '{tmp_path / 'rows.json'}'")
         for query in queries:

@@ -122,13 +122,15 @@ def test_other_statements_give_the_rows_of_a_one_off_query(pipe, ayder, tmp_path
     (tmp_path / "rates.csv").write_text("n,rate\n1,0.5\n4,2\n")
     branches = [
         f"select rates.rate from '{tmp_path}/rates.csv' right join SRC using (n)",
-        f"select rate from SRC asof join read_csv('{tmp_path}/rates.csv') using (n)",
         "select n, v from SRC left join latest using (n)",
-        "select SRC as whole from SRC anti join pipe_ref using (n)",
+        "select SRC as whole from SRC where n not in (select n from pipe_ref)",
         "select columns('^[ns]$') from SRC where n < (select max(v) from pipe_ref) and n in (from small)",
         "select i, (select sum(x) from unnest(l) t(x)) t, list_transform(l, lambda x: twice(x)) m from SRC, unnest(l) u(i)",
         "from (with SRC as (select n, n + 1 as z from SRC) unpivot SRC on n, z)",
     ]
+    if not duckdb.__version__.startswith("1."):  # as docs/reference/sql-rules.md says
+        branches.append("select SRC as whole from SRC anti join pipe_ref using (n)")
+        branches.append(f"select rate from SRC asof join read_csv('{tmp_path}/rates.csv') using (n)")
     query = f"""create table small as from range(3); create macro twice(x) as 2 * x;
         with latest as (from pipe_ref qualify row_number() over (partition by n order by pipe_ref._offset desc) = 1)
         {" union all by name ".join(branches)}"""

@@ -15,6 +15,8 @@ SELECTION = [
     "tests/archive",
     "tests/client/test_async_client.py",
     "tests/client/test_http.py",
+    "tests/client/test_sql.py",
+    "tests/client/test_sql_pipelines.py",
     "tests/config",
     "tests/http/connection/test_corpus.py",
     "tests/http/handlers/kv/test_kv.py",
@@ -29,7 +31,7 @@ SELECTION = [
     "tests/raft/test_peers.py",
     "tests/schemas",
 ]
-"""Together these exercise every runtime and ``archive`` dependency."""
+"""Together these exercise every runtime, ``archive`` and ``sql`` dependency."""
 
 
 def run(*command: object) -> str:
@@ -44,7 +46,7 @@ def test_the_lowest_allowed_versions_pass(tmp_path: Path) -> None:
     uv = tmp_path / "tools" / "bin" / "uv"
     run(uv, "venv", "--python", sys.executable, tmp_path / "venv")
     install = [uv, "pip", "install", "--python", python]
-    run(*install, "--resolution", "lowest-direct", "-r", "pyproject.toml", "--extra", "archive")
+    run(*install, "--resolution", "lowest-direct", "-r", "pyproject.toml", "--extra", "archive", "--extra", "sql")
     lowest = tmp_path / "lowest.txt"
     lowest.write_text(run(uv, "pip", "freeze", "--python", python))
     run(*install, "--constraint", lowest, "--editable", ".", *TEST_TOOLS)
