@@ -71,6 +71,7 @@ IN_ONE_THREAD = (
 )
 WHOLE_NODES = (
     Search("soak tests with processes", f"{PYTEST} -m 'soak and chaos' --ignore={IMAGE}", 0),
+    Search("the previous release's own tests", "tests.system.previous_release", 0),
     Search("limits and chaos tests with frontends", f"{PYTEST} tests/system/limits tests/system/chaos", 0, frontends=True),
     Search("clusters with frontends under faults", "tests.system.cluster --minutes {minutes}", 2, frontends=True),
     Search("workers that crash while leaders die", f"{PYTEST} tests/system/cluster/test_queue_chaos.py", 1, True),

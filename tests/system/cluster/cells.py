@@ -47,7 +47,7 @@ class Cell:
 CELLS: dict[str, Cell] = {
     "mixed": Cell(
         short=("kill followers", "kill leader", "kill all", "pause leader", "isolate leader", "ghost and noise"),
-        more=("mute leader", "deaf leader", "bridge", "slow links", "kill at a point"),
+        more=("mute leader", "deaf leader", "bridge", "slow links", "kill at a point", "transfer to first"),
     ),
     "partitions": Cell(
         size=5,

@@ -9,7 +9,7 @@ import contextlib
 import itertools
 import random
 import time
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 import attrs
@@ -48,6 +48,7 @@ class Findings:
     redirects: int
     local_reads: int
     answered_by: dict[str, int]
+    forwarded_to: dict[str, int]
     flipped_bytes: int
     ghosts: int
     statuses: dict[int, int]
@@ -67,13 +68,16 @@ class Findings:
             assert self.flipped_bytes and self.ghosts, self
 
 
-def run_cell(directory: Path, cell: Cell, *, seed: int, seconds: float | None = None) -> Findings:
+def run_cell(directory: Path, cell: Cell, *, seed: int, seconds: float | None = None, old_code: str = "") -> Findings:
     """Run the cell's short test, or random faults from the cell for ``seconds``.
 
-    The history, data and logs stay in ``directory``, except for data on volatile disks.
+    The history, data and logs stay in ``directory``, except for data on volatile disks. For ``old_code``, see
+    ``Cluster.mix_releases``.
     """
     settings = {"http__default_produce_timeout_ms": PRODUCE_TIMEOUT_MS, "logging__level": "info"}
     with Cluster(directory, cell.size, volatile=cell.volatile, tls=cell.tls, **settings) as cluster:
+        if old_code:
+            cluster.mix_releases(old_code)
         return trio.run(_Run(cluster, cell, seed, seconds).run, directory)
 
 
@@ -98,7 +102,7 @@ class _Run:
             async with open_network(self._cluster.addresses, self._seed) as network:
                 self._cluster.proxied = {names: link.port for names, link in network.links.items()}
                 scene = Scene(self._cluster, network, random.Random(self._seed), recorder.process)
-                traffic = ClusterTraffic(recorder, self._seed, self._cluster.client_ports)
+                traffic = ClusterTraffic(recorder, self._seed, self._cluster.client_ports, forwards=self._cluster.forwards)
                 await trio.to_thread.run_sync(self._cluster.start)
                 traffic.port = self._cluster.client_ports[await scene.leader()]
                 await set_up_topics(traffic)
@@ -149,10 +153,24 @@ class _Run:
         await read_everything(traffic)
         held = {name: await read_locally(traffic, name) for name in self._cluster.names}
         return [
-            *check_cluster(traffic.recorder.events),
+            *self._without_repeats(check_cluster(traffic.recorder.events), traffic),
             *nodes_agree(held),
             *one_leader_a_term(self._cluster.leaders_by_term()),
         ]
+
+    def _without_repeats(self, anomalies: Iterable[Anomaly], traffic: ClusterTraffic) -> list[Anomaly]:
+        """With forwarding on, allow a write to be told that it is a duplicate of itself, if it ended during a fault.
+
+        A follower repeats a write with an idempotency key when the leader changes, as the client would have to. If it has
+        become the leader itself, the response does not show that the write was forwarded.
+        """
+        allowed = {
+            f"operation {event.id} was told it is a duplicate; it is the first"
+            for begun, ended in self._broken
+            for event in traffic.recorder.events[begun:ended]
+            if traffic.forwards and isinstance(event, Completion)
+        }
+        return [anomaly for anomaly in anomalies if anomaly.text not in allowed]
 
     # -- results -------------------------------------------------------------------------------------------------------
     def _findings(self, scene: Scene, traffic: ClusterTraffic, anomalies: list[Anomaly]) -> Findings:
@@ -175,6 +193,7 @@ class _Run:
             redirects=traffic.redirects,
             local_reads=traffic.local_reads,
             answered_by=dict(traffic.answered_by),
+            forwarded_to=dict(traffic.forwarded_to),
             flipped_bytes=sum(link.flipped_bytes for link in links),
             ghosts=sum(link.ghosts for link in links),
             statuses=dict(sorted(traffic.statuses.items())),

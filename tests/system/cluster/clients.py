@@ -29,10 +29,13 @@ _PAUSE_S = 0.05
 
 
 class ClusterTraffic(Traffic):
-    """The clients of one cluster run. ``ports`` holds each node's HTTP port."""
+    """The clients of one cluster run. ``ports`` holds each node's HTTP port, and ``forwards`` says whether followers forward."""
 
-    def __init__(self, recorder: Recorder, seed: int, ports: Mapping[str, int]) -> None:
+    def __init__(self, recorder: Recorder, seed: int, ports: Mapping[str, int], *, forwards: bool = False) -> None:
         super().__init__(recorder, seed, "")
+        self.forwards = forwards
+        self.forwarded_to: Counter[str] = Counter()
+        """Number of 200 responses that came through a follower, by leader."""
         self.ports = dict(ports)
         self.names = {port: name for name, port in ports.items()}
         self.answered_by: Counter[str] = Counter()
@@ -87,7 +90,7 @@ class _ClusterClient(_Client):
     ) -> tuple[str, Result | None]:  # fmt: skip
         if self._chance.random() < 0.05:
             self._port = self._elsewhere()
-        if method == "GET":
+        if method == "GET" and not self._cluster.forwards:
             target += "&redirect=1"
         op = self._recorder.invoke(self._name, action)
         port = self._port
@@ -111,6 +114,8 @@ class _ClusterClient(_Client):
             self._cluster.statuses[reply.status] += 1
             if reply.status == 200:
                 self._cluster.answered_by[self._cluster.names[port]] += 1
+                if leader_url := reply.headers.get("ayder-leader"):
+                    self._cluster.forwarded_to[self._cluster.names[urlsplit(leader_url).port]] += 1
             elif reply.status == 503:
                 self._port = self._elsewhere()
                 await trio.sleep(_PAUSE_S)

@@ -38,6 +38,12 @@ async def kill_all(scene: Scene) -> None:
     await scene.start(scene.names)
 
 
+async def transfer_to_first(scene: Scene) -> None:
+    """Make the first node the leader. In a cluster of mixed releases, it runs the old one."""
+    await trio.to_thread.run_sync(scene.cluster.hand_lead, scene.names[0], 30.0)
+    await scene.pause_s(1.0, 1.5)
+
+
 async def kill_at_a_point(scene: Scene) -> None:
     """Make a random node crash at a failpoint around a write, sync, send or apply."""
     await _kill_at_a_point(scene, scene.chance.choice(scene.names))
@@ -196,6 +202,7 @@ PROCESS_FAULTS: dict[str, Fault] = {
     "kill followers": kill_followers,
     "kill leader": kill_leader,
     "kill all": kill_all,
+    "transfer to first": transfer_to_first,
     "kill at a point": kill_at_a_point,
     "kill leader at a point": kill_leader_at_a_point,
     "pause leader briefly": pause_leader_briefly,

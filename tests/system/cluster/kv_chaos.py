@@ -59,6 +59,7 @@ class Findings:
     changes: int
     streams: int
     answered_by: dict[str, int]
+    forwarded_to: dict[str, int]
     statuses: dict[int, int]
     seconds: float
 
@@ -70,10 +71,22 @@ class Findings:
 
 
 def run_kv_chaos(
-    directory: Path, *, seed: int, faults: Sequence[str] | None = None, seconds: float = 0.0, size: int = 3
+    directory: Path,
+    *,
+    seed: int,
+    faults: Sequence[str] | None = None,
+    seconds: float = 0.0,
+    size: int = 3,
+    old_code: str = "",
 ) -> Findings:
-    """Inject ``faults`` in order, or random faults for ``seconds``. The history, data and logs stay in ``directory``."""
+    """Inject ``faults`` in order, or random faults for ``seconds``. The history, data and logs stay in ``directory``.
+
+    With ``old_code`` (see ``Cluster.mix_releases``), only watchers connect to the old node, because release 0.2.0 mixes up the
+    conditions of puts on a connection that a client reuses.
+    """
     with Cluster(directory, size, http__default_produce_timeout_ms=PRODUCE_TIMEOUT_MS, logging__level="info") as cluster:
+        if old_code:
+            cluster.mix_releases(old_code)
         return trio.run(_Run(cluster, seed, faults, seconds, directory).run)
 
 
@@ -83,7 +96,8 @@ class _Run:
         self._faults = faults
         self._seconds = seconds
         self._chance = random.Random(seed)
-        self._traffic = KvTraffic(seed, cluster.client_ports, directory / "operations.jsonl")
+        ports = {name: port for name, port in cluster.client_ports.items() if not (cluster.forwards and name in cluster.mistakes)}
+        self._traffic = KvTraffic(seed, ports, directory / "operations.jsonl", cluster.forwards)
         self._watchers = [
             Watcher(f"w{n}", NAMESPACE, cluster.client_ports, random.Random(f"{seed} watcher {n}"), poll=n == 0) for n in range(4)
         ]
@@ -182,6 +196,11 @@ class _Run:
         self._cluster.kill()
         await self._start(self._cluster.names)
 
+    async def transfer_to_first(self) -> None:
+        """Make the first node the leader. In a cluster of mixed releases, it runs the old one."""
+        await trio.to_thread.run_sync(self._cluster.hand_lead, self._cluster.names[0], 30.0)
+        await trio.sleep(1.0)
+
     async def pause_leader(self) -> None:
         """SIGSTOP the leader for longer than an election takes, so that it resumes as a deposed leader."""
         leader = await self._leader()
@@ -211,6 +230,7 @@ class _Run:
             changes=len(self._watchers[0].changes),
             streams=sum(watcher.connections for watcher in self._watchers if not watcher.poll),
             answered_by=dict(traffic.answered_by),
+            forwarded_to={name: traffic.forwarded_to[port] for name, port in self._cluster.client_ports.items()},
             statuses=dict(sorted(traffic.statuses.items())),
             seconds=round(time.monotonic() - started, 1),
         )
@@ -220,6 +240,7 @@ FAULTS: dict[str, Callable[[_Run], Awaitable[None]]] = {
     "kill leader": _Run.kill_leader,
     "kill followers": _Run.kill_followers,
     "kill all": _Run.kill_all,
+    "transfer to first": _Run.transfer_to_first,
     "pause leader": _Run.pause_leader,
 }
 

@@ -47,11 +47,15 @@ class KvTraffic:
     seed: int
     ports: Mapping[str, int]
     log: Path
+    forwards: bool = False
+    """Whether followers forward requests, so that reads need not ask for a redirect."""
     stopping: bool = False
     histories: dict[str, list[Operation]] = attrs.field(factory=lambda: defaultdict(list))
     """Operations that completed or have an unknown outcome, by key."""
     statuses: Counter[int] = attrs.field(factory=Counter)
     answered_by: Counter[str] = attrs.field(factory=Counter)
+    forwarded_to: Counter[int] = attrs.field(factory=Counter)
+    """Number of 200 responses that came through a follower, by the leader's port."""
     expired_reads: int = 0
     """Number of reads that reported an expired key."""
     _names: dict[int, str] = attrs.field(factory=dict)
@@ -156,7 +160,7 @@ class _Caller:
 
     # -- requests ------------------------------------------------------------------------------------------------------
     async def get(self, key: str) -> _Answer | None:
-        return await self._do(key, Get(), "GET", "redirect=1")
+        return await self._do(key, Get(), "GET", "" if self._traffic.forwards else "redirect=1")
 
     async def put(self, key: str, *, expected: int | None = None, ttl_ms: int = 0, prefix: str = "") -> _Answer | None:
         self._sent += 1
@@ -229,6 +233,8 @@ class _Caller:
                 self._port = urlsplit(reply.headers["location"]).port or 0
                 continue
             self._traffic.answered_by[self._traffic._names[port]] += reply.status == 200
+            if reply.status == 200 and (leader_url := reply.headers.get("ayder-leader")):
+                self._traffic.forwarded_to[urlsplit(leader_url).port] += 1
             if reply.status == 503:
                 self._port = self._elsewhere()
                 await trio.sleep(_PAUSE_S)

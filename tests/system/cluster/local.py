@@ -82,10 +82,17 @@ class Cluster:
         """Election timeout by node. A change takes effect at the node's next start."""
         self.mistakes: dict[str, str] = {}
         """Per-node overrides of ``mistake``. A change takes effect at the node's next start."""
+        self.forwards = False
+        """The setting ``cluster.forward``. A change takes effect at a node's next start."""
         self._certificates = write_certificates(directory, self.names) if tls else {}
         self.nodes = {name: self._server(name) for name in self.names}
         self.disks: dict[str, Disk] = {}
         self._volatile = volatile
+
+    def mix_releases(self, old_code: str) -> None:
+        """Run ``old_code`` (``tests/support/releases.py``) on the first node, and turn forwarding on. Call before ``start``."""
+        self.mistakes[self.names[0]] = old_code
+        self.forwards = True
 
     def _server(self, name: str) -> Server:
         directory = self._directory / name
@@ -171,6 +178,8 @@ class Cluster:
     def _configure(self, name: str) -> None:
         lines = ["[raft]", f"election_timeout_ms = {self.election_timeouts_ms[name]}", "[cluster]"]
         lines += [f'{setting} = "{path}"' for setting, path in self._certificates.get(name, {}).items()]
+        if self.forwards:
+            lines.append("forward = true")
         lines.append("nodes = [")
         for peer in self.names:
             host, port = self.addresses[peer]

@@ -4,6 +4,8 @@ In between, this release uses the features that change stored data. Release 0.3.
 restore its backup and its archive. Once the feature level is 3, older releases must refuse all of these instead.
 """
 
+import itertools
+import json
 import shutil
 import subprocess
 import sys
@@ -18,8 +20,9 @@ from ayder import __version__
 from ayder.client import Client
 from tests.support.releases import old_code, released_source
 from tests.support.server import Server
+from tests.system.chaos.http_client import Blocking
 from tests.system.cluster.local import Cluster, wait_for
-from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace
+from tests.system.cluster.upgrades import EAGER, Load, client_of, levels, replace, states
 
 pytestmark = [pytest.mark.chaos, pytest.mark.slow]
 
@@ -226,3 +229,67 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
         cluster.nodes[name].wait()
         cluster.start(name)
         wait_for(lambda: local_values(name) == values or None, "the node was not repaired", 60)
+
+
+def test_0_3_refuses_an_archive_of_level_3(tmp_path):
+    source, archive, restored = tmp_path / "old", tmp_path / "archive", tmp_path / "restored"
+    source.mkdir()
+    archive.mkdir()
+    released_source("0.3.0", source)
+    with Server(tmp_path / "new", archive__url=f"file://{archive}", archive__interval_ms=200) as server:
+        with Client(server.start(), token="dev") as client:
+            client.topic("t").send("record")
+        node = Blocking(server.port)
+        wait_for(lambda: any(archive.iterdir()) or None, "nothing was archived", 30)
+        wait_for(lambda: node.metric("ayder_archive_lag_entries") == 0 or None, "the archive does not catch up", 30)
+        server.terminate()
+    command = [sys.executable, "-m", "ayder", "restore", f"file://{archive}", "--data", restored, "--new-cluster"]
+    command += ["--set", f"raft.node_id={server.node_id}"]
+    done = subprocess.run(command, cwd=source, capture_output=True, text=True, timeout=60, check=False)
+    assert done.returncode != 0 and "Traceback" not in done.stderr, done
+    assert "version 7" in done.stderr or "is unknown to this release" in done.stderr, done.stderr
+    assert not list(restored.glob("log/seg-*")), "a partial restore must not look like a data directory"
+
+
+@pytest.mark.soak
+def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgraded(tmp_path):
+    (tmp_path / "old").mkdir()
+    queue = "/broker/queue/t/g"
+    with Cluster(tmp_path, cluster__forward="true") as cluster, client_of(cluster) as client:
+        cluster.mistakes = {"n3": old_code(released_source("0.3.0", tmp_path / "old"))}
+        cluster.start()
+        cluster.wait_founded()
+        cluster.hand_lead("n1", 30)
+        topic = client.topic("t")
+        topic.create(1)
+        client.api("PUT", queue, {"max_attempts": 3, "dead_letter": "t.dead"})
+        for delay in (None, None, 3600):
+            topic.send("job", delay=delay)
+        (leased,) = client.api("POST", f"{queue}/receive?limit=1&lease_ms=600000").json()["messages"]
+        bodies = {
+            "pause": {},
+            "run-now": {"jobs": [{"partition": 0, "offset": 2}]},
+            "cancel": {"jobs": [{"partition": 0, "offset": 1}]},
+            "dead-letter": {"receipts": [leased["receipt"]]},
+        }
+
+        def attempt(name, action):
+            return cluster.client(name).request("POST", f"{queue}/{action}", json.dumps(bodies[action]).encode())
+
+        def jobs():
+            return [(job["offset"], job["state"]) for job in cluster.client("n1").get(f"{queue}/jobs")["jobs"]]
+
+        before = jobs()
+        for name, action in itertools.product(("n1", "n2"), ("pause", "run-now", "cancel")):
+            reply = attempt(name, action)
+            assert (reply.status, reply.json.get("error"), reply.json.get("nodes")) == (400, "not_supported", ["n3"]), action
+            assert "n3 must be reachable and run this release" in reply.json["message"]
+        assert jobs() == before and len(before) == 3
+        assert cluster.client("n1").get(queue)["paused"] is False
+        assert attempt("n1", "dead-letter").status == 200, "this needs no new log command"
+        wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
+
+        replace(cluster, "n3", "")
+        cluster.hand_lead("n1", 30)
+        wait_for(lambda: attempt("n1", "pause").status == 200 or None, "the queue still cannot be paused", 30)
+        assert [attempt("n1", action).status for action in ("run-now", "cancel")] == [200, 200]

@@ -1,0 +1,95 @@
+"""Run the previous release's own tests against this checkout: ``python -m tests.system.previous_release [PYTEST ARGUMENTS]``.
+
+The release's tree is extracted from the history, and its tests run twice:
+
+* ``code``: its ``ayder`` package is replaced with this one, so old programs meet the new node, client and CLI.
+* ``nodes``: the package stays, but ``ayder.client.testing`` starts nodes of this checkout, so the old client meets new nodes.
+
+A test that fails must be listed with a reason in ``differences.toml``, and a listed test must fail. Tests that only fail because
+they use internals are left out, by the rule in ``outcome_plugin.py``.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import tomllib
+from collections import Counter
+from pathlib import Path
+
+from tests.support.releases import COMMITS, ROOT, released_source
+from tests.system.previous_release.outcome_plugin import OUTCOMES
+
+HERE = Path(__file__).parent
+RELEASE = list(COMMITS)[-1]
+SUITES = {
+    "code": (
+        "tests/http",
+        "tests/cli",
+        "tests/client",
+        "tests/system/test_cli.py",
+        "tests/streams/test_*_http.py",
+        "tests/streams/test_query_warnings.py",
+        "tests/streams/test_whole_topic.py",
+    ),
+    "nodes": ("tests/client",),
+}
+MAX_INTERNAL_SHARE = 0.05
+"""If more tests than this are left out, a shared fixture has broken and the run proves little."""
+
+
+def run_suite(suite, arguments):
+    """Run a suite, or what ``arguments`` select, and return the worst outcome and the report of each test."""
+    with tempfile.TemporaryDirectory(prefix="ayder-previous-") as directory:
+        tree = released_source(RELEASE, Path(directory), paths=(".",))
+        if suite == "code":
+            shutil.rmtree(tree / "ayder")
+            shutil.copytree(ROOT / "ayder", tree / "ayder")
+        shutil.copy(HERE / "outcome_plugin.py", tree)
+        paths = arguments or [str(path) for pattern in SUITES[suite] for path in sorted(tree.glob(pattern))]
+        command = [sys.executable, "-m", "pytest", "-q", "-p", "outcome_plugin", "--tb=short", "--continue-on-collection-errors"]
+        done = subprocess.run([*command, *paths], cwd=tree, env=os.environ | {"DRAWN_TIMES": "1"}, check=False)
+        if done.returncode not in (0, 1):
+            sys.exit(f"pytest did not complete the suite {suite!r}: exit code {done.returncode}")
+        outcomes = {}
+        for test, outcome, report in map(json.loads, (tree / OUTCOMES).read_text().splitlines()):
+            if outcomes.get(test, ("passed",))[0] == "passed":  # a teardown can fail after the test has passed
+                outcomes[test] = outcome, report
+        return outcomes
+
+
+def complaints(outcomes, listed, *, is_complete):
+    """Yield what is wrong with the outcomes of a suite, given the tests that are ``listed`` as different."""
+    for test, (outcome, _) in outcomes.items():
+        if outcome == "failed" and test not in listed:
+            yield f"{test} fails: fix the difference, or list it with a reason"
+        elif outcome in ("passed", "internal") and test in listed:
+            yield f"{test} is listed, but its outcome is {outcome!r}: remove it from the list"
+    if is_complete:
+        yield from (f"{test} is listed, but did not run" for test in listed if test not in outcomes)
+        internal = sum(outcome == "internal" for outcome, _ in outcomes.values())
+        if internal > MAX_INTERNAL_SHARE * len(outcomes):
+            yield f"{internal} of {len(outcomes)} tests were left out as internal"
+
+
+def main():
+    parser = argparse.ArgumentParser(prog="python -m tests.system.previous_release", allow_abbrev=False)
+    parser.add_argument("--suite", choices=SUITES, help="run only this suite")
+    options, arguments = parser.parse_known_args()
+    differences = tomllib.loads((HERE / "differences.toml").read_text())
+    counts, problems = Counter(), []
+    for suite in [options.suite] if options.suite else SUITES:
+        listed = {test: entry["reason"] for entry in differences.get(suite, ()) for test in entry["tests"]}
+        outcomes = run_suite(suite, arguments)
+        counts.update(outcome for outcome, _ in outcomes.values())
+        problems += [f"{suite}: {text}" for text in complaints(outcomes, listed, is_complete=not arguments)]
+    summary = ", ".join(f"{count} {outcome}" for outcome, count in counts.most_common())
+    print(*problems, f"the tests of {RELEASE}: {summary}; {len(problems)} unexpected", sep="\n")
+    return 1 if problems else 0
+
+
+if __name__ == "__main__":
+    sys.exit(main())
