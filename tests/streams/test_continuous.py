@@ -89,7 +89,7 @@ def live(world: World, events: Sequence[Event], cuts: Sequence[tuple[int, bool]]
 
 
 def canonical(rows: Sequence[Any]) -> Counter[str]:
-    return Counter(json.dumps(row, sort_keys=True) for row in rows)
+    return Counter(json.dumps(row, sort_keys=True, default=float) for row in rows)
 
 
 records = st.fixed_dictionaries(
@@ -127,7 +127,9 @@ def test_windows_match_a_batch_query_and_are_emitted_once(window: Any, values: l
     assert canonical(closed) + canonical(still_open) == canonical(batch)
     assert all(watermark is None or row["window"]["end_ms"] > watermark for row in still_open)
     assert canonical([json.loads(row) for row in world.table.values()]) == canonical(batch)
-    assert len(world.state) == len(still_open)
+    # The end of a closed session is kept for one more gap.
+    recent = [row for row in closed if "gap_ms" in window and row["window"]["end_ms"] + window["gap_ms"] >= watermark]
+    assert len(still_open) <= len(world.state) <= len(still_open) + len(recent)
 
 
 def batch_of(request: QueryRequest, values: Sequence[Any]) -> list[Any]:
