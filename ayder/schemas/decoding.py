@@ -118,6 +118,8 @@ class ReadOptions:
     """Whether a JSON payload may have fields that its schema lacks. Such fields are dropped."""
     names: frozenset[str] = frozenset()
     """Field names used by the request. A Protobuf field whose ``.proto`` name is listed keeps that name in the result."""
+    proto_names: bool = False
+    """Whether every Protobuf field keeps its ``.proto`` name, unless ``names`` has its JSON name."""
     valued: frozenset[str] = frozenset()
     """Names of the fields that must appear even when proto3 omits them for holding their default (0, ``""`` or ``false``)."""
     released: bool = False

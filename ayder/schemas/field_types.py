@@ -15,7 +15,7 @@ from ayder.schemas.descriptors import WELL_KNOWN, files_of, message_called, pool
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES
 from ayder.schemas.subjects import SchemaContent
 
-__all__ = ["FieldType", "protobuf_field_names", "type_of"]
+__all__ = ["FieldType", "type_of"]
 
 FieldType: TypeAlias = str | dict[str, Any]
 
@@ -44,17 +44,6 @@ def type_of(content: SchemaContent) -> FieldType:
     name = content.message or (files[-1].message_type[0].name if len(files[-1].message_type) == 1 else "")
     kind = message_called(file, name) if name else None
     return "json" if kind is None else walk.message(kind, ())
-
-
-def protobuf_field_names(content: SchemaContent) -> frozenset[str]:
-    """Return the field names in a Protobuf schema as they are written, or an empty set for Avro."""
-    names: set[str] = set()
-    messages = list(files_of(content.compiled)[-1].message_type) if content.type == "proto" else []
-    while messages:
-        message = messages.pop()
-        names.update(field.name for field in message.field)
-        messages += message.nested_type
-    return frozenset(names)
 
 
 class _Walk:

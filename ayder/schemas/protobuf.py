@@ -90,7 +90,9 @@ class ProtobufCodec:
         self._new_names = {name: given if isinstance(given, str) else name for name, given in aliases.items()}
         self._spellings = {name: given for name, given in aliases.items() if not isinstance(given, str)}
         valued = {*options.valued, *(name for name, new_name in self._new_names.items() if new_name in options.valued)}
-        self._plain = PlainMessages(pool, apply_defaults=apply_defaults, names=options.names, valued=valued)
+        self._plain = PlainMessages(
+            pool, apply_defaults=apply_defaults, names=options.names, valued=valued, proto_names=options.proto_names
+        )
         self._top_level_converters: dict[str, Converter] = {}
         """Top-level converters with ``field_aliases`` applied, keyed by full message name."""
         self._check_aliases(chosen)

@@ -49,16 +49,18 @@ class PlainMessages:
         apply_defaults: bool,
         names: Collection[str],
         valued: Collection[str] = (),
+        proto_names: bool = False,
     ) -> None:
         """Create a converter for the message types in ``pool``.
 
         Fields listed in ``names`` keep their ``.proto`` name instead of the lowerCamelCase one. Proto3 omits fields that hold
         their default: ``apply_defaults`` restores all of them, and otherwise only the scalar fields in ``valued`` are
-        restored.
+        restored. With ``proto_names``, the ``.proto`` name is also the default for fields that are not listed by either name.
         """
         self._pool = pool
         self._apply_defaults = apply_defaults
         self._names = frozenset(names)
+        self._proto_names = proto_names
         self._valued = frozenset(valued)
         self._values = 0
         """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
@@ -77,7 +79,8 @@ class PlainMessages:
         """Return a field's output names. There are two only if the request uses both its ``.proto`` and its JSON name."""
         kind = field.containing_type
         assert kind is not None
-        if field.name not in self._names:
+        has_proto_name = field.name in self._names or (self._proto_names and field.json_name not in self._names)
+        if not has_proto_name:
             return [field.json_name]
         if kind.full_name not in self._json_names:
             self._json_names[kind.full_name] = {one.json_name for one in kind.fields}

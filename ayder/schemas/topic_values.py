@@ -21,7 +21,6 @@ from ayder.schemas.codecs import SlowCodec, build_codec, in_worker
 from ayder.schemas.confluent import encode_message_indexes, header_for, schema_id_of
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SpecRefused, Undecodable
-from ayder.schemas.field_types import protobuf_field_names
 from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas, codec_of
@@ -146,7 +145,7 @@ class TopicValues:
             return []
         current = topic_decode(schema, reader)
         decodes = [current, *earlier_decodes(self._registry, current, reader)]
-        return [codec for one in decodes if (codec := await self._build(one, reader)) is not None]
+        return [codec for one in decodes if (codec := await self._build(one)) is not None]
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
         """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
@@ -158,12 +157,12 @@ class TopicValues:
             decode = Decode(
                 type=found.content.type, schema=found.name, version=found.version, framing="confluent", apply_defaults=True
             )
-            self._by_id[number] = await self._build(decode, found)
+            self._by_id[number] = await self._build(decode)
         return self._by_id.get(number)
 
-    async def _build(self, decode: Decode, reader: Registered) -> Codec | None:
+    async def _build(self, decode: Decode) -> Codec | None:
         """Build a codec. Return ``None`` if the schemas are incompatible or have been deleted."""
-        options = ReadOptions(unknown_fields=False, names=protobuf_field_names(reader.content))
+        options = ReadOptions(unknown_fields=False, proto_names=True)
         with suppress(SpecRefused):
             return await build_codec(decode, "schema", self._registry, options)
         return None

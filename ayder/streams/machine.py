@@ -79,6 +79,11 @@ class FallbackCodec:
             raise
 
 
+def is_framed(value: bytes) -> bool:
+    """Return whether a value has a Confluent header with a small schema id. Big-endian UTF-16 starts with only one zero."""
+    return value.startswith(b"\0\0")
+
+
 class SourceDecoder:
     """A source's codec, with a tally of the records that did not decode to an object."""
 

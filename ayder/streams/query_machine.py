@@ -24,7 +24,7 @@ from ayder.streams.expressions import column_getter, comparisons_in, predicate, 
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
-from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch
+from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, is_framed
 from ayder.streams.ordering import Sorter, column_getters, sort_key
 from ayder.streams.query_tally import QueryTally
 from ayder.streams.read_options import paths_of
@@ -275,7 +275,7 @@ class QueryMachine(QueryTally):
         if self._project is not None:
             self.unseen_in_rows.observe((found,))
             found = self._project(found)
-        elif self.decoder.is_json and not _is_framed(batch.values[index]):
+        elif self.decoder.is_json and not is_framed(batch.values[index]):
             return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
         return encode_or_null(found)
 
@@ -353,11 +353,6 @@ class QueryMachine(QueryTally):
             yield from release_group(self._closed.pop())
         if self._grouping is not None:
             yield from self._grouping.release()
-
-
-def _is_framed(value: bytes) -> bool:
-    """Return whether a value has a Confluent header with a small schema id. Big-endian UTF-16 starts with only one zero."""
-    return value.startswith(b"\0\0")
 
 
 def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:

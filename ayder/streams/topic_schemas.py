@@ -14,7 +14,6 @@ from ayder.model.commands import TopicSchema
 from ayder.schemas.codecs import build_codec
 from ayder.schemas.decoding import Codec, Decode, JsonCodec, ReadOptions
 from ayder.schemas.errors import SpecRefused
-from ayder.schemas.field_types import protobuf_field_names
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import Schemas
 from ayder.schemas.topic_values import earlier_decodes, registered_for, topic_decode
@@ -34,9 +33,10 @@ async def source_codec(decode: Decode, path: str, schemas: Schemas, options: Rea
     reader = schemas.find(decode.schema, decode.version) if decode.fallback and decode.schema is not None else None
     if reader is None:
         return await build_codec(decode, path, schemas, options)
+    options = attrs.evolve(options, proto_names=True)
     if decode.encoding == "json" and decode.framing == "none":
         # A value with fields that the schema lacks is read as plain JSON, so that it keeps them.
-        options = attrs.evolve(options, unknown_fields=False, names=options.names | protobuf_field_names(reader.content))
+        options = attrs.evolve(options, unknown_fields=False)
     current, earlier = await build_codec(decode, path, schemas, options), []
     for older in earlier_decodes(schemas, decode, reader):
         with suppress(SpecRefused):  # the versions are incompatible
@@ -44,12 +44,10 @@ async def source_codec(decode: Decode, path: str, schemas: Schemas, options: Rea
     return FallbackCodec(current, (*earlier, *await _by_schema_id(path, schemas, options), JsonCodec(Decode())))
 
 
-async def schemaless_codec(path: str, registry: SchemaRegistry, options: ReadOptions) -> Codec:
-    """Build the codec with which a one-off query reads a topic that has no schema."""
-    plain = await build_codec(DEFAULT_DECODE, path, registry, options)
-    if not registry.directory().subjects:
-        return plain
-    return FallbackCodec(plain, await _by_schema_id(path, registry, options))
+async def schemaless_codec(path: str, schemas: Schemas, options: ReadOptions) -> Codec:
+    """Build the codec for a source that has no ``decode`` and whose topic has no schema."""
+    plain = await build_codec(DEFAULT_DECODE, path, schemas, options)
+    return FallbackCodec(plain, await _by_schema_id(path, schemas, attrs.evolve(options, proto_names=True)))
 
 
 async def _by_schema_id(path: str, schemas: Schemas, options: ReadOptions) -> tuple[Codec, ...]:

@@ -87,6 +87,27 @@ async def test_queries_and_the_export_read_json_with_a_schema_alike() -> None:
         assert await records(client, "out") == expected
 
 
+async def test_protobuf_fields_have_the_names_of_the_export() -> None:
+    async with running() as client:
+        await binary(client, "pay", 'syntax = "proto3"; message Pay { int64 txn_id = 1; }', "proto")
+        await send(client, "pay", b"\x08\x05")
+        assert (await ask(client, "pay"))["rows"] == await exported(client) == [{"txn_id": 5}]
+        assert (await ask(client, "pay where txnId = 5"))["rows"] == [{"txnId": 5}]
+        for rules, row in ((3, {"txnId": 5}), (4, {"txn_id": 5})):
+            assert (await put(client, "s", {**COPY, "rules": rules}, query="?dry_run=1"))["rows"][0]["value"] == row
+
+
+async def test_a_continuous_query_reads_framed_values_of_a_topic_without_a_schema() -> None:
+    async with running() as client:
+        await client.post("/broker/topics", {"name": "pay"})
+        await put(client, "s", COPY)
+        number = await binary(client, "other", V1)
+        await send(client, "pay", b"\0" + number.to_bytes(4, "big") + AVRO_TEA)
+        await until_read(client, "s")
+        assert await records(client, "out") == await exported(client) == [{"id": 1, "item": "tea"}]
+        assert (await put(client, "old", {**COPY, "rules": 3}, query="?dry_run=1"))["undecodable"] == 1
+
+
 async def exported(client: Client) -> list[Any]:
     response = await client.call("GET", "/broker/topics/pay/export", ok=200)
     return [json.loads(line) for line in response.body.splitlines()]

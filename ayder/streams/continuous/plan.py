@@ -16,15 +16,16 @@ from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import whole_topic
+from ayder.schemas.decoding import Codec
 from ayder.schemas.registry_codecs import Schemas
 from ayder.streams.continuous.join import ContinuousJoin
 from ayder.streams.continuous.query import ContinuousQuery
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of
 from ayder.streams.continuous.steps import ContinuousMachine, StateLimits
 from ayder.streams.read_options import read_options
-from ayder.streams.rules import FIRST
-from ayder.streams.spec import Source
-from ayder.streams.topic_schemas import source_codec
+from ayder.streams.rules import FIRST, FOURTH
+from ayder.streams.spec import DEFAULT_DECODE, Source
+from ayder.streams.topic_schemas import schemaless_codec, source_codec
 
 __all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of", "stored_inputs"]
 
@@ -47,10 +48,15 @@ def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
 async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas, limits: StateLimits | None = None) -> ContinuousMachine:
     """Build an operator with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
+
+    async def codec(source: Source, name: str) -> Codec:
+        if source.decode is DEFAULT_DECODE and spec.rules >= FOURTH:
+            return await schemaless_codec(f"{name}.decode", schemas, options)
+        return await source_codec(source.decode, f"{name}.decode", schemas, options)
+
     if isinstance(spec, StreamQuery):
-        return ContinuousQuery(spec, await source_codec(spec.source.decode, "source.decode", schemas, options), limits)
-    left = await source_codec(spec.left.decode, "left.decode", schemas, options)
-    return ContinuousJoin(spec, left, await source_codec(spec.right.decode, "right.decode", schemas, options), limits)
+        return ContinuousQuery(spec, await codec(spec.source, "source"), limits)
+    return ContinuousJoin(spec, await codec(spec.left, "left"), await codec(spec.right, "right"), limits)
 
 
 @attrs.define(slots=True, eq=False)

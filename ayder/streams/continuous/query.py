@@ -40,7 +40,7 @@ from ayder.streams.expressions import MISSING, getter, predicate, projection
 from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
-from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch
+from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, is_framed
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.query_tally import QueryTally
 from ayder.streams.rules import FIRST, FOURTH, THIRD
@@ -162,7 +162,7 @@ class ContinuousQuery(QueryTally):
     def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
         if self.unseen_in_rows.paths:
             self.unseen_in_rows.observe((found,))
-        if self._project is None and self._is_json:
+        if self._project is None and self._is_json and not is_framed(batch.values[index]):
             value = batch.values[index] if self._rules == FIRST else readable(batch.values[index])
         else:
             value = encode_or_null(found if self._project is None else self._project(found))
