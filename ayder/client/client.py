@@ -154,7 +154,8 @@ class _Client(SqlMethods[W]):
             timeout: The time limit in seconds (default: the client's), to which the node's limit for the scan is added.
 
         Returns:
-            The JSON response. If ``truncated`` is true, continue from ``next_offsets`` and ``next_skip_rows``.
+            The JSON response. If ``truncated`` is true, continue from ``next_offsets`` and ``next_skip_rows``, and pass
+            back a full join's ``end_offsets``.
 
         Raises:
             Incomplete: The window did not fit in the node's memory, or retention deleted records before they were read.

@@ -5,6 +5,9 @@ event's window is not in memory.
 
 The pages of a join would each have to index the same records, so the node keeps the indexes of the last few unfinished joins.
 They only save time: a node that lacks one builds it again, and returns the same rows.
+
+A full join numbers its rows from the start, so all its pages must stop reading at the same offsets. The caller passes these
+back as ``end_offsets``. For callers that do not, the node keeps them with the indexes.
 """
 
 from __future__ import annotations
@@ -14,7 +17,7 @@ import sys
 from collections import OrderedDict
 from collections.abc import Hashable, Sequence
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 import trio
@@ -24,6 +27,7 @@ from ayder.streams.machine import Machine
 from ayder.streams.merge import Budget, Cursor, Merge
 from ayder.streams.partition_reader import merge_of
 from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute
+from ayder.streams.spec import EndOffsets
 from ayder.streams.windowed_join import LEFT, RIGHT, Block, TimeIndex, WindowedJoin
 
 _MAX_UNFINISHED_JOINS: Final = 8
@@ -34,21 +38,31 @@ _SCALE: Final = 4
 Indexes = tuple[TimeIndex, TimeIndex]
 
 
+class UnfinishedJoin(NamedTuple):
+    """What one page of a join leaves for the next."""
+
+    indexes: Indexes
+    ends: EndOffsets | None
+
+
 class UnfinishedJoins:
-    """The indexes of the joins that most recently returned a page, by a key that identifies the request for the next page."""
+    """The joins that most recently returned a page, by a key that identifies the request for the next page."""
 
     def __init__(self) -> None:
-        self._indexes: OrderedDict[Hashable, Indexes] = OrderedDict()
+        self._joins: OrderedDict[Hashable, UnfinishedJoin] = OrderedDict()
 
-    def take(self, key: Hashable) -> Indexes:
-        """Remove and return a join's indexes, or return empty ones."""
-        return self._indexes.pop(key, None) or (TimeIndex(), TimeIndex())
+    def take(self, key: Hashable, ends: EndOffsets | None) -> UnfinishedJoin:
+        """Remove and return a join, or return a new one. If ``ends`` are given, only a join with the same ones is returned."""
+        join = self._joins.pop(key, None)
+        if join is None or ends not in (None, join.ends):
+            return UnfinishedJoin((TimeIndex(), TimeIndex()), ends)
+        return join
 
-    def keep(self, key: Hashable, indexes: Indexes) -> None:
-        """Keep a join's indexes for its next page."""
-        self._indexes[key] = indexes
-        if len(self._indexes) > _MAX_UNFINISHED_JOINS:
-            self._indexes.popitem(last=False)
+    def keep(self, key: Hashable, join: UnfinishedJoin) -> None:
+        """Keep a join for its next page."""
+        self._joins[key] = join
+        if len(self._joins) > _MAX_UNFINISHED_JOINS:
+            self._joins.popitem(last=False)
 
 
 @attrs.define(slots=True, eq=False)

@@ -247,6 +247,13 @@ class Dedupe(Struct, frozen=True, forbid_unknown_fields=True):
     mode: Literal["once"]
 
 
+class EndOffsets(Struct, frozen=True, forbid_unknown_fields=True):
+    """The offsets at which a join stops reading, by side and partition. A partition that is not listed is not read."""
+
+    left: dict[str, Offset]
+    right: dict[str, Offset]
+
+
 class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """The request body of ``POST /broker/join``.
 
@@ -259,6 +266,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
     join: JoinType = JoinType()
     window: JoinWindow = JoinWindow()
     emit: Emit = Emit()
+    end_offsets: EndOffsets | None = None
     dedupe_once: bool | None = None
     dedupe: Dedupe | None = None
     max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
@@ -296,7 +304,8 @@ def query_mistakes(request: QueryRequest, *, is_continuous: bool = True) -> list
 def read_join(body: Any) -> JoinRequest:
     """Validate a join, given as decoded JSON. Raises ``SpecRefused``."""
     request: JoinRequest = typed(body, JoinRequest)
-    refuse(join_mistakes(request))
+    has_stray_ends = request.end_offsets is not None and request.join.type != "full"
+    refuse([*join_mistakes(request), *([Mistake("end_offsets", "applies only to a full join")] if has_stray_ends else [])])
     if request.left.limit is None and request.right.limit is None:
         return structs.replace(request, max_ms=body.get("max_ms", MAX_SCAN_MS))
     return request

@@ -129,6 +129,27 @@ async def test_pages_that_end_at_the_time_limit_make_progress(monkeypatch, kind)
         assert sorted(await all_pages(client, join_body(kind, 150)), key=repr) == in_duckdb(left, right, kind, 150)
 
 
+@pytest.mark.parametrize("passes_ends", [True, False])
+async def test_records_that_are_written_between_pages_do_not_shift_a_full_join(monkeypatch, passes_ends):
+    if passes_ends:  # as if each page came from another node
+        monkeypatch.setattr(join_scan, "_MAX_UNFINISHED_JOINS", 0)
+    async with running() as client:
+        left, right = await load(client, Random(3), "l", "json", 6), await load(client, Random(4), "r", "json", 6)
+        body, pairs = join_body("full", 150, max_rows=2), []
+        while (page := await client.post("/broker/join", body))["truncated"]:
+            pairs += ids_in(page)
+            assert len(pairs) < 30
+            for side, topic, row in (("left", "l", (99, 9, START_MS)), ("right", "r", (99, *left[0][1:]))):
+                await client.call("POST", f"/broker/topics/{topic}/produce?partition=0", ENCODERS["json"](row), ok=200)
+                body[side]["offsets"] = page["next_offsets"][side]
+            body["emit"]["skip_rows"] = page["next_skip_rows"]
+            body |= {"end_offsets": page["end_offsets"]} if passes_ends else {}
+        assert pairs and sorted(pairs + ids_in(page), key=repr) == in_duckdb(left, right, "full", 150)
+        stray = {**join_body("left", 150), "end_offsets": {"left": {}, "right": {}}}
+        await client.post("/broker/join", stray, ok=400)
+        await client.call("PUT", "/streams/s", {**stray, "into": {"topic": "out"}}, ok=400)
+
+
 async def test_a_window_that_does_not_fit_in_memory_is_never_success(monkeypatch):
     monkeypatch.setattr("ayder.http.handlers.streams.queries.MEMORY_BYTES", 1000)
     async with running() as client:

@@ -383,7 +383,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             }),
             **_BOUNDS,
         },
-        _BOUNDS_EXTRAS,
+        {**_BOUNDS_EXTRAS, "end_offsets": fields({"left": {}, "right": {}})},
     ),
     "StreamPut": fields(OK, {
         "stream": text(), "created": boolean("False if the stream already existed with this definition"), "dry_run": boolean(),

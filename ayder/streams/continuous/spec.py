@@ -69,7 +69,8 @@ def read_stream(body: Any) -> StreamQuery | StreamJoin:
     """Validate a continuous query or join, given as decoded JSON. Raises ``SpecRefused``."""
     if isinstance(body, dict) and body.keys() & _JOIN_FIELDS:
         join: StreamJoin = typed(body, StreamJoin)
-        refuse([*join_mistakes(join), *_into_mistakes(join)])
+        ends = [Mistake("end_offsets", "does not apply to a continuous join")] if "end_offsets" in body else []
+        refuse([*join_mistakes(join), *_into_mistakes(join), *ends])
         return join
     request: StreamQuery = typed(body, StreamQuery)
     refuse([*query_mistakes(request), *_into_mistakes(request)])

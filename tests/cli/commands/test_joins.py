@@ -6,6 +6,7 @@ from typing import Any
 
 import pytest
 
+from ayder.client import Client
 from ayder.streams.one_line.join import is_join, parse_join
 from tests.cli.conftest import Cli
 
@@ -85,3 +86,17 @@ def test_all_pages_are_printed_and_skipped_records_are_reported(cli: Cli, monkey
     printed = cli("query", "-q", "placed left join shipped on id = id select shipped.id")
     assert sorted(row["shipped"]["id"] for row in printed.documents) == [0, 1, 2, 3, 4]
     assert printed.code == 0 and "1 record skipped" in printed.err
+
+
+def test_retention_between_two_pages_makes_the_result_incomplete(cli: Cli, node: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    cli("produce", "trimmed", "-p", "0", *(f'{{"id":{n}}}' for n in range(3)))
+    cli("produce", "untrimmed", "-p", "0", *(f'{{"id":{n}}}' for n in range(3)))
+
+    def trim(*_page: object) -> None:
+        with Client(node) as client:
+            client.api("POST", "/broker/delete-before", {"topic": "trimmed", "partition": 0, "before_offset": 1})
+
+    monkeypatch.setattr("ayder.cli.commands.data.query.MAX_ROWS", 1)
+    monkeypatch.setattr("ayder.cli.commands.data.query._show_pairs", trim)
+    printed = cli("query", "-q", "untrimmed join trimmed on id = id select trimmed.id")
+    assert printed.code == 1 and "incomplete: retention deleted records of 'trimmed'" in printed.err

@@ -149,6 +149,9 @@ def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
         try:
             response = _ask(node, options, body, "join")
         except Invalid as error:
+            if error.code == "offset_out_of_range":
+                message = f"the result is incomplete: retention deleted records of {error.details['topic']!r} during the join"
+                raise CommandExit(REFUSED, message) from None
             if _invalid_paths(error) != {"max_ms"}:
                 raise
             _join_on_older_node(node, body, remaining, options)
@@ -161,6 +164,8 @@ def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
         for side in ("left", "right"):
             body[side]["offsets"] = response["next_offsets"][side]
         body["emit"]["skip_rows"] = response["next_skip_rows"]
+        if "end_offsets" in response:
+            body["end_offsets"] = response["end_offsets"]
 
 
 def _join_on_older_node(node: Node, body: dict[str, Any], limit: int | None, options: Options) -> None:

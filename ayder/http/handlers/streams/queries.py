@@ -28,7 +28,7 @@ from ayder.schemas.decoding import Codec, Decode, ReadOptions
 from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.completeness import completeness, join_shortfall, query_shortfall
 from ayder.streams.join_machine import JoinMachine
-from ayder.streams.join_scan import JoinScan
+from ayder.streams.join_scan import JoinScan, UnfinishedJoin
 from ayder.streams.json_rows import encode
 from ayder.streams.machine import MEMORY_BYTES, SCAN_MEMORY_BYTES
 from ayder.streams.merge import Budget, Cursor, Merge
@@ -41,6 +41,7 @@ from ayder.streams.spec import (
     DEFAULT_DECODE,
     MAX_RECORDS,
     MAX_SCAN_MS,
+    EndOffsets,
     JoinRequest,
     QueryRequest,
     Source,
@@ -205,6 +206,16 @@ class _ResolvedSource:
         """The number of records between the start offsets and the ends of the partitions when the request began."""
         return sum(cursor.end_offset - self.starts[cursor.partition] for cursor in self.cursors)
 
+    @property
+    def end_offsets(self) -> dict[str, int]:
+        """The offset at which reading stops in each partition."""
+        return _by_name({cursor.partition: cursor.end_offset for cursor in self.cursors})
+
+    def stop_at(self, ends: Mapping[str, int]) -> None:
+        """Read no further than these offsets, and nothing of a partition that they lack."""
+        for cursor in self.cursors:
+            cursor.end_offset = max(cursor.next_offset, min(cursor.end_offset, ends.get(str(cursor.partition), 0)))
+
     def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
         """Return the response fields that identify the source and give the offsets to continue from."""
         found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
@@ -322,7 +333,11 @@ async def _run_join(
     memory_limit = SCAN_MEMORY_BYTES if is_long else MEMORY_BYTES
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     async with scheduler.admitted(deadline, is_long=is_long):
-        indexes = context.unfinished_joins.take(_page_key(spec, sides, (left.starts, right.starts), spec.emit.skip_rows))
+        page_key = _page_key(spec, sides, (left.starts, right.starts), spec.emit.skip_rows)
+        indexes, ends = context.unfinished_joins.take(page_key, spec.end_offsets)
+        if ends is not None:
+            left.stop_at(ends.left)
+            right.stop_at(ends.right)
         scan = JoinScan(run, (left.cursors, right.cursors), indexes, scheduler, deadline, memory_limit)
         await scan.run()
     shortfall = join_shortfall(spec, run.stopped_by, memory_limit)
@@ -330,13 +345,15 @@ async def _run_join(
         raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, shortfall)
     offsets = (scan.next_offsets(LEFT), scan.next_offsets(RIGHT))
     next_skip_rows = run.next_skip_rows if scan.has_more else 0
-    if scan.has_more and text is None:
-        context.unfinished_joins.keep(_page_key(spec, sides, offsets, next_skip_rows), indexes)
     tail: dict[str, Any] = {
         "next_offsets": {"left": left.next_offsets(offsets[LEFT]), "right": right.next_offsets(offsets[RIGHT])},
         "next_skip_rows": next_skip_rows,
         "stats": _join_stats(spec, run),
     }
+    if scan.has_more and text is None:
+        if run.is_full_join:
+            ends = tail["end_offsets"] = EndOffsets(left.end_offsets, right.end_offsets)
+        context.unfinished_joins.keep(_page_key(spec, sides, offsets, next_skip_rows), UnfinishedJoin(indexes, ends))
     deleted = {"left": left.deleted, "right": right.deleted}
     has_more = scan.has_more and run.rows.count != row_limit
     is_paged = text is None and run.stopped_by != "memory"
