@@ -210,13 +210,37 @@ def test_statements_other_than_select_and_errors(ayder):
 
 
 @pytest.mark.usefixtures("small_pages")
-def test_the_end_is_fixed_and_lost_records_are_an_error(ayder):
+def test_the_end_is_fixed_and_an_overtaken_download_starts_again(ayder):
     topic = ayder.topic("sql_moving")
     topic.send_batch([{"n": n} for n in range(5)], partition=0)
     assert rows(ayder, "select count(*) from sql_moving", progress=lambda *_: topic.send({"n": 9}, partition=0)) == [(5,)]
-    trim = {"topic": "sql_moving", "partition": 0, "before_offset": 6}
-    with pytest.raises(Refused, match="deleted while"):
-        ayder.sql("from sql_moving", progress=lambda *_: ayder.api("POST", "/broker/delete-before", trim))
+    retained = rows(ayder, "select _offset from sql_moving", progress=lambda *_: trim(ayder, "sql_moving", 6))
+    assert retained == [(6,), (7,)]
+    displace(ayder, "sql_moving")
+    with pytest.raises(Refused, match="faster than the download"):
+        ayder.sql("from sql_moving", progress=lambda *_: displace(ayder, "sql_moving"))
+
+
+def trim(client, topic, offset):
+    client.api("POST", "/broker/delete-before", {"topic": topic, "partition": 0, "before_offset": offset})
+
+
+def displace(client, topic):
+    """Replace all the records with seven new ones."""
+    client.topic(topic).send_batch([{"n": 1}] * 7, partition=0)
+    trim(client, topic, client.topic(topic).info()["partitions"][0]["high_watermark"] - 7)
+
+
+def test_a_topic_whose_records_are_all_displaced_before_the_first_page_is_not_empty(ayder, monkeypatch):
+    displace(ayder, "sql_displaced")
+    copy_pages = topic_copy.TopicCopy._copy_pages
+
+    def displace_first(*arguments):
+        displace(ayder, "sql_displaced")
+        return copy_pages(*arguments)
+
+    monkeypatch.setattr(topic_copy.TopicCopy, "_copy_pages", displace_first)
+    assert rows(ayder, "select count(*), min(_offset) from sql_displaced") == [(7, 7)]
 
 
 def test_the_oldest_records_may_be_deleted_while_they_are_decoded(ayder, monkeypatch):
@@ -243,6 +267,12 @@ def test_null_fields_and_empty_topics_fit_any_expression(ayder):
     assert rows(ayder, "select list_contains(tags, 'gift'), o.a > 1 from sql_null where id = 3") == [(False, None)]
     assert rows(ayder, "select sum(amount), count(user.name) from sql_nothing where item like 'x%'") == [(None, 0)]
     assert rows(ayder, "select count(*), max(e.n) from sql_null left join sql_nothing e using (id)") == [(3, None)]
+    assert (
+        rows(ayder, "select date_trunc('day', seen), sum(n + 1) from sql_nothing where due + interval 1 day > now() group by 1")
+        == []
+    )
+    assert rows(ayder, "select count(year(coupon)) from sql_null") == [(0,)]
+    assert rows(ayder, "select count(coupon + interval '1 day') from sql_null") == [(0,)]
     with pytest.raises(Invalid, match="nope"):
         ayder.sql("select sql_null.nope from sql_null, sql_nothing")
 

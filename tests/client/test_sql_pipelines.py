@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import signal
 import subprocess
@@ -14,7 +15,7 @@ import duckdb
 import pytest
 import trio
 
-from ayder.client import AsyncClient, Client, Invalid, Message, NotFound, OutcomeUnknown, Refused
+from ayder.client import AsyncClient, Client, Forbidden, Invalid, Message, NotFound, OutcomeUnknown, Refused
 from ayder.client.retry_policy import RetryPolicy
 from ayder.client.sql import pipeline
 from ayder.client.sql.pipeline_rules import Rules
@@ -116,6 +117,20 @@ def test_statements_that_depend_on_batching_are_rejected(parser, query):
         Rules(parser, "s").check(query_of(parser.parse(query)))
 
 
+@pytest.mark.parametrize(
+    "query",
+    [
+        "create macro t() as table from SRC; from SRC where n in (select max(n) from t())",
+        "create macro top() as (select max(n) from SRC); create macro half() as top() / 2; select n / half() from SRC",
+        "from SRC, query('select count(*) from SRC')",
+    ],
+)
+def test_indirect_reads_of_the_source_are_rejected(pipe, query):
+    pipe.send({"n": 1}, {"n": 2})
+    with pytest.raises(Invalid, match="continuous query"):
+        pipe.run(query)
+
+
 def test_other_statements_give_the_rows_of_a_one_off_query(pipe, ayder, tmp_path):
     pipe.send(*({"n": n, "l": list(range(n % 3)), "s": f"x{n}"} for n in range(6)))
     ayder.topic("pipe_ref").send_batch([Message({"n": n % 3, "v": n}, "k") for n in range(5)], partition=0)
@@ -213,6 +228,76 @@ def test_deleted_records_and_a_recreated_source_stop_the_pipeline(pipe, ayder):
         pipe.follow("from SRC", recreate)
     pipe.run()
     assert [row["n"] for row in pipe.output()] == [1, 3, "a", "b", "c", "d"]
+
+
+def trim(pipe, partition, offset):
+    pipe.client.api("POST", "/broker/delete-before", {"topic": pipe.name, "partition": partition, "before_offset": offset})
+
+
+def test_deleted_records_are_noticed_in_a_partition_that_has_given_none(pipe, ayder):
+    ayder.api("PUT", f"/broker/topics/{pipe.name}", {"partitions": 3})
+    pipe.send({"n": 0}, partition=1)
+    trim(pipe, 1, 1)  # before the group existed, so nothing is lost
+    pipe.send({"n": 1})
+    assert (pipe.run(), pipe.run()) == ((1, 1, 0), (0, 0, 0))
+    for partition, lost in ((1, 1), (2, 0)):
+        pipe.send({"n": 0}, {"n": 2}, partition=partition)
+        trim(pipe, partition, lost + 1)
+        with pytest.raises(Refused, match=f"offsets {lost} to {lost} of partition {partition}"):
+            pipe.run()
+        ayder.api("POST", "/broker/commit", {"topic": pipe.name, "group": pipe.name, "partition": partition, "offset": lost})
+        assert pipe.run() == (1, 1, 0)
+
+
+@pytest.mark.parametrize("has_backlog", [True, False])
+def test_records_that_are_deleted_as_a_new_group_starts(pipe, monkeypatch, has_backlog):
+    def trim_first(source):
+        monkeypatch.undo()
+        pipe.send({"n": 1}, {"n": 2})
+        trim(pipe, 0, 2 if has_backlog else 1)
+        return source.sample()
+
+    monkeypatch.setattr(pipeline.Source, "sample", trim_first)
+    if has_backlog:
+        pipe.send({"n": 0})
+        assert pipe.run() == (1, 1, 0)
+    else:
+        with pytest.raises(Refused, match="offsets 0 to 0"):
+            pipe.run()
+
+
+def test_values_that_have_broken_other_stream_processors(pipe):
+    """Untyped nulls, unnesting without a key, tombstones, and numbers that JSON writers round or cannot represent."""
+    pipe.send({"l": [1, None], "big": 2**53 + 1, "o": {}}, {"l": [], "big": 0}, Message(b"", "tombstone"), b"null", {"l": None})
+    query = """select unnest(l) as item, null as nothing, case when big < 0 then 1 end as no_else, big, o, 0.1::float as small,
+        ['nan'::double] as nan, 12345678901234567.89 as exact, null as _timestamp from SRC"""
+    assert pipe.run(query, dead_letter=pipe.dead.name) == (5, 2, 2)
+    rest = b'"nothing":null,"no_else":null,"big":9007199254740993,"o":{},"small":0.1,"nan":[null],"exact":12345678901234567.89}'
+    time_ms = next(iter(pipe.source.read())).timestamp_ms
+    expected = [(b'{"item":%b,%b' % (item, rest), time_ms) for item in (b"1", b"null")]
+    assert [(record.value, record.timestamp_ms) for record in pipe.into.read()] == expected
+    assert [(record.key, record.value) for record in pipe.dead.read()] == [(b"tombstone", b""), (b"", b"null")]
+    pipe.send(b"a last record that does not fit")
+    assert [pipe.run(query, dead_letter=pipe.dead.name) for _ in range(2)] == [(1, 0, 1), (0, 0, 0)]
+
+
+@pytest.mark.soak
+def test_a_token_with_narrow_scopes():
+    scopes = {
+        "admin": ["*"],
+        "narrow": ["consume:in", "produce:out*", "kv:ayder.sql"],
+        "without_kv": ["consume:in", "produce:out"],
+    }
+    tokens = [{"name": name, "sha256": hashlib.sha256(name.encode()).hexdigest(), "scopes": scopes[name]} for name in scopes]
+    with running_node(auth__tokens=tokens) as node, Client(node.url, token="admin") as admin:
+        admin.topic("in").send({"n": 1})
+        admin.topic("out").create(1)
+        for token in ("without_kv", "narrow"):
+            with Client(node.url, token=token) as client:
+                assert client.sql_into('from "in"', into="out", group=token, follow=False) == (1, 1, 0)
+                for into, message in (("other", "'produce:other'"), ("out2", "does not exist" if token == "narrow" else "out2")):
+                    with pytest.raises(Forbidden, match=message):
+                        client.sql_into('from "in"', into=into, group="g", follow=False)
 
 
 def test_a_second_copy_and_lost_responses_cause_no_duplicates(pipe, monkeypatch):

@@ -17,7 +17,8 @@ _LOCAL_TIME: Final = "CASE WHEN isfinite({0}) THEN replace({0}::VARCHAR, ' ', 'T
 _UTC_TIME: Final = "CASE WHEN isfinite({0}) THEN replace(make_timestamp(epoch_us({0}))::VARCHAR, ' ', 'T') || 'Z' END"
 _FINITE: Final = "CASE WHEN isfinite({0}) THEN {0} END"
 FOR_JSON: Final[Conversions] = {
-    **dict.fromkeys(("double", "float"), _FINITE),
+    "double": _FINITE,
+    "float": "CASE WHEN isfinite({0}) THEN {0}::VARCHAR::DOUBLE END",  # DuckDB would write 0.1 as 0.10000000149011612
     **dict.fromkeys(("timestamp", "timestamp_s", "timestamp_ms", "timestamp_ns"), _LOCAL_TIME),
     "timestamp with time zone": _UTC_TIME,
 }

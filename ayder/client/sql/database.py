@@ -18,7 +18,7 @@ from ayder.client.plans import Plan
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import path_segment
 from ayder.client.sql.conversions import FOR_JSON, converted, for_spreadsheets, spreadsheet_header, wide_integers_as, with_columns
-from ayder.client.sql.query_names import field_names, metadata_names, natural_joins
+from ayder.client.sql.query_names import argument_names, field_names, metadata_names, natural_joins
 from ayder.client.sql.selection import EVERYTHING, Selection, selection_of
 from ayder.client.sql.syntax import Node, Parser, words
 from ayder.client.sql.topic_copy import Progress, TopicCopy
@@ -37,6 +37,8 @@ _MISSING_TABLE: Final = re.compile(
 _MISSING_COLUMN: Final = re.compile(
     r'(?:[Cc]olumn|column named|Referenced table) "(.+?)"(?: not found| does not exist| in EX|$)', re.MULTILINE
 )
+_AMBIGUOUS_CALL: Final = re.compile(r'best candidate function for the function call "(\S+?)\(.*"NULL"')
+"""DuckDB cannot choose between the overloads of a date and time function for an argument without a type."""
 _SHOW_TABLES: Final = re.compile(r"\s*show\s+(all\s+)?tables[\s;]*", re.IGNORECASE)
 _CONFIG: Final = {"autoinstall_known_extensions": False, "python_enable_replacements": False}
 _COPY_FORMATS: Final = {
@@ -46,6 +48,7 @@ _COPY_FORMATS: Final = {
     "parquet": "FORMAT parquet",
 }
 _TEXT_ROWS: Final = 2048
+_DOWNLOAD_ATTEMPTS: Final = 5
 
 
 class Database:
@@ -92,7 +95,8 @@ class Database:
         last = yield from self.execute_all_but_last(query)
         if _SHOW_TABLES.fullmatch(last.query):
             names = yield from self._topic_names()
-            listing = "FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"
+            listing = """FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' AND name <> 'query result'
+                UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"""
             return (yield from self.run(partial(self.connection.sql, listing, params=[names])))
         return (yield from self._with_topics(query, partial(self.connection.sql, last, params=parameters), parameters))
 
@@ -125,7 +129,9 @@ class Database:
                     yield from self._load_for(query, (yield from self._topic_called(name, query)), parameters)
                 except NotFound as error:
                     raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
-            elif not (isinstance(sql_error.__cause__, duckdb.BinderException) and (yield from self._add_columns(sql_error))):
+            elif not (
+                isinstance(sql_error.__cause__, duckdb.BinderException) and (yield from self._add_columns(sql_error, query))
+            ):
                 raise sql_error
 
     def _load_for(self, query: str, name: str, parameters: object) -> Plan[None]:
@@ -146,10 +152,11 @@ class Database:
 
         return self.run(find)
 
-    def _add_columns(self, error: Invalid) -> Plan[bool]:
+    def _add_columns(self, error: Invalid, query: str) -> Plan[bool]:
         """Respond to an error that may come from records that a copy lacks, and return whether anything has changed.
 
         A partial copy is completed. An empty topic has no fields, so it gets the missing column, whose values are unknown.
+        A field without values becomes a timestamp if it is passed to a function that needs one.
         """
         missing = _MISSING_COLUMN.search(error.message)
         for copy in self._topics.values():
@@ -158,8 +165,14 @@ class Database:
                 return True
         for copy in self._topics.values():
             if missing and copy.add_unknown_field(missing[1]):
-                yield from self._create_view(copy, ["json"])
+                yield from self._create_view(copy)
                 return True
+        if ambiguous := _AMBIGUOUS_CALL.search(error.message):
+            names = argument_names((yield from self.run(partial(self.parser.parse, query))), ambiguous[1])
+            for copy in self._topics.values():
+                if copy.assume_times(names):
+                    yield from self._create_view(copy)
+                    return True
         return False
 
     def topic_named(self, table: str, query: str) -> Plan[str | None]:
@@ -209,21 +222,31 @@ class Database:
     def load(
         self, name: str, metadata: Collection[str], fields: Collection[str] | None = None, selection: Selection = EVERYTHING
     ) -> Plan[None]:
-        """Copy a topic and create its view. The arguments are those of ``TopicCopy``."""
-        copy = TopicCopy(self._policy, self._worker, name, metadata, fields, selection)
-        try:
-            tables = yield from copy.download(self._progress)
-        except OSError as error:
-            raise Refused(f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk") from error
+        """Copy a topic and create its view. The arguments are those of ``TopicCopy``.
+
+        If retention overtakes the download, it starts again, because the copy would otherwise have a gap.
+        """
+        for attempts_left in reversed(range(_DOWNLOAD_ATTEMPTS)):
+            copy = TopicCopy(self._policy, self._worker, name, metadata, fields, selection)
+            try:
+                tables = yield from copy.download(self._progress)
+                break
+            except Refused as error:
+                if error.code != "offset_out_of_range" or not attempts_left:
+                    raise
+            except OSError as error:
+                text = f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk"
+                raise Refused(text) from error
         if copy.is_partial and selection.rows is None and copy.has_field("_timestamp"):  # the condition meant that field
             return (yield from self.load(name, metadata, fields))
         for part, records in tables.items():
             yield from self.run(partial(self.connection.register, f"{part} of {name}", records))  # no topic's name has a space
         self._topics[name.lower()] = copy
-        return (yield from self._create_view(copy, tables))
+        return (yield from self._create_view(copy))
 
-    def _create_view(self, copy: TopicCopy, parts: Collection[str]) -> Plan[None]:
-        selects = " UNION ALL ".join(view_of(copy, f"{part} of {copy.name}", is_parsed=part == "parsed") for part in parts)
+    def _create_view(self, copy: TopicCopy) -> Plan[None]:
+        views = [view_of(copy, f"{part} of {copy.name}", is_parsed=part == "parsed") for part in copy.parts]
+        selects = " UNION ALL ".join(views)
         yield from self.run(partial(self.connection.execute, f"CREATE OR REPLACE VIEW {quoted(copy.name)} AS {selects}"))
 
     # -- results --------------------------------------------------------------------------------------------------

@@ -165,10 +165,15 @@ class Pipeline:
         describe = Call("GET", f"/broker/topics/{path_segment(topic)}", json_of, changes=False)
         try:
             info = yield from self._policy.execute(describe)
+        except Forbidden as error:  # any scope for the topic would allow this request, and the node names another
+            raise _lacks_scope(error, f"produce:{topic}", "the pipeline writes to that topic") from None
         except NotFound:
-            with suppress(Conflict):
-                body = as_bytes({"name": topic, "partitions": self._source.partitions})
-                yield from self._policy.execute(Call("POST", "/broker/topics", json_of, body=body))
+            body = as_bytes({"name": topic, "partitions": self._source.partitions})
+            try:
+                with suppress(Conflict):
+                    yield from self._policy.execute(Call("POST", "/broker/topics", json_of, body=body))
+            except Forbidden as error:
+                raise _lacks_scope(error, "admin", f"topic {topic!r} does not exist; create it first") from None
             info = yield from self._policy.execute(describe)
         schema = info.get("schema", {})
         if topic == self._options.into and (schema.get("encoding") == "binary" or schema.get("framing") == "confluent"):
@@ -303,3 +308,8 @@ class Pipeline:
         )
         if self._progress is not None:
             self._progress(self._totals)
+
+
+def _lacks_scope(error: Forbidden, scope: str, reason: str) -> Forbidden:
+    text = f"this token lacks the scope {scope!r}, and {reason}"
+    return Forbidden(text, code=error.code, status=error.status, details={**error.details, "scope": scope})

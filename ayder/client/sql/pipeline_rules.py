@@ -80,6 +80,15 @@ class Rules:
             code="invalid_sql",
         )
 
+    def check_indirect_reads(self, query: Node) -> None:
+        """Reject the ways to read the source that ``check`` cannot follow. They would see only the current record."""
+        bodies = list(self._parser.macro_bodies(query))
+        if self._streams(bodies, _NO_CTES):
+            raise self._rejection("a macro that reads the source")
+        for table in tables_of([query, *bodies]):
+            if (name := table.get("function", {}).get("function_name", "").lower()) in ("query", "query_table"):
+                raise self._rejection(f"`{name}`, which can read the source")
+
     def check(self, node: Node, scope: _Scope = _NO_CTES) -> None:
         """Check a query, or an item of a ``FROM`` clause."""
         if not self._streams(node, scope):

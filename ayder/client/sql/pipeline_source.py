@@ -1,11 +1,13 @@
 """Reads a pipeline's source as JSON objects, from the position of its group, and keeps track of that position.
 
 Partitions are merged by timestamp, so that the output keeps the order of event time, on which later windows rely.
+
+A new group starts at the oldest records that it finds. Its first transaction stores that start for every partition in which
+it is not 0. From then on, a partition without a position is unread from offset 0, so any deletion of unread records is noticed.
 """
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Sequence
 from contextlib import suppress
@@ -29,8 +31,6 @@ _SAMPLE_RECORDS: Final = 100_000
 _SAMPLE_BYTES: Final = 32 << 20
 _NO_COMMIT: Final = -1
 _check_object = msgspec.json.Decoder(msgspec.defstruct("AnyObject", [], gc=False)).decode
-
-logger = logging.getLogger("ayder.client")
 
 
 class Overtaken(Exception):
@@ -65,6 +65,12 @@ class Source:
         self._path = f"/broker/topics/{path_segment(topic)}"
         self._sampled: deque[Batch] = deque()
         """Batches that have been read for a sample, and are the next to be processed."""
+        self._starts: dict[int, int] = {}
+        """Where a new group starts in each partition, until its first transaction."""
+        self._unsettled: set[int] = set()
+        """The partitions whose start is their log start for now, and will be the first record that is read."""
+        self._waiting: set[int] = set()
+        """The partitions that a new group has found empty."""
         self._info: dict[str, Any] = {}
         self._reader = self._new_reader(None, follow=False)
 
@@ -94,10 +100,27 @@ class Source:
             raise NotFound(text, code="topic_made_anew", details={"topic": self._topic})
         self._info = info
 
+    def _next_offset(self, partition: int) -> int:
+        """Return the offset of the first record that the group has yet to process."""
+        return self.committed[partition] + 1 if partition in self.committed else self._starts.get(partition, 0)
+
+    def _choose_starts(self) -> None:
+        """Set a new group's starts. One that it has been waiting at, in an empty partition, does not move."""
+        self._unsettled = set()
+        if self.committed:
+            self._starts, self._waiting = {}, set()
+            return
+        for partition in self._info["partitions"]:
+            number = partition["partition"]
+            if number not in self._waiting:
+                self._starts[number] = partition["log_start_offset"]
+                is_empty = partition["log_start_offset"] == partition["high_watermark"]
+                (self._waiting if is_empty else self._unsettled).add(number)
+
     def _lost(self) -> dict[str, Any] | None:
         """Return the description of a partition in which records were deleted before the group had processed them."""
         for partition in self._info["partitions"]:
-            if self.committed.get(partition["partition"], partition["log_start_offset"]) + 1 < partition["log_start_offset"]:
+            if self._next_offset(partition["partition"]) < partition["log_start_offset"]:
                 return dict(partition)
         return None
 
@@ -110,19 +133,16 @@ class Source:
             for status in (yield from self._get(f"/broker/groups/{path_segment(self._group)}"))["partitions"]:
                 if status["topic"] == self._topic and status["committed_offset"] not in (None, _NO_COMMIT):
                     self.committed[status["partition"]] = status["committed_offset"]
+        self._choose_starts()
         if lost := self._lost():
             number, start = lost["partition"], lost["log_start_offset"]
             raise Refused(
-                f"offsets {self.committed[number] + 1} to {start - 1} of partition {number} of {self._topic!r} were deleted "
+                f"offsets {self._next_offset(number)} to {start - 1} of partition {number} of {self._topic!r} were deleted "
                 "before the pipeline read them. To go on without them, run: "
                 f"ayder group seek {self._group} {self._topic} earliest -p {number}",
                 code="offset_out_of_range",
                 details={"topic": self._topic, "partition": number, "log_start_offset": start},
             )
-        for partition in self._info["partitions"] if self.committed else ():
-            if partition["log_start_offset"] and partition["partition"] not in self.committed:
-                text = "the first %d records of partition %d of %s were deleted before group %s had processed any of them"
-                logger.warning(text, partition["log_start_offset"], partition["partition"], self._topic, self._group)
         if self.has_schema:
             kind = (yield from self._get(f"{self._path}/value-type"))["type"]
             self.declared_fields = kind.get("struct", {}) if isinstance(kind, dict) else {}
@@ -131,8 +151,7 @@ class Source:
     def sample(self) -> Plan[list[Batch]]:
         """Return the first records that the group has yet to process, or the newest ones if there are none."""
         ends = {partition["partition"]: partition["high_watermark"] for partition in self._info["partitions"]}
-        starts = {partition["partition"]: partition["log_start_offset"] for partition in self._info["partitions"]}
-        has_backlog = any(self.committed.get(number, starts[number] - 1) + 1 < end for number, end in ends.items())
+        has_backlog = any(self._next_offset(number) < end for number, end in ends.items())
         reader = self._reader if has_backlog else self._new_reader("tail:1000", follow=False)
         batches, records, size = [], 0, 0
         while records < _SAMPLE_RECORDS and size < _SAMPLE_BYTES and (batch := (yield from self._read(reader))) is not None:
@@ -151,10 +170,10 @@ class Source:
         The earlier batches must have been committed.
         """
         batch = self._sampled.popleft() if self._sampled else (yield from self._read(self._reader))
-        expected = {number: offset + 1 for number, offset in self.committed.items()}
+        expected = {number: self._next_offset(number) for number in range(self.partitions)}
         has_gap = False  # which redriven copies for other groups also leave
         for record in batch.records if batch else ():
-            has_gap = has_gap or record.offset > expected.get(record.partition, record.offset)
+            has_gap = has_gap or record.offset > expected[record.partition]
             expected[record.partition] = record.offset + 1
         if batch is None:
             yield from self._describe()
@@ -174,6 +193,10 @@ class Source:
             size += sum(len(record.value) for record in page)
         if records:
             yield from self._describe()
+        for record in records if self._unsettled and reader is self._reader else ():
+            if record.partition in self._unsettled:
+                self._unsettled.remove(record.partition)
+                self._starts[record.partition] = record.offset
         return (yield from self._decoded(records))
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
@@ -221,16 +244,17 @@ class Source:
                     "expected_offset": self.committed.get(number, _NO_COMMIT),
                 }
             }
-            for number, offset in _last_offsets(records).items()
+            for number, offset in self._positions_after(records).items()
         ]
 
     def advance(self, records: Sequence[Record]) -> None:
         """Note that these records have been committed."""
-        self.committed |= _last_offsets(records)
+        self.committed |= self._positions_after(records)
+        self._starts, self._unsettled, self._waiting = {}, set(), set()
 
-
-def _last_offsets(records: Sequence[Record]) -> dict[int, int]:
-    return {record.partition: record.offset for record in records}
+    def _positions_after(self, records: Sequence[Record]) -> dict[int, int]:
+        starts = {number: start - 1 for number, start in self._starts.items() if start}
+        return starts | {record.partition: record.offset for record in records}
 
 
 def _is_object(value: bytes) -> bool:

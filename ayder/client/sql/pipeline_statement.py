@@ -148,6 +148,7 @@ def prepare(database: Database, query: str, source: str | None, parameters: obje
         raise Invalid(f"the statement must read {f'topic {source!r}' if source else 'a topic'}", code="invalid_sql")
     rules = Rules(parser, source)
     yield from database.run(partial(rules.check, query_of(tree)))
+    yield from database.run(partial(rules.check_indirect_reads, query_of(tree)))
     for topic in set(filter(None, topics.values())) - {source}:
         yield from database.load(topic, (yield from database.metadata_of(query, topic)))
     for number, table in enumerate(tables):

@@ -45,6 +45,20 @@ def _column_paths(node: Node) -> Iterator[list[str]]:
         yield [node[part] for part in ("catalog", "schema") if node.get(part)]
 
 
+def argument_names(tree: Node, function: str) -> set[str]:
+    """Return the lower-case names of the columns in a function's arguments. An operator counts only if it has an interval."""
+    names = set[str]()
+    for call in nodes(tree):
+        if call.get("function_name", "").lower() == function and (function.isidentifier() or any(map(_is_interval, nodes(call)))):
+            names.update(node["column_names"][-1].lower() for node in nodes(call) if node.get("class") == "COLUMN_REF")
+    return names
+
+
+def _is_interval(node: Node) -> bool:
+    """Return whether a node is part of ``interval '1 day'``, or of ``interval 1 day``, which is parsed as ``to_days(1)``."""
+    return "INTERVAL" in (node.get("id"), node.get("type_name", "").upper()) or node.get("function_name", "").startswith("to_")
+
+
 def natural_joins(tree: Node) -> Iterator[tuple[set[str], set[str]]]:
     """Yield the lower-case names of the tables on the two sides of each natural join, apart from those in subqueries."""
     for node in nodes(tree):

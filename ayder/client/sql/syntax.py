@@ -53,10 +53,27 @@ class Parser:
         return self._connection.execute(query, parameters).fetchall()[0][0]
 
     @cached_property
+    def _catalogue(self) -> list[tuple[str, str, str | None]]:
+        """The name, kind and definition of each aggregate function and macro."""
+        listing = "SELECT lower(function_name), function_type, macro_definition FROM duckdb_functions() WHERE function_type IN ?"
+        return self._connection.execute(listing, [["aggregate", "macro", "table_macro"]]).fetchall()
+
+    @cached_property
     def _functions(self) -> dict[str, str | None]:
         """The definition of each macro, and ``None`` for each aggregate function."""
-        listing = "SELECT lower(function_name), macro_definition FROM duckdb_functions() WHERE function_type IN ?"
-        return dict(self._connection.execute(listing, [["aggregate", "macro"]]).fetchall())
+        return {name: definition for name, kind, definition in self._catalogue if kind != "table_macro"}
+
+    def macro_bodies(self, tree: Node) -> Iterator[Node]:
+        """Yield the definition of each macro that a query may call, directly or through other macros."""
+        pending, seen = [tree], set[str]()
+        while pending:
+            names = {node["function_name"].lower() for node in nodes(pending.pop()) if node.get("class") == "FUNCTION"} - seen
+            seen |= names
+            for name, kind, definition in self._catalogue:
+                is_shadowed = kind == "table_macro" and name in self._functions  # ``histogram`` is also an aggregate
+                if definition and name in names and not is_shadowed:
+                    pending.append(self.parse(definition if kind == "table_macro" else f"SELECT {definition}"))
+                    yield pending[-1]
 
     def calls(self, expression: Any, outer: tuple[str, ...] = ()) -> Iterator[tuple[str, str]]:
         """Yield the kind (window, aggregate or scalar) and name of each function call outside subqueries, also within macros."""

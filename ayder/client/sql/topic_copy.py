@@ -111,6 +111,8 @@ class TopicCopy:
         """The column name and type of each field in the table ``parsed``."""
         self.binary_columns: set[str] = set()
         """The metadata columns that hold something other than UTF-8 text."""
+        self.parts: list[str] = []
+        """The names of the tables, once they have been downloaded."""
         self.rows = 0
         self.is_partial = False
         """Whether the selection made the copy skip any records."""
@@ -154,6 +156,12 @@ class TopicCopy:
         self._known_fields[name] = "null"
         return True
 
+    def assume_times(self, names: Collection[str]) -> bool:
+        """Make timestamps of the fields that have these lower-case names and no values, and return whether there were any."""
+        untyped = [name for name, kind in self._known_fields.items() if kind == "null" and name.lower() in names]
+        self._known_fields.update(dict.fromkeys(untyped, "timestamp"))
+        return bool(untyped)
+
     def download(self, progress: Progress | None) -> Plan[dict[str, pa.Table]]:
         """Return the tables by name, in order. There is at least one. Raises ``AyderError`` or ``OSError``."""
         info = yield from self._get_json("")
@@ -174,6 +182,7 @@ class TopicCopy:
                 raise self._recreated()
             if not self._spools:
                 self._copy_decoded(_Page(0, 0, 0, b""), b"")
+            self.parts = list(self._spools)
             return {name: spool.table() for name, spool in self._spools.items()}
         finally:
             self._worker.start(self._files.close)  # after any page that is still being written
@@ -241,7 +250,9 @@ class TopicCopy:
             return (yield from self._policy.execute(request))
         except AyderError as error:
             if error.code == "offset_out_of_range":
-                text = f"records of topic {self.name!r} were deleted while it was being read; run the query again"
+                text = (
+                    f"records of topic {self.name!r} were deleted while it was being read; retention is faster than the download"
+                )
             elif error.code == "not_found" and suffix in ("/export", "/value-type"):
                 text = f"topic {self.name!r} is not plain JSON, and decoding it needs a node of release 0.3.0 or later"
             else:
@@ -267,6 +278,9 @@ class TopicCopy:
                 raise self._recreated()
             next_offset = int(reply.headers["ayder-next-offset"])
             start = next_offset - int(reply.headers["ayder-count"])
+            if offset is None and start > self._log_starts[partition]:
+                # Newer records have displaced the oldest. The old end would leave fewer than the partition ever had, or none.
+                end = int(reply.headers["ayder-high-watermark"])
             if next_offset < end:
                 unread.append((partition, next_offset, end))
             if start < min(end, next_offset):

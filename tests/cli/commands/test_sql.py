@@ -103,3 +103,12 @@ def test_errors(cli, words, code, message):
     said = cli("sql", *words)
     assert (said.code, said.out) == (code, b"")
     assert message in said.err
+
+
+@pytest.mark.usefixtures("node")
+def test_show_tables_lists_only_topics_and_hints_are_readable(cli):
+    cli("produce", "listed", '{"n":1}')
+    names = cli("sql", "show tables", "-o", "csv").lines
+    assert "listed" in names and "query result" not in names
+    hint = cli("sql", "select upper(n) from listed").err
+    assert "Candidate functions" in hint and "\\t" not in hint

@@ -88,7 +88,7 @@ def run(options: Options) -> int:
         progress.clear()
         first, *others = error.message.split("\n")  # DuckDB adds suggestions, and points at the mistake
         say(first)
-        sys.stderr.writelines(f"{printable(line)}\n" for line in others)
+        sys.stderr.writelines(f"{printable(line.expandtabs(2))}\n" for line in others)
         return REFUSED
     finally:
         progress.clear()
