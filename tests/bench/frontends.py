@@ -62,10 +62,12 @@ def requests_of(node: Node) -> float:
 
 def measure(node: Node, run: Load, connections: int) -> tuple[float, float, float]:
     """Return the request rate, and the microseconds per request of the node and of its frontends."""
-    frontends, running = fronts_of(node), run(node, connections)
-    time.sleep(seconds_of(node) - 1.2)
+    frontends, at_start, running = fronts_of(node), requests_of(node), run(node, connections)
+    deadline = time.monotonic() + 30
+    while requests_of(node) < at_start + 4 * connections and time.monotonic() < deadline:
+        time.sleep(0.1)
     before = requests_of(node), time.perf_counter(), node.cpu_s(), spent_s(frontends)
-    time.sleep(1.1)
+    time.sleep(1.2)
     after = time.perf_counter(), node.cpu_s(), spent_s(frontends)
     requests = requests_of(node) - before[0]
     if failed := running.result().failed:

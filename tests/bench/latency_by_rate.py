@@ -88,9 +88,9 @@ def chart(series: dict[str, list[Point]]) -> str:
     ]
     for ms in (10**decade for decade in range(decades + 1)):
         parts.append(f'<path d="M70 {y(ms)}H670" stroke="#ddd"/><text x="62" y="{y(ms) + 4}" text-anchor="end">{ms:,} ms</text>')
-    for rate in range(0, max_rate + 1, 10_000):
+    for rate in range(0, max_rate + 1, 10_000 if max_rate > 20_000 else 2000):
         parts.append(f'<text x="{x(rate)}" y="348" text-anchor="middle">{rate:,}</text>')
-    for row, ((name, line), colour) in enumerate(zip(series.items(), ("#d9480f", "#1b6ac9"), strict=True)):
+    for row, ((name, line), colour) in enumerate(zip(series.items(), ("#d9480f", "#1b6ac9"), strict=False)):
         parts.append(f'<text x="70" y="{24 + 18 * row}" fill="{colour}">{name}: p50 (solid) and p99 (dashed)</text>')
         for field, dashes in (("p50_ms", "none"), ("p99_ms", "6 4")):
             corners = [(x(point.rate), y(getattr(point, field))) for point in line]

@@ -1,5 +1,7 @@
 """Per-token rate limits (token bucket) and daily quotas, under a fake clock."""
 
+import contextlib
+
 import pytest
 
 from ayder.http.auth import Principal
@@ -95,3 +97,17 @@ async def test_a_limited_token_gets_the_headers_on_successes_and_errors() -> Non
         free = await client.call("GET", "/broker/topics")
         assert free.status == 200 and LIMIT not in free.headers
         assert (await slow.call("GET", "/health")).status == 200
+
+
+@pytest.mark.parametrize(("rate", "burst", "daily"), [(5, 12, None), (None, None, 30), (5, None, 17)])
+def test_counting_requests_together_equals_counting_them_singly(rate, burst, daily):
+    singly, together = (RateLimiter().usage_of(principal(rate, burst, daily), 1000.0) for _ in range(2))
+    for step in range(40):
+        now_s = 1000.0 + step * 0.25 + 86_400 * (step > 30)
+        accepted = []
+        with contextlib.suppress(AyderError):
+            for _ in range(step % 7):
+                accepted.append(singly.count(now_s))
+        assert min(together.available(now_s), step % 7) == len(accepted)
+        lines, remaining = together.spend(len(accepted))
+        assert [lines % (remaining + later) for later in reversed(range(len(accepted)))] == accepted
