@@ -460,15 +460,19 @@ def _joined(read: JoinedRead, run: Run, corrections: tuple[Stretch, ...]) -> Cac
     if log_times[0] == log_times[-1] and producer_times is None:
         return _cached(read, correction_ms)
     timestamps = log_times
-    if any(log_times[0] < stretch.since_ms <= log_times[-1] for stretch in corrections):
+    spans_correction = any(log_times[0] < stretch.since_ms <= log_times[-1] for stretch in corrections)
+    if spans_correction:
         timestamps = [time_ms + correction_at(corrections, time_ms) for time_ms in log_times]
     elif correction_ms:
         timestamps = [time_ms + correction_ms for time_ms in log_times]
-    if producer_times is None:
-        return _with_times(read.entry.base_offset, with_timestamps(run, timestamps), correction_ms, log_times, None)
-    timestamps = [written_ms if own_ms < 0 else own_ms for written_ms, own_ms in zip(timestamps, producer_times, strict=True)]
-    data = with_timestamps(run, timestamps)
-    return _with_times(read.entry.base_offset, data, correction_ms, log_times, array("q", producer_times))
+    own_times = None
+    if producer_times is not None:
+        own_times = array("q", producer_times)
+        timestamps = [written_ms if own_ms < 0 else own_ms for written_ms, own_ms in zip(timestamps, own_times, strict=True)]
+    cached = _with_times(read.entry.base_offset, with_timestamps(run, timestamps), correction_ms, log_times, own_times)
+    if spans_correction:
+        cached.corrections = corrections
+    return cached
 
 
 def _with_times(

@@ -10,6 +10,7 @@ from ayder.broker import erasure, log_cleaner
 from ayder.broker.cleaning import packing
 from ayder.broker.collection import neighbours_to_join
 from ayder.broker.queues.dead_letters import leased_records
+from ayder.broker.queues.lag import QueueLag
 from ayder.broker.queues.leased_batch import deliveries
 from ayder.broker.state.timestamps import Stretch
 from ayder.client.records import records_of
@@ -165,6 +166,25 @@ async def test_a_clock_correction_inside_a_chunk_applies_to_the_later_records_on
         client.node.broker.state.timestamps.stretches = (Stretch(first_ms - 1, 5), Stretch(first_ms + 2000, -70_000))
         timestamps = [message["timestamp_ms"] - first_ms for message in (await page(client))["messages"]]
         assert packed(client) and timestamps == [5, 1005, -68_000, -67_000]
+        whole = await client.node.fetcher.fetch(client.node.broker.topic("t").partitions[0], 0, 10, 1 << 20)
+        assert [record.appended_ms - first_ms for record in leased_records(whole, 1)] == timestamps, "SQS ids depend on these"
+        assert whole.slices[0].cached.written_ms(3) - first_ms == timestamps[3]
+
+
+@pytest.mark.parametrize(("delay_ms", "lag_s"), [(0, 100), (60_000, 40)])
+async def test_a_queues_lag_counts_from_each_records_own_time_in_a_chunk(delay_ms, lag_s, tmp_path, clocks):
+    async with living(tmp_path) as client:
+        await write(client, 1)
+        clocks.pass_ms(500_000)
+        await client.post(f"/broker/topics/t/produce?deliver_after_ms={delay_ms}", b"unread")
+        (message,) = (await client.post("/broker/queue/t/workers/receive?limit=1"))["messages"]
+        await client.post("/broker/queue/t/workers/ack", {"receipts": [message["receipt"]]})
+        await cover(client)
+        await client.post("/admin/compact")
+        clocks.pass_ms(100_000)
+        broker = client.node.broker
+        (ages,) = (await QueueLag(broker).measure(list(broker.state.queues.by_id.values()))).values()
+        assert packed(client) and (ages.oldest_ms // 1000, ages.lag_ms // 1000) == (100, lag_s)
 
 
 async def test_a_byte_position_is_right_if_its_run_is_packed_while_it_is_read(tmp_path, monkeypatch):

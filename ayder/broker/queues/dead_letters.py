@@ -110,8 +110,7 @@ def leased_records(page: Page, lease: int) -> Iterator[LeasedRecord]:
 
 def append_times(piece: Slice) -> list[int]:
     """Return the time at which each record was appended, as a timestamp."""
-    correction_ms = piece.cached.correction_ms
-    return [log_time_ms + correction_ms for log_time_ms in piece.cached.log_times_of(piece.first, piece.last)]
+    return piece.cached.written_times_of(piece.first, piece.last)
 
 
 def is_redrive_queue(queue: Queue) -> bool:

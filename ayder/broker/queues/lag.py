@@ -29,7 +29,7 @@ from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import HEADERS, Run
-from ayder.storage.interface import LogStore, RunRead
+from ayder.storage.interface import JoinedRead, LogStore, RunRead
 
 _SCAN_BYTES: Final = 32 << 20
 """Number of bytes of unread records that one measurement reads, over all queues."""
@@ -231,10 +231,11 @@ class _Scanner:
         return bool(runs)
 
     def _scan_run(self, part: _PartitionLag, scan: _UnreadScan, read: RunRead) -> _UnreadScan:
-        run, base_offset, appended_ms = Run(read.data), read.entry.base_offset, read.entry.log_time_ms
+        run, base_offset = Run(read.data), read.entry.base_offset
         first = max(scan.end - base_offset, 0)
         headers = run.headers(first, run.count) if run.flags & HEADERS else repeat(b"", run.count - first)
-        for offset, encoded in enumerate(headers, base_offset + first):
+        log_times = read.log_times[first:] if isinstance(read, JoinedRead) else repeat(read.entry.log_time_ms)
+        for offset, (encoded, appended_ms) in enumerate(zip(headers, log_times, strict=False), base_offset + first):
             self._budget -= _RECORD_COST
             if offset % _PAGE_RECORDS == _PAGE_RECORDS - 1:
                 time.sleep(PAUSE_S)
