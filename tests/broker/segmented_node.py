@@ -20,8 +20,8 @@ SETTINGS: dict[str, Any] = {
 }
 
 
-def living(path: Path) -> Any:
-    return running(**SETTINGS, storage__data_dir=str(path))
+def living(path: Path, **settings: Any) -> Any:
+    return running(**SETTINGS, **settings, storage__data_dir=str(path))
 
 
 async def live(client: Client, seed: int, requests: int = 60) -> None:

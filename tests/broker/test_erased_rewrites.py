@@ -22,7 +22,7 @@ from tests.broker.test_broker import broker_by_hand, persist, take
 from tests.broker.test_erasure import KEY, VALUE, erased, holding
 from tests.streams.stream_requests import COUNT, put
 from tests.support.clocks import Clocks
-from tests.support.in_process import running
+from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.sqs import Sqs
 from tests.support.three_nodes import end_wait_for_copies, name_of, three_nodes, until, withhold_copies
 from tests.support.waiters import Waiter
@@ -199,7 +199,7 @@ async def test_lookups_end_once_the_keys_from_before_the_erasure_are_forgotten(t
     monkeypatch.setattr(retries, "_LOOKUPS_PER_CHECK", 2)
     lookups, find = [], IdempotencyWindow.find
     monkeypatch.setattr(IdempotencyWindow, "find", lambda *arguments: lookups.append(1) or find(*arguments))
-    async with living(tmp_path) as client:  # a window has five keys
+    async with living(tmp_path, **BELOW_LEVEL_3) as client:  # a window has five keys
 
         async def lookups_of(idempotency_key):
             lookups.clear()

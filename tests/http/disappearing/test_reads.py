@@ -438,6 +438,8 @@ async def test_a_continuous_query_fails_if_retention_overtakes_its_read(monkeypa
         scene, read = Scene(client, nursery, "t", trim, 0), PartitionReader.read
 
         async def interrupted(*arguments):
+            if not client.node.broker.state.streams.by_name:  # the request reads a sample for its warnings
+                return await read(*arguments)
             return await scene.interrupt(read(*arguments))
 
         await scene.create()
