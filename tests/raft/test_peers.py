@@ -58,8 +58,8 @@ async def test_a_peer_is_refused_once_its_protocol_versions_are_no_longer_accept
     assert (peers[B].newest_version, peers[C].newest_version) == (5, 2)
     a.network.oldest_version = 3
     await until(lambda: not a.connected(C) and not a.network.status().peers[C].connected_to_us)
-    await until(lambda: "node-c supports 1 to 2, node-a supports 3 to 4" in old.network.status().peers[A].refusal)
-    assert "refused a peer connection" in caplog.text and "node-c supports 1 to 2, node-a supports 3 to 4" in caplog.text
+    await until(lambda: "node-c supports 1 to 2, node-a supports 3 to 5" in old.network.status().peers[A].refusal)
+    assert "refused a peer connection" in caplog.text and "node-c supports 1 to 2, node-a supports 3 to 5" in caplog.text
     assert a.connected(B) and old.connected(B)
     assert a.network.status().peers[C].newest_version == 2
 

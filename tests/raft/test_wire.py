@@ -356,7 +356,7 @@ def test_the_error_describes_the_malformed_handshake(what: str, data: bytes) -> 
         (Hello(bytes(16), "a", "b"), "mismatch: received 0000"),
         (Hello(CLUSTER, "a", "c"), "addressed to c, but reached b"),
         (Hello(CLUSTER, "b", "b"), "both ends of the connection"),
-        (Hello(CLUSTER, "a", "b", 5, 6), "a supports 5 to 6, b supports 1 to 4"),
+        (Hello(CLUSTER, "a", "b", 6, 7), "a supports 6 to 7, b supports 1 to 5"),
     ],
 )
 def test_refusal_reasons(hello: Hello, objection: str | None) -> None:
@@ -414,6 +414,7 @@ GOLDEN_FRAMES: dict[str, bytes] = {
 
 MARKED = attrs.evolve(read(GOLDEN_FRAMES["peer-report"])[0], marks=(EntryMark(2, 1, 1_600_000_000_000), EntryMark(40, 7, -1)))
 GOLDEN_FRAMES["peer-report-marks"] = wire_bytes(MARKED)
+GOLDEN_FRAMES["hello-1-to-5"] = encode_hello(Hello(CLUSTER, "node-1", "node-2", 1, 5))  # version 5 adds no message
 
 
 def test_marks_are_sent_from_version_4_on() -> None:
@@ -444,7 +445,7 @@ def test_the_documentation_lists_every_type_and_its_example_is_true() -> None:
     page = (Path(__file__).parents[2] / "docs" / "internals" / "peer-protocol.md").read_text(encoding="utf-8")
     listed = {int(number): name for number, name in re.findall(r"^\| (\d+) \| ([A-Z]\w+) \|", page, re.MULTILINE)}
     spoken = {data[8]: "".join(word.capitalize() for word in name.split("-")) for name, data in GOLDEN_FRAMES.items()}
-    spoken |= {18: "AppendEntries", 22: "InstallSnapshot", 30: "PeerReport"}
+    spoken |= {1: "Hello", 18: "AppendEntries", 22: "InstallSnapshot", 30: "PeerReport"}
     assert listed == spoken
     (example,) = re.findall(r"^  ([0-9a-f]{8} [0-9a-f]{8} [0-9a-f ]+)$", page, re.MULTILINE)
     assert bytes.fromhex(example) == GOLDEN_FRAMES["heartbeat"]

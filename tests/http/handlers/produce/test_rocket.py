@@ -16,7 +16,7 @@ from ayder.broker.proposals import Proposals
 from ayder.broker.rocket_topics import RocketTopics
 from ayder.config.loading import load_config
 from ayder.http.messages import Response
-from ayder.model.commands import CreateTopic, decode_block
+from ayder.model.commands import CreateTopic, RequireLevel, SetIdempotencyPolicy, decode_block
 from ayder.model.entries import EntryKind
 from ayder.runtime.poller import Poller
 from ayder.storage.interface import LogStore
@@ -302,7 +302,7 @@ async def test_rk1_only_topic_metadata_is_logged() -> None:
             if entry.kind is EntryKind.BLOCK
             for *_, command in decode_block(entry.payload)
         ]
-        assert tags == [CreateTopic]
+        assert tags == [SetIdempotencyPolicy, RequireLevel, CreateTopic]  # a new node first raises its feature level
         assert client.node.broker.state.groups.committed == {}
 
 
