@@ -62,8 +62,10 @@ _OLD_NAMES: Final = {
     "peer-protocol": "internals/peer-protocol",
     "plug-ins": "internals/plug-ins",
     "testing": "internals/testing",
+    "sqs": "guides/sqs",
+    "webhooks": "guides/webhooks",
 }
-"""Page names of releases 0.1.0 and 0.2.0, mapped to the current name of each page."""
+"""Page names of earlier releases, and abbreviations that have since become ambiguous, mapped to the current name of each page."""
 
 
 def directory() -> Path:
