@@ -178,7 +178,7 @@ def test_every_endpoint_documents_its_scope(route: Route) -> None:
         "describe": "visible to the token",
         "kv": "Scope `kv:{ns}`",
         "transact": "those of the individual operations",
-        "subscribe": "Scope `consume:{topic}` or `kv:{ns}`",
+        "subscribe": "Scope `read:{topic}` or `kv:{ns}`",
         "schemas": "Scope `schemas:",
     }
     text = " ".join(section(route.method, route.template).split())
