@@ -2,7 +2,7 @@
 
 ``modules.py`` lists the modules that have moved, and ``names.py`` lists the names that were renamed or moved to another module.
 ``AliasFinder`` gives each module in those tables a ``__getattr__`` that looks up old names on demand, so an old name yields the
-same object as the new one, and nothing is imported until it is needed.
+same object as the new one, and nothing is imported until it is needed. A name without a successor yields a ``RemovedName``.
 """
 
 from __future__ import annotations
@@ -14,11 +14,11 @@ from types import ModuleType
 from typing import Any, Final
 
 from ayder.deprecated_imports.modules import MOVED_MODULES
-from ayder.deprecated_imports.names import MOVED_NAMES
+from ayder.deprecated_imports.names import MOVED_NAMES, REMOVED_NAMES
 
 __all__ = ["AliasFinder"]
 
-_OLD_MODULES: Final = {*MOVED_MODULES, *(old_module for old_module, _ in MOVED_NAMES)}
+_OLD_MODULES: Final = {*MOVED_MODULES, *REMOVED_NAMES, *(old_module for old_module, _ in MOVED_NAMES)}
 _OLD_PACKAGES: Final = {module.rpartition(".")[0] for module in _OLD_MODULES}
 
 
@@ -63,6 +63,8 @@ def _resolve(module: str, name: str) -> Any:
             for entry in names.split():
                 if entry.partition("=")[0] == name:
                     return getattr(import_module(new_module), entry.rpartition("=")[2])
+    if name in REMOVED_NAMES.get(module, "").split():
+        return import_module("ayder.deprecated_imports.removed").RemovedName(f"{module}.{name}")
     if module in MOVED_MODULES and name != "__path__":
         return getattr(import_module(MOVED_MODULES[module]), name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")

@@ -1,8 +1,8 @@
-"""Names that have been renamed, or moved to another module, since a release."""
+"""Names that have been renamed, moved to another module, or removed since a release."""
 
 from typing import Final
 
-__all__ = ["MOVED_NAMES"]
+__all__ = ["MOVED_NAMES", "REMOVED_NAMES"]
 
 MOVED_NAMES: Final = {
     ("ayder.archive.bucket", "ayder.archive.bucket"): "Stored=ObjectInfo",
@@ -44,6 +44,7 @@ MOVED_NAMES: Final = {
     ("ayder.broker.queues.facts", "ayder.broker.queues.stats"): (
         "InFlight=InFlightRecord QueueFacts=QueueStats facts_of=queue_stats sample=queue_stats"
     ),
+    ("ayder.broker.queues.stats", "ayder.broker.queues.stats"): "sample=queue_stats",
     ("ayder.broker.queues.handout", "ayder.broker.queues.leased_batch"): (
         "Both=AckAndReceiveWaiter Handout=LeasedBatch Leased=LeasedRange Wanted=ReceiveOptions nothing=empty_batch "
         "part_of=slice_page weight_of=page_bytes"
@@ -154,7 +155,9 @@ MOVED_NAMES: Final = {
         "NodeFacts=NodeServices demand_ready=require_ready read_as_asked=read_with_consistency"
     ),
     ("ayder.http.fan_out", "ayder.http.fan_out.records"): "FanOut Hub",
-    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): "LendingSender=GroupSender Portion=FeedChunk",
+    ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): (
+        "LendingSender=GroupSender OffloadingSender=GroupSender Portion=FeedChunk"
+    ),
     ("ayder.http.fan_out.keys", "ayder.http.fan_out.keys"): "Piece=EventBatch",
     ("ayder.http.fan_out.pacing", "ayder.http.fan_out.pacing"): "PieceCache=BatchCache",
     ("ayder.http.fan_out.places", "ayder.http.fan_out.limiter"): "Place=StreamSlot StreamPlaces=StreamLimiter",
@@ -164,11 +167,13 @@ MOVED_NAMES: Final = {
         "MAX_ANSWER_BYTES=MAX_RESPONSE_BYTES MAX_CALLS=MAX_FORWARDED_REQUESTS"
     ),
     ("ayder.http.front", "ayder.http.connection.server_state"): "Front=ServerState Owner=ManagedConnection",
+    ("ayder.http.frontends.pool", "trio"): "Process",
     ("ayder.http.fronts.front", "ayder.http.frontends.main"): "run_front=run_frontend",
     ("ayder.http.fronts.lending", "trio"): "Process",
     ("ayder.http.fronts.lending", "ayder.http.frontends.pool"): "Fronts=FrontendPool",
     ("ayder.http.groups", "ayder.http.handlers.consume.commit"): "CommitBody",
     ("ayder.http.hang_up", "ayder.http.reload.sighup"): "follow_hang_ups=handle_sighup hang_ups=sighup_receiver",
+    ("ayder.http.webhooks.receiver_health", "ayder.http.webhooks.requests"): "MAX_RETRY_AFTER_S=_MAX_RETRY_AFTER_S",
     ("ayder.http.kv_fan_out", "ayder.http.fan_out.keys"): "Piece=EventBatch",
     ("ayder.http.linearizable", "ayder.http.context"): "linearizable",
     ("ayder.http.local_requests", "ayder.http.local_requests"): "follower_mark=via_entry foreign_trait=non_local_reason",
@@ -336,6 +341,7 @@ MOVED_NAMES: Final = {
     ("ayder.streams.registered", "ayder.schemas.protobuf"): "located=with_path",
     ("ayder.streams.registered", "ayder.schemas.registry_codecs"): "ById=CodecBySchemaId reasons_between=incompatibilities",
     ("ayder.streams.scheduler", "ayder.streams.scheduler"): "Turns=QueryScheduler node_turns=node_scheduler",
+    ("ayder.streams.query_warnings", "ayder.streams.continuous.stream_warnings"): "stream_warnings",
     ("ayder.streams.schema_directory", "ayder.schemas.subjects"): "VersionFacts=VersionEntry",
     ("ayder.streams.schemas", "ayder.schemas.errors"): "demand_few_parts=check_json_complexity",
     ("ayder.streams.steps", "ayder.streams.continuous.steps"): "within=truncate_key",
@@ -345,3 +351,28 @@ MOVED_NAMES: Final = {
     ("ayder.wake_grid", "ayder.model.clocks"): "next_wake",
 }
 """Maps a released module and a current module to the names that moved between them. ``old=new`` is a rename."""
+
+REMOVED_NAMES: Final = {
+    "ayder.broker.queues.delays": "DELAY_PREFIX",
+    "ayder.broker.queues.visibility": "visibility_counts",
+    "ayder.http.connection.server_state": "LentStream OffloadedStream",
+    "ayder.http.frontends.frontend_channel": "FrontendChannel",
+    "ayder.http.frontends.node_channel": "Handler NodeChannel",
+    "ayder.http.frontends.offloaded_streams": "OffloadedStream OffloadedStreams",
+    "ayder.http.frontends.streams": "Streams",
+    "ayder.http.frontends.wire": "BEHIND JOIN LEAVE MAX_PACKET_BYTES PIECE WRITTEN",
+    "ayder.http.fronts.front_channel": "FrontChannel",
+    "ayder.http.fronts.lent_streams": "LentStream LentStreams",
+    "ayder.http.fronts.node_channel": "Handler NodeChannel",
+    "ayder.http.fronts.streams": "Streams",
+    "ayder.http.fronts.wire": "BEHIND JOIN LEAVE MAX_PACKET_BYTES PIECE ToFront ToNode WRITTEN",
+    "ayder.http.sqs.catalog": "message_id_format",
+    "ayder.http.sqs.errors": "xml_error",
+    "ayder.runtime.platform": "has_packet_sockets packet_socketpair",
+    "ayder.schemas.field_types": "protobuf_field_names",
+    "ayder.schemas.topic_values": "decodes_for",
+    "ayder.streams.one_line.limits": "limit_reached",
+    "ayder.streams.query_warnings": "incomplete_result",
+    "ayder.streams.topic_schemas": "implied_decodes",
+}
+"""Maps a released module to its names that have no successor."""

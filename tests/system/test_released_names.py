@@ -49,6 +49,12 @@ assert KvBatch and ayder.errors.AyderError is AyderError and config.Config is Co
     exec(compile(program, "a program", "exec"), {})  # in a separate program, as a user would write it
 
 
+def test_a_name_without_a_successor_imports_but_cannot_be_used() -> None:
+    for use in ("JOIN()", "JOIN.pack(1)", "class Mine(JOIN): pass", "bytes(10)[:JOIN]"):
+        with pytest.raises(NotImplementedError, match=r"ayder\.http\.fronts\.wire\.JOIN .* removed"):
+            exec(f"from ayder.http.fronts.wire import JOIN\n{use}", {})
+
+
 def test_an_unknown_name_raises_the_usual_error() -> None:
     with pytest.raises(ImportError, match=r"cannot import name 'nothing' from 'ayder\.errors'"):
         exec("from ayder.errors import nothing", {})
