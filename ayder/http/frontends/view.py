@@ -76,7 +76,7 @@ class TopicView:
         self.facts = facts = update.facts
         self.state, self._shared = self, shared
         self.catalogue = TopicCatalogue(next_topic_id=facts.topic_id)
-        creation = CreateTopic(facts.name, facts.served_partitions, "sealed", Retention(), None, 1, 1)
+        creation = CreateTopic(facts.name, facts.served_partitions, "sealed", Retention(), "sync-majority", 1, 1)
         self.catalogue.create(creation, 0).schema = facts.schema
         context = SimpleNamespace(config=shared.config, claims=shared.claims, broker=self, schema_check=_schema_check(update))
         context.node = SimpleNamespace(levels=SimpleNamespace(members_below=_needs_node))

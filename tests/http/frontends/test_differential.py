@@ -158,6 +158,17 @@ async def test_a_frontend_takes_every_kind_of_produce_request(name, kinds, merge
     assert {command.kind for command in merged} == kinds
 
 
+@pytest.mark.parametrize("default", ["async", "sync-all"])
+async def test_a_topics_write_mode_overrides_the_nodes(default, merged):
+    async with running(cluster__write_mode=default) as node, await node.connect() as stream:
+        await node.client.post("/broker/topics", {"name": "t", "partitions": 1, "write_mode": "sync-majority"})
+        for offset in range(5):
+            (response,) = await exchange(stream, produce())
+            body = json.loads(response.body)
+            assert body["offset"] == offset and "ack" not in body
+    assert merged
+
+
 async def test_a_frontend_validates_values(merged):
     await converse(CONVERSATIONS["schemas change"], 1)
     assert {command.parts[0] for command in merged} == {b"x", b'{"a":1}', b'{"b":1}'}
