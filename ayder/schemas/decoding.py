@@ -59,6 +59,8 @@ class JsonCodec:
                 raise SchemaRefused(f"{name} does not apply to plain JSON")
         if decode.apply_defaults or decode.field_aliases or decode.framing != "none":
             raise SchemaRefused("apply_defaults, field_aliases and framing do not apply to plain JSON")
+        if decode.proto_names:
+            raise SchemaRefused("proto_names applies only to Protobuf")
 
     def decode(self, value: bytes, /) -> object:
         if len(value) > ALWAYS_READ_BYTES:
@@ -103,6 +105,7 @@ class Decode(Struct, frozen=True, forbid_unknown_fields=True):
     schema: Name | None = None
     version: Annotated[int, Meta(ge=1, le=INT64_MAX)] | None = None
     fallback: bool = False
+    proto_names: bool = False
 
     @property
     def is_plain_json(self) -> bool:

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Final, Protocol
 
+import attrs
+
 from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.compatibility import Compatibility, avro_reasons, protobuf_reasons
@@ -73,6 +75,8 @@ def avro_codec(
         raise SchemaRefused(
             "with Avro, message must not be set, and each entry of field_aliases must be a list of alternative names"
         )
+    if decode.proto_names:
+        raise SchemaRefused("proto_names applies only to Protobuf")
     return AvroCodec(
         schema_text,
         encoding=encoding,
@@ -106,7 +110,7 @@ def protobuf_codec(
         field_aliases=decode.field_aliases,
         framing=decode.framing,
         writer_descriptor_set=writer,
-        options=options,
+        options=attrs.evolve(options, proto_names=True) if decode.proto_names else options,
     )
 
 

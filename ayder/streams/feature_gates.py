@@ -34,8 +34,7 @@ def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
     if definition.get("rules", 0) > THIRD:
         yield f"rules {definition['rules']}"
     for name in ("source", "left", "right"):
-        if "fallback" in definition.get(name, {}).get("decode", ()):
-            yield "fallback"
+        yield from (field for field in ("fallback", "proto_names") if field in definition.get(name, {}).get("decode", ()))
 
 
 def _compares_fields(condition: Any) -> bool:

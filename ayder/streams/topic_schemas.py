@@ -1,6 +1,7 @@
 """Builds the codec of a source. Without a ``decode`` field, values are read as an export reads them (``topic_values.py``).
 
 That is with the topic's schema, or failing that with its earlier versions, by a Confluent schema id, or as plain JSON.
+Unlike in an export, Protobuf fields have their canonical JSON names by default, unless the topic holds unframed JSON.
 """
 
 from __future__ import annotations
@@ -33,10 +34,11 @@ async def source_codec(decode: Decode, path: str, schemas: Schemas, options: Rea
     reader = schemas.find(decode.schema, decode.version) if decode.fallback and decode.schema is not None else None
     if reader is None:
         return await build_codec(decode, path, schemas, options)
-    options = attrs.evolve(options, proto_names=True)
+    options = attrs.evolve(options, proto_names=decode.proto_names)
     if decode.encoding == "json" and decode.framing == "none":
-        # A value with fields that the schema lacks is read as plain JSON, so that it keeps them.
-        options = attrs.evolve(options, unknown_fields=False)
+        # A value with fields that the schema lacks is read as plain JSON, so that it keeps them. Plain JSON has no
+        # camelCase names of its own, so the values that match the schema do not get them either.
+        options = attrs.evolve(options, unknown_fields=False, proto_names=True)
     current, earlier = await build_codec(decode, path, schemas, options), []
     for older in earlier_decodes(schemas, decode, reader):
         with suppress(SpecRefused):  # the versions are incompatible
@@ -47,7 +49,7 @@ async def source_codec(decode: Decode, path: str, schemas: Schemas, options: Rea
 async def schemaless_codec(path: str, schemas: Schemas, options: ReadOptions) -> Codec:
     """Build the codec for a source that has no ``decode`` and whose topic has no schema."""
     plain = await build_codec(DEFAULT_DECODE, path, schemas, options)
-    return FallbackCodec(plain, await _by_schema_id(path, schemas, attrs.evolve(options, proto_names=True)))
+    return FallbackCodec(plain, await _by_schema_id(path, schemas, options))
 
 
 async def _by_schema_id(path: str, schemas: Schemas, options: ReadOptions) -> tuple[Codec, ...]:

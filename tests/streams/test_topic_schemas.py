@@ -87,14 +87,24 @@ async def test_queries_and_the_export_read_json_with_a_schema_alike() -> None:
         assert await records(client, "out") == expected
 
 
-async def test_protobuf_fields_have_the_names_of_the_export() -> None:
+async def test_protobuf_fields_have_json_names_unless_the_request_asks_for_the_schemas() -> None:
     async with running() as client:
         await binary(client, "pay", 'syntax = "proto3"; message Pay { int64 txn_id = 1; }', "proto")
         await send(client, "pay", b"\x08\x05")
-        assert (await ask(client, "pay"))["rows"] == await exported(client) == [{"txn_id": 5}]
-        assert (await ask(client, "pay where txnId = 5"))["rows"] == [{"txnId": 5}]
-        for rules, row in ((3, {"txnId": 5}), (4, {"txn_id": 5})):
-            assert (await put(client, "s", {**COPY, "rules": rules}, query="?dry_run=1"))["rows"][0]["value"] == row
+        assert (await ask(client, "pay"))["rows"] == [{"txnId": 5}]
+        for rules in (3, 4):
+            assert (await put(client, "s", {**COPY, "rules": rules}, query="?dry_run=1"))["rows"][0]["value"] == {"txnId": 5}
+        source = {"topic": "pay", "decode": {"type": "proto", "schema": "pay", "proto_names": True}}
+        query = {"source": source, "transform": {"emit_rows": 9}}
+        assert (await client.post("/broker/query", query))["rows"] == await exported(client) == [{"txn_id": 5}]
+        assert (await put(client, "s", {**COPY, "source": source}, query="?dry_run=1"))["rows"][0]["value"] == {"txn_id": 5}
+        for name in ("txn_id", "txnId"):
+            assert (await ask(client, f"pay where {name} = 5"))["rows"] == [{name: 5}]
+            body = {**query, "filter": [{"field": name, "op": "eq", "value": 5}]}
+            assert (await client.post("/broker/query", body))["rows"] == [{name: 5}]
+        for decode in ({"type": "json"}, {"type": "avro", "schema_text": V1}):
+            body = {"source": {"topic": "pay", "decode": {**decode, "proto_names": True}}}
+            assert b"only to Protobuf" in (await client.call("POST", "/broker/query", body, ok=400)).body
 
 
 async def test_a_continuous_query_reads_framed_values_of_a_topic_without_a_schema() -> None:
