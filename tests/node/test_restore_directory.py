@@ -14,7 +14,7 @@ from ayder.node.restore import WrongIdentity, restore
 from ayder.node.verify import verify
 from ayder.storage.directory_lock import DirectoryInUse
 from tests.node.test_backup_cluster import SMALL, TOML
-from tests.storage.test_upgrade import FIXTURES, RELEASES, check, expected_of
+from tests.storage.test_upgrade import FIXTURES, RELEASES, check, days_of_the_fixtures, expected_of  # noqa: F401
 from tests.support.backups import everything, populate, restored
 from tests.support.lives import fill_and_trim, living, put, sealed, seen
 from tests.support.ports import free_ports
@@ -116,6 +116,7 @@ async def test_a_directory_without_a_checkpoint_is_restored_once_its_node_has_st
         assert await values(client, "t") == ["kept"]
 
 
+@pytest.mark.usefixtures("days_of_the_fixtures")
 @pytest.mark.parametrize("release", RELEASES)
 async def test_a_directory_of_an_earlier_release_is_restored(tmp_path, release):
     async with living(restored(FIXTURES / release / "data", tmp_path / "new", new_cluster=True)) as client:

@@ -42,14 +42,18 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
 from tests.storage.write_fixture import (
     FIXTURES,
+    REPLAYED,
     VISITORS,
     VOTERS,
+    click,
     contents,
     controlled_jobs,
     feature_contents,
     idempotent_writes,
+    level_3_contents,
     receive_and_release,
     share_a_run,
+    sqs_message_id,
     visit,
 )
 from tests.support.backups import download
@@ -97,6 +101,7 @@ async def check(client: Client, expected: Any, *, later: bool) -> None:
         assert known_fields(await feature_contents(client), expected["features"]) == expected["features"]
     if "controlled jobs" in expected:  # from feature level 3 on
         assert await controlled_jobs(client) == expected["controlled jobs"]
+        assert await level_3_contents(client) == expected["level 3"]
 
 
 async def go_on(client: Client, expected: Any) -> None:
@@ -118,6 +123,10 @@ async def go_on(client: Client, expected: Any) -> None:
         assert (row["count"], row["distinct"]) == (stored["count"] + VISITORS + 1, VISITORS + 1)
         row = await visit(client, range(1))
         assert row["approx_distinct"] == pytest.approx(VISITORS, rel=0.05) and row["p50"] == pytest.approx(VISITORS / 2, abs=2)
+    if "message id" in expected:  # from feature level 3 on
+        assert await sqs_message_id(client) == expected["message id"]
+        status = await click(client, (1000, 4), (9000, 8))
+        assert (status["late"], status["rows_out"]) == (1, 2), "a record of the closed session is late"
     await client.post("/admin/snapshot")
 
 
@@ -205,6 +214,7 @@ async def test_the_log_of_a_release_replays_to_the_state_that_it_had(
             assert partition["committed_offset"] == 0, "END_DELAY let the queue remove an erased record"
         if level >= 3:
             assert await share_a_run(client) == [True, True]
+            assert await controlled_jobs(client, REPLAYED) == expected_of(release)["controlled jobs"]
 
 
 @pytest.mark.parametrize("release", RELEASES)

@@ -18,14 +18,26 @@ import trio
 
 from ayder.broker import idempotency
 from ayder.broker.state.machine import StateMachine
+from ayder.http.sqs.message_ids import MessageIds
 from ayder.raft.membership import Membership
 from ayder.storage.snapshots.checkpoints import write_checkpoint
 from tests.support.backups import backups_of, download
 from tests.support.in_process import BELOW_LEVEL_3, Client
 from tests.support.lives import delete, keys_of, living, put
+from tests.support.sqs import Sqs, arn, redrive_policy
 
 FIXTURES = Path(__file__).parent / "fixtures"
 CONTROLLED = "/broker/queue/controlled/workers"
+REPLAYED = "/broker/queue/controlled/replayed"
+"""A queue like ``CONTROLLED`` whose operations follow the last checkpoint, and so are still in the log."""
+SCHEDULE = {
+    "topic": "shared",
+    "key": "k",
+    "value": "v",
+    "headers": {"h": "v"},
+    "cron": "0 0 29 2 *",
+    "time_zone": "Europe/Berlin",
+}
 YEARS_MS = 10 * 365 * 86_400_000
 VOTERS = ("n1", "n2", "n3")
 
@@ -146,29 +158,90 @@ async def erase_a_delayed_record(client: Client) -> None:
     await erase(client, "dee", "delayed")
 
 
-async def use_level_3(client: Client) -> None:
-    """Raise the feature level, and use what release 0.3.0 lacks."""
+async def use_level_3(client: Client) -> str:
+    """Raise the feature level, and use what release 0.3.0 lacks. Returns the id of an SQS message."""
     await client.post("/admin/feature-level/raise")
     await client.post("/broker/topics", {"name": "shared", "partitions": 1})
-    await control_jobs(client)
-
-
-async def control_jobs(client: Client) -> None:
-    """Leave a paused queue with a failure reason, an unread record that is cancelled, and one that is to run now."""
     await client.post("/broker/topics", {"name": "controlled", "partitions": 1})
     await client.produce("controlled", b"failed", b"waiting", b"cancelled")
     await client.post("/broker/topics/controlled/produce?deliver_after_ms=86400000", b"run now")
-    (message,) = (await client.post(f"{CONTROLLED}/receive?limit=1"))["messages"]
-    await client.post(f"{CONTROLLED}/nack", {"receipts": [message["receipt"]], "reason": "smtp down"})
-    await client.post(f"{CONTROLLED}/cancel", {"jobs": [{"partition": 0, "offset": 2}]})
-    await client.post(f"{CONTROLLED}/run-now", {"jobs": [{"partition": 0, "offset": 3}]})
-    await client.post(f"{CONTROLLED}/pause")
+    await control_jobs(client, CONTROLLED)
+    await client.call("PUT", "/schedules/leap-day", SCHEDULE, ok=200)
+    await close_a_session(client)
+    return await move_an_sqs_message(client)
 
 
-async def controlled_jobs(client: Client) -> Any:
+async def click(client: Client, *times_and_amounts: tuple[int, object]) -> Any:
+    """Produce records for ``close_a_session``'s query, and return its status once it has processed them."""
+    await client.produce("clicks", *(msgspec.json.encode({"at": at, "amount": amount}) for at, amount in times_and_amounts))
+    with trio.fail_after(60):
+        while (status := await client.get("/streams/sessions"))["lag"]:
+            await trio.sleep(0.05)
+    return status
+
+
+async def close_a_session(client: Client) -> None:
+    """Leave a query with rules 4 that has skipped a value, and remembers a session that ended at 1100."""
+    await client.post("/broker/topics", {"name": "clicks", "partitions": 1})
+    window = {"type": "session", "gap_ms": 1000, "time_field": "at"}
+    aggregate = {"measures": [{"op": "sum", "field": "amount", "as": "total"}]}
+    query = {"source": {"topic": "clicks"}, "window": window, "aggregate": aggregate, "into": {"topic": "sessions"}}
+    await client.call("PUT", "/streams/sessions", query | {"idle_ms": 0}, ok=200)
+    status = await click(client, (0, 1), (100, "many"), (1500, 2))
+    assert (status["rules"], status["rows_out"], status["without_number"]) == (4, 1, 1), status
+
+
+async def move_an_sqs_message(client: Client) -> str:
+    """Dead-letter a message, move it back with a task, and return its id."""
+    sqs = Sqs(client)
+    await sqs.create("mail-dead")
+    await sqs.create("mail", RedrivePolicy=redrive_policy("mail-dead", 1), VisibilityTimeout=0)
+    message_id = await sqs.send("mail", "hello")
+    with trio.fail_after(60):
+        while not (await sqs.counts("mail-dead"))[0]:
+            await sqs.receive("mail")
+            await trio.sleep(0.01)
+        await sqs.ok("StartMessageMoveTask", SourceArn=arn("mail-dead"))
+        while sqs_move_tasks(client) != [["COMPLETED", 1]]:
+            await trio.sleep(0.01)
+    return message_id
+
+
+def sqs_move_tasks(client: Client) -> Any:
+    queues = client.node.queues
+    source = queues.find(client.node.broker.topic("mail-dead"), "sqs")
+    return [[task.status, task.moved] for task in queues.move_tasks.of(source)]
+
+
+async def sqs_message_id(client: Client) -> str:
+    """Derive the id of ``move_an_sqs_message``'s message. A signed request would fail while the wall clock is set back."""
+    sent, *_ = (await client.get("/broker/topics/mail/0/records?from=earliest"))["messages"]
+    return MessageIds(client.application._context, client.node.broker.topic("mail")).of(0, 0, sent["timestamp_ms"])
+
+
+async def level_3_contents(client: Client) -> Any:
+    """What ``use_level_3`` left behind, apart from the queue."""
+    schedule, query = await client.get("/schedules/leap-day"), await client.get("/streams/sessions")
+    return {
+        "schedule": {name: schedule[name] for name in (*SCHEDULE, "next_at_ms")},
+        "query": {name: query[name] for name in ("rules", "rows_out", "without_number")},
+        "move tasks": sqs_move_tasks(client),
+    }
+
+
+async def control_jobs(client: Client, queue: str) -> None:
+    """Leave a paused queue with a failure reason, an unread record that is cancelled, and one that is to run now."""
+    (message,) = (await client.post(f"{queue}/receive?limit=1"))["messages"]
+    await client.post(f"{queue}/nack", {"receipts": [message["receipt"]], "reason": "smtp down"})
+    await client.post(f"{queue}/cancel", {"jobs": [{"partition": 0, "offset": 2}]})
+    await client.post(f"{queue}/run-now", {"jobs": [{"partition": 0, "offset": 3}]})
+    await client.post(f"{queue}/pause")
+
+
+async def controlled_jobs(client: Client, queue: str = CONTROLLED) -> Any:
     """What ``control_jobs`` left behind."""
-    jobs = (await client.get(f"{CONTROLLED}/jobs"))["jobs"]
-    return [(await client.get(CONTROLLED))["paused"], *([job["preview"], job["state"], job["reason"]] for job in jobs)]
+    jobs = (await client.get(f"{queue}/jobs"))["jobs"]
+    return [(await client.get(queue))["paused"], *([job["preview"], job["state"], job["reason"]] for job in jobs)]
 
 
 async def share_a_run(client: Client) -> list[Any]:
@@ -221,7 +294,7 @@ async def write(target: Path) -> None:
             responses = await use_features(client)
             await use_level_2(client)
             await erase_a_delayed_record(client)
-            await use_level_3(client)
+            message_id = await use_level_3(client)
             await client.post("/admin/snapshot")
             await client.produce("orders", b"between two snapshots", partition=1)
             await client.post("/admin/snapshot")
@@ -240,11 +313,13 @@ async def write(target: Path) -> None:
             expected = await contents(client) | {"visitors": visitors}
             expected["features"], expected["responses"] = await feature_contents(client), responses
             expected["controlled jobs"] = await controlled_jobs(client)
+            expected["level 3"], expected["message id"] = await level_3_contents(client), message_id
             await download(client, target / "backup.tar")
             await put(client, b"after the backup", b"x")
             expected["after the backup"] = "x"
             await idempotent_writes(client)  # retries after the last checkpoint: a replay must recognise them too
             await share_a_run(client)
+            await control_jobs(client, REPLAYED)
             await receive_and_release(client)
             await client.post("/broker/queue/delayed/by-key/receive")
             live = client.node.broker.state
