@@ -102,6 +102,15 @@ CONVERSATIONS = {
         *repeated(b"1", "?partition=0", f"Origin: {ORIGIN}"), *repeated(b"1", "?partition=0", "X-Force-Overload: 1"),
         *repeated(gzip.compress(b"1", mtime=0), "?partition=0", "Content-Encoding: gzip"),
     ],
+    "warnings about delays": [
+        *repeated(), *repeated(b"1", "?partition=0&delay_ms=5"),
+        *repeated(b"1", "?partition=0", "Ayder-Header-ayder-delay-ms: 5"),
+        *repeated(b'{"value":"1","partition":0,"headers":{"ayder-delay-ms":"5"}}', "", TYPED, endpoint="produce-ndjson"),
+    ],
+    "a token may only read": [
+        *repeated(token="app"), reload(tokens(app='scopes = ["read:t"]')), *repeated(token="app"),
+        request("GET", "/broker/topics/t/0/records?offset=0", token="app"),
+    ],
     "batches": [
         *repeated(b"1\n2\n", endpoint="produce-ndjson"),
         *repeated(TYPED_RECORDS, "", TYPED, "Idempotency-Key: k", endpoint="produce-ndjson"),
