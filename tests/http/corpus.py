@@ -175,6 +175,7 @@ TABLE: list[tuple[str, bytes, tuple[int, ...], bool, int]] = [
     ("version 0.9", b"GET / HTTP/0.9\r\nHost: a\r\n\r\n", *BAD),
     ("version 1.2", b"GET / HTTP/1.2\r\nHost: a\r\n\r\n", *BAD),
     ("version 2.0", b"GET / HTTP/2.0\r\nHost: a\r\n\r\n", *BAD),
+    ("version 2.0 and a method with a dash", b"M-SEARCH /health HTTP/2.0\r\nHost: a\r\n\r\n", *BAD),
     ("version 9.9", b"GET / HTTP/9.9\r\nHost: a\r\n\r\n", *BAD),
     ("version 1.10", b"GET / HTTP/1.10\r\nHost: a\r\n\r\n", *BAD),
     ("version 01.1", b"GET / HTTP/01.1\r\nHost: a\r\n\r\n", *BAD),
