@@ -108,6 +108,8 @@ def test_standard_terms_can_be_found(term: str, cli: Cli) -> None:
         ("keys", "docs/guides/kv-store.md"),
         ("docs/guides/kv-store.md", "docs/guides/kv-store.md"),
         ("adr/0001-one-log", "docs/internals/adr/0001-one-log.md"),
+        ("docs/adr/0032-levels-of-commands.md", "docs/internals/adr/0032-feature-levels.md"),
+        ("internals/adr/0038-front-processes", "docs/internals/adr/0038-frontend-processes.md"),
         ("docs/http-api.md", "docs/reference/http/README.md"),
         ("index", "docs/README.md"),
         ("operations", "docs/operations/README.md"),

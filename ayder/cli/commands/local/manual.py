@@ -64,6 +64,20 @@ _OLD_NAMES: Final = {
     "testing": "internals/testing",
     "sqs": "guides/sqs",
     "webhooks": "guides/webhooks",
+    "internals/adr/0015-when-the-leader-answers": "internals/adr/0015-acknowledge-after-majority-and-leader-fsync",
+    "internals/adr/0016-nothing-is-collected-in-a-cluster": "internals/adr/0016-members-without-snapshots-keep-their-log",
+    "internals/adr/0017-founders-from-configuration": "internals/adr/0017-bootstrap-from-static-configuration",
+    "internals/adr/0019-repair-and-founding": "internals/adr/0019-repair-and-bootstrap",
+    "internals/adr/0020-keys-beside-the-state": "internals/adr/0020-lmdb-as-a-rebuildable-cache",
+    "internals/adr/0026-what-a-disk-only-seems-to-hold": "internals/adr/0026-rewrite-unsynced-data-and-scrub",
+    "internals/adr/0027-idempotency-keys-of-writes-to-keys": "internals/adr/0027-kv-idempotency-keys",
+    "internals/adr/0028-ticks-that-are-slept-over": "internals/adr/0028-idle-nodes-skip-raft-ticks",
+    "internals/adr/0029-what-the-collector-looks-at": "internals/adr/0029-freeze-objects-after-garbage-collection",
+    "internals/adr/0030-older-copies": "internals/adr/0030-stale-directories-and-diverged-histories",
+    "internals/adr/0031-log-time-passes-by-itself": "internals/adr/0031-monotonic-log-time",
+    "internals/adr/0032-levels-of-commands": "internals/adr/0032-feature-levels",
+    "internals/adr/0035-from-one-node-to-three": "internals/adr/0035-online-conversion-to-a-cluster",
+    "internals/adr/0038-front-processes": "internals/adr/0038-frontend-processes",
 }
 """Page names of earlier releases, and abbreviations that have since become ambiguous, mapped to the current name of each page."""
 
