@@ -12,6 +12,7 @@ from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Plan, Reply
 from ayder.client.records import as_bytes, seconds_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.topics import Receipt
 
 _MAX_REDRIVE_LIMIT = 10_000
 _REDRIVE_WAIT_S = 30.0
@@ -76,16 +77,19 @@ class JobPages:
 
 
 def _job_ids(jobs: Sequence[JobReference]) -> list[dict[str, int]]:
-    if len(jobs) > _MAX_JOBS:
-        raise ValueError(f"at most {_MAX_JOBS} jobs can be given in one call, got {len(jobs)}")
+    """Return the ``jobs`` field of a request. The receipt of a batch stands for all of its records."""
+    counts = [job.count if isinstance(job, Receipt) else 1 for job in jobs]
+    if sum(counts) > _MAX_JOBS:
+        raise ValueError(f"at most {_MAX_JOBS} jobs can be given in one call, got {sum(counts)}")
     ids = []
-    for job in jobs:
+    for job, count in zip(jobs, counts, strict=True):
         position: tuple[Any, ...] = (
             job if isinstance(job, tuple) else (getattr(job, "partition", None), getattr(job, "offset", None))
         )
         if list(map(type, position)) != [int, int]:
             raise TypeError(f"a job must be a (partition, offset) pair or have those attributes, not {job!r}")
-        ids.append({"partition": position[0], "offset": position[1]})
+        partition, first = position
+        ids += [{"partition": partition, "offset": offset} for offset in range(first, first + count)]
     return ids
 
 

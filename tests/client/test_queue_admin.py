@@ -64,6 +64,17 @@ def test_jobs_are_controlled_by_what_send_and_list_jobs_return(ayder: Client) ->
     assert [job.preview for job in queue.list_jobs()] == ["c"]
 
 
+def test_the_receipt_of_a_batch_stands_for_all_of_its_jobs(ayder: Client) -> None:
+    topic, queue = ayder.topic("batch-cancelled"), ayder.queue("batch-cancelled", "g")
+    receipts = topic.send_batch(["a", "b", "c"], partition=0)
+    topic.send("d", partition=0)
+    queue.configure()
+    queue.cancel(*receipts)
+    assert [job.preview for job in queue.list_jobs()] == ["d"]
+    with pytest.raises(ValueError, match="got 1001"):
+        queue.cancel(*topic.send_batch(["x"] * 1001, partition=0))
+
+
 def test_a_permanent_failure_is_retried_without_a_dead_letter_topic(ayder: Client, caplog: pytest.LogCaptureFixture) -> None:
     ayder.topic("no-dead-letters").send("x")
     queue = ayder.queue("no-dead-letters", "g")
