@@ -45,6 +45,13 @@ _MISSING_FIELD: Final = re.compile(r"Object missing required field `(\w+)`")
 _PERMISSIONS: Final = ("AddPermission", "RemovePermission")
 _ONLY_AT_ROOT: Final = ("CreateQueue", "ListQueues")
 """The actions that the Query protocol does not allow at a queue's URL."""
+_AUDITED_FIELDS: Final = {
+    "QueueName": "queue_name",
+    "QueueUrl": "queue_url",
+    "SourceArn": "source_arn",
+    "DestinationArn": "destination_arn",
+    "TaskHandle": "task_handle",
+}
 _write_locks: WeakKeyDictionary[Context, trio.Lock] = WeakKeyDictionary()
 """For each node, the lock that serializes management writes, which read a queue's state and then update it in steps."""
 
@@ -74,10 +81,15 @@ def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
         raise AyderError(ErrorCode.OVERLOADED, "too many queues are being changed at once; nothing was changed, so retry")
 
     def start(call: Call, body: object) -> Work:
-        audit_request(call.request, f"SQS {call.operation}")
+        audit_request(call.request, f"SQS {call.operation}", _audit_details(body))
         return Work(partial(run, call, body))
 
     return start
+
+
+def _audit_details(body: object) -> dict[str, str]:
+    """Return the fields that name the queues of a management write, in either protocol."""
+    return {name: value for name, attribute in _AUDITED_FIELDS.items() if (value := getattr(body, attribute, ""))}
 
 
 OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {

@@ -8,7 +8,7 @@ import trio
 from ayder.http.router import Audit
 from ayder.http.routes import table
 from tests.support.in_process import running, scoped_tokens
-from tests.support.sqs import Sqs
+from tests.support.sqs import Sqs, arn, redrive_policy
 from tests.support.three_nodes import three_nodes
 
 QUEUE = "/broker/queue/{topic}/{group}"
@@ -109,6 +109,17 @@ async def test_sqs_management_is_logged(entries):
     logged = entries()
     assert [entry.message for entry in logged] == ["SQS CreateQueue", "SQS PurgeQueue"]
     assert all("jobs" in entry.details and entry.token for entry in logged)
+
+
+async def test_sqs_entries_name_the_queue_in_query_requests_and_move_tasks(entries):
+    async with running() as client:
+        sqs = Sqs(client)
+        await sqs.create("failed")
+        await sqs.create("jobs", RedrivePolicy=redrive_policy("failed", 1))
+        entries()
+        await sqs.ok("StartMessageMoveTask", SourceArn=arn("failed"))
+        await sqs.query("DeleteQueue", {"QueueUrl": "jobs"})
+    assert [entry.details for entry in entries()] == [f'{{"SourceArn":"{arn("failed")}"}}', '{"QueueUrl":"jobs"}']
 
 
 async def test_a_follower_leaves_the_entry_to_the_leader(tmp_path, entries):
