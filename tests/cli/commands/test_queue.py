@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from ayder.client.plans import Broken
+from ayder.client.retry_policy import RetryPolicy
 from tests.cli.conftest import Cli
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -79,10 +81,12 @@ def test_a_queue_is_paused_and_single_jobs_are_controlled(cli: Cli) -> None:
     cli("work", *queue, "-n", "1", "--delay", "1h", "--", "false")
     assert cli("queue", "pause", *queue).err == "ayder: the queue of g is paused\n"
     assert cli("queue", "ls", "queue10").lines[1].split()[-1] == "paused"
+    assert cli("work", *queue, "-c", "2", "--drain", "--", "true").err.count("the queue is paused") == 1
     assert any("false ended" in line for line in cli("queue", "show", *queue).lines)
     assert cli("queue", "jobs", *queue, "--state", "retrying").lines[1].split()[:3] == ["0:0", "retrying", "1"]
     said = cli("queue", "cancel", *queue, "0:1", "0:7")
     assert said.code == 1 and "1 record cancelled" in said.err and "0:7, because there is no such record" in said.err
+    assert cli("queue", "cancel", *queue, "0:1").err == "ayder: job 0:1 was not changed, because it is already finished\n"
     assert cli("queue", "cancel", *queue, "7").code == cli("queue", "discard", *queue).code == 2
     assert cli("queue", "run-now", *queue, "0:0").code == cli("queue", "resume", *queue).code == 0
     cli("api", "POST", "/broker/queue/queue10/g/receive")
@@ -90,6 +94,28 @@ def test_a_queue_is_paused_and_single_jobs_are_controlled(cli: Cli) -> None:
     assert cli("queue", "jobs", *queue, "--state", "dead", "-o", "json").documents[0]["reason"] == "invalid"
     assert cli("queue", "discard", *queue, "0:0").err == "ayder: 1 record discarded\n"
     assert cli("queue", "show", *queue).lines[0].endswith("dead-lettered 0")
+
+
+def test_a_lost_response_is_an_unknown_outcome_and_is_not_retried(cli: Cli, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue = ("lost-response", "g")
+    cli("produce", "lost-response", "-p", "0", "a", "b", "c", "d")
+    cli("queue", "set", *queue, "--dead-letter", "lost-response.dead")
+    cli("api", "POST", "/broker/queue/lost-response/g/receive?limit=3")
+    attempt, seen = RetryPolicy._attempt, set()
+
+    def lose_the_first_response(policy, call, node, left):
+        reply = yield from attempt(policy, call, node, left)
+        if call.method == "POST" and call.path not in seen:
+            seen.add(call.path)
+            raise Broken("connection reset")
+        return reply
+
+    monkeypatch.setattr(RetryPolicy, "_attempt", lose_the_first_response)
+    assert cli("queue", "cancel", *queue, "0:3").code == 3
+    assert cli("queue", "dead-letter", *queue, "0:0", "0:1", "0:2").code == 3
+    assert cli("queue", "discard", *queue, "0:0").code == 3
+    assert cli("queue", "redrive", *queue, "-n", "1").code == 3
+    assert cli("queue", "show", *queue).lines[0].endswith("ready 1, in flight 0, delayed 0, dead-lettered 1")
 
 
 def test_a_chosen_exit_status_is_a_permanent_failure(cli: Cli) -> None:

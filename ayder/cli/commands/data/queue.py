@@ -17,6 +17,7 @@ from ayder.cli.remote.listing import paginate, print_json, print_table, report_r
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
+from ayder.model.job_refusals import explain_refusal
 
 __all__ = ["ACTIONS"]
 
@@ -24,13 +25,6 @@ _MAX_REDRIVE_LIMIT: Final = 10_000
 _MAX_JOBS: Final = 1000
 _SHOWN_WORKERS: Final = 10
 _SHOWN_CHARACTERS: Final = 60
-_REFUSALS: Final = {
-    "leased": "a worker is processing it",
-    "finished": "it is already finished",
-    "not_found": "there is no such record",
-    "not_leased": "no worker holds it",
-    "not_dead": "it is not among the dead letters",
-}
 
 
 def _list(options: Options) -> int:
@@ -178,7 +172,9 @@ def _dead_letter(options: Options) -> int:
 
 
 def _change_jobs(options: Options, action: str, count_field: str, outcome: str, **fields: str) -> int:
-    response = Node(options).json(json_call("POST", f"{_path(options)}/{action}", {"jobs": options.jobs, **fields}))
+    call = json_call("POST", f"{_path(options)}/{action}", {"jobs": options.jobs, **fields})
+    # If a response is lost, a retry would be refused, and would report that nothing was changed.
+    response = Node(options).json(call._replace(is_repeatable=False))
     report_result(options, response, f"{records_text(response[count_field])} {outcome}")
     _exit_if_refused(response["refused"])
     return DONE
@@ -186,9 +182,7 @@ def _change_jobs(options: Options, action: str, count_field: str, outcome: str, 
 
 def _exit_if_refused(refused: list[dict[str, Any]]) -> None:
     if refused:
-        reasons = [
-            f"{job['partition']}:{job['offset']}, because {_REFUSALS.get(job['reason'], job['reason'])}" for job in refused
-        ]
+        reasons = [f"{job['partition']}:{job['offset']}, because {explain_refusal(job['reason'])}" for job in refused]
         raise CommandExit(REFUSED, f"not changed: {'; '.join(reasons)}")
 
 
@@ -258,11 +252,13 @@ def _handle_dead_letters(options: Options, action: str, count_field: str, outcom
     body |= flags
     if options.jobs:
         body["jobs"] = options.jobs
+    # After a lost response, a retry would exceed --count, or report that the chosen jobs were not changed.
+    is_repeatable = options.count is None and not options.jobs
     node, handled, failed, refused = Node(options), 0, 0, []
     while options.count is None or handled < options.count:
         if options.count is not None:
             body["limit"] = min(options.count - handled, _MAX_REDRIVE_LIMIT)
-        response = node.json(json_call("POST", f"{_path(options)}/{action}", body))
+        response = node.json(json_call("POST", f"{_path(options)}/{action}", body)._replace(is_repeatable=is_repeatable))
         handled += response[count_field]
         refused += response.get("refused", [])
         failed += response.get("failed", 0)

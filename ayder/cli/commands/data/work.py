@@ -134,6 +134,7 @@ class _Workers:
         self._idle_until = time.monotonic() + self._idle_s
         self._has_connected = False
         self._waiting_for = ""
+        self._is_paused = False
         self._lock = threading.Lock()
         self._path = path_of("broker", "queue", options.topic, options.group)
         self._name = f"{socket.gethostname()}-{os.getpid()}"
@@ -146,6 +147,7 @@ class _Workers:
         try:
             while self._may_take():
                 response = self._receive(worker)
+                self._note_pause(is_paused=bool(response.get("paused")))
                 if response.get("messages"):
                     with self._busy():
                         self._process(response["messages"][0])
@@ -230,6 +232,13 @@ class _Workers:
             before, self._waiting_for = self._waiting_for, subject
         if before != subject:
             _report(text)
+
+    def _note_pause(self, *, is_paused: bool) -> None:
+        """Tell the user once when the queue is paused, which would otherwise look like an empty queue."""
+        with self._lock:
+            was_paused, self._is_paused = self._is_paused, is_paused
+        if is_paused and not was_paused:
+            _report(f"the queue is paused until `ayder queue resume {self._options.topic} {self._options.group}`")
 
     def _process(self, message: dict[str, Any]) -> None:
         """Run the program for a record. A record that did not get a fair attempt is released instead of nacked."""

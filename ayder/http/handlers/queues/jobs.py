@@ -26,6 +26,7 @@ from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.job_refusals import explain_refusal
 from ayder.model.queue_ops import QueueOpKind
 from ayder.model.records import partition_uid
 
@@ -78,8 +79,10 @@ def refused_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[s
     refused: list[dict[str, object]] = [{**position._asdict(), "reason": reasons[position]} for position in sorted(reasons)]
     if len(refused) == requested:
         (partition, offset), reason = min(reasons.items())
-        message = f"nothing was changed, because job {partition}:{offset} was refused ({reason})"
-        raise AyderError(ErrorCode.WRONG_JOB_STATE, message + (", as were the others" if requested > 1 else ""), refused=refused)
+        message = f"job {partition}:{offset} was not changed, because {explain_refusal(reason)}"
+        if requested > 1:
+            message += "; the other jobs were refused too"
+        raise AyderError(ErrorCode.WRONG_JOB_STATE, message, refused=refused)
     return refused
 
 
