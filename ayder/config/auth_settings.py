@@ -98,3 +98,6 @@ class SqsConfig:
         "accepted access keys, one table each, with access_key_id, secret_file, scopes and limits; reloaded like tokens",
         check=_unique_keys,
     )
+    strict_compatibility: bool = setting(
+        False, "follow Amazon's 60-second waits, attribute checks and receipt rules, to test programs that also run there"
+    )

@@ -22,7 +22,7 @@ from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
-from ayder.model.commands import QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
+from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
@@ -43,7 +43,10 @@ TOPIC_CREATED: Final = "ayder-dead-topic-created"
 of a deleted topic with the same name.
 """
 FIRST_POSITION: Final = "ayder-dead-first-position"
-"""The fields of ``FirstPosition``, separated by spaces. Only the dead letters of SQS queues have it."""
+"""The fields of ``FirstPosition``, separated by spaces. Only the dead letters of SQS queues have it.
+
+It needs feature level 3, because release 0.3.0 would copy it to a redriven message, which would then repeat an id.
+"""
 _FIRST_POSITION: Final = re.compile(r"([0-9a-f]{16}) ([0-9]{1,5}) ([0-9]{1,18}) ([0-9]{1,18})")
 _ORIGIN: Final = frozenset((FIRST_POSITION, TOPIC, TOPIC_CREATED, PARTITION, OFFSET, GROUP, ATTEMPTS, REASON))
 _DELIVERY: Final = frozenset((DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR))
@@ -157,12 +160,12 @@ async def move_to_dead_letter(
     exactly one of the two topics.
     """
     target = await dead_letter_topic(broker, queue.settings.dead_letter, origin)
-    records = await build_dead_letters(queue, origin, target, held, reason, broker.store.cluster_id)
+    records = await build_dead_letters(broker, queue, origin, target, held, reason)
     return await _move(broker, queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
 
 
 async def build_dead_letters(
-    queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str, cluster_id: str
+    broker: Broker, queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
 ) -> list[tuple[int, Record]]:
     """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
     records, time_slice = [], TimeSlice()
@@ -173,8 +176,8 @@ async def build_dead_letters(
         }  # fmt: skip
         if target.created_index < origin.created_index:
             origin_headers[TOPIC_CREATED] = origin.created_index
-        if queue.group == SQS_GROUP:
-            own = FirstPosition(origin.identity(cluster_id), letter.partition, letter.offset, letter.appended_ms)
+        if queue.group == SQS_GROUP and broker.state.level >= LEVEL_3:
+            own = FirstPosition(origin.identity(broker.store.cluster_id), letter.partition, letter.offset, letter.appended_ms)
             origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
         headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
         headers += [(name, str(value).encode()) for name, value in origin_headers.items()]

@@ -250,7 +250,7 @@ async def plan_nack(
                 if not is_erased:
                     held.append((letter, tried))
             found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
-            letters = await build_dead_letters(queue, topic, target, held, reason or _NO_REASON, broker.store.cluster_id)
+            letters = await build_dead_letters(broker, queue, topic, target, held, reason or _NO_REASON)
             for number, record in letters:
                 found.records.append((target.partitions[number].uid, record))
                 header_bytes += len(record.headers)

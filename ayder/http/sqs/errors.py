@@ -22,7 +22,7 @@ _QUERY_CODES: Final = {
         name: _SERVICE + name
         for name in (
             "BatchEntryIdsNotDistinct", "BatchRequestTooLong", "EmptyBatchRequest", "InvalidBatchEntryId", "MessageNotInflight",
-            "TooManyEntriesInBatchRequest", "UnsupportedOperation",
+            "PurgeQueueInProgress", "QueueDeletedRecently", "TooManyEntriesInBatchRequest", "UnsupportedOperation",
         )
     },
 }  # fmt: skip

@@ -19,7 +19,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage
-from ayder.http.sqs import requests
+from ayder.http.sqs import cooldowns, requests
 from ayder.http.sqs.catalog import (
     DEDUPLICATION_ENTRIES,
     DEDUPLICATION_MS,
@@ -87,11 +87,16 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
         raise SqsError("InvalidParameterValue", message)
     if name.endswith(".fifo") and "FifoQueue" not in body.attributes:
         raise SqsError("InvalidParameterValue", "A queue whose name ends with .fifo needs the attribute FifoQueue=true.")
+    if not name.endswith(".fifo") and str(body.attributes.get("FifoQueue")).lower() == "true":
+        raise SqsError("InvalidParameterValue", "The name of a FIFO queue must end with .fifo.")
     call.principal.require("describe", name)
     _check_tags(name, body.tags)
     if (existing := find_queue(context, name)) is not None:
         _require_same(call, existing, body)
         return {"QueueUrl": call.url_of(name)}
+    if cooldowns.is_running(context, "delete", name):
+        message = "You must wait 60 seconds after deleting a queue before you can create another with the same name."
+        raise SqsError("QueueDeletedRecently", message)
     topic = context.broker.state.catalogue.by_name.get(name)
     settings = _initial_settings(call, body, topic)
     context.node.levels.require(QUEUES_LEVEL)
@@ -183,6 +188,7 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
         await _purge(context, queue.topic)  # the committed offsets outlive the queue, so a new one starts empty
         with _after_first_write():
             await context.broker.execute(DeleteQueue(queue.queue.queue_id))
+    cooldowns.start(context, "delete", queue.topic.name)
     with suppress(AyderError):  # the queue is gone, and leftover metadata is never used
         await delete_metadata(context, queue.topic.name)
     return {}
@@ -190,10 +196,14 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
 
 async def purge_queue(call: Call, body: requests.OnQueue) -> Result:
     context, queue = call.context, call.queue(body.queue_url, "consume")
+    name = queue.topic.name
+    if cooldowns.is_running(context, "purge", name):
+        raise SqsError("PurgeQueueInProgress", f"Only one PurgeQueue operation on {name} is allowed every 60 seconds.", 403)
     await _purge(context, queue.topic)
     if queue.is_fifo:
         with _after_first_write():
-            await store_metadata(context, queue.topic.name, replace(queue.metadata, purges=queue.metadata.purges + 1))
+            await store_metadata(context, name, replace(queue.metadata, purges=queue.metadata.purges + 1))
+    cooldowns.start(context, "purge", name)
     return {}
 
 

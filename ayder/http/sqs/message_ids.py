@@ -66,7 +66,7 @@ class MessageIds:
         """Return the id that a dead letter had in its first queue, or ``None`` if that is unknown."""
         if (first := record.first_position) is not None:
             return self.of(first.partition, first.offset, first.appended_ms, first.topic_identity)
-        # A dead letter of release 0.3.0 has only the name of its topic, which may have been created again since.
+        # A dead letter from below feature level 3 has only the name of its topic, which may have been created again since.
         origin = self._broker.state.catalogue.by_name.get(record.origin.get(dead_letters.TOPIC, ""))
         if origin is None or self._is_timed(record.appended_ms):
             return None

@@ -117,6 +117,9 @@ def updated(call: Call, name: str, settings: Settings, attributes: Mapping[str, 
             if not _choice(attribute, text, _BOOLEAN):
                 message = "Invalid value for the parameter FifoQueue. Reason: Modifying queue type is not supported."
                 raise SqsError("InvalidAttributeValue", message)
+        elif attribute == "FifoQueue" and not call.context.config.sqs.strict_compatibility:
+            if _choice(attribute, text, _BOOLEAN):
+                raise invalid_parameter(attribute, text, "A queue is a FIFO queue if and only if its name ends with .fifo.")
         elif attribute in ("DeduplicationScope", "FifoThroughputLimit"):
             raise SqsError("InvalidAttributeName", f"You can specify the {attribute} only when FifoQueue is set to true.")
         elif attribute not in _UNSUPPORTED:
@@ -157,6 +160,6 @@ def _redrive_policy(call: Call, name: str, text: str) -> tuple[str, int]:
     call.principal.require("describe", target[:128])
     if find_queue(call.context, target) is None:
         raise invalid_parameter("RedrivePolicy", text, "Dead letter target does not exist.")
-    if target == name or target.endswith(".fifo") != name.endswith(".fifo"):
-        raise invalid_parameter("RedrivePolicy", text, "The dead-letter queue must be another queue of the same type.")
+    if target.endswith(".fifo") != name.endswith(".fifo"):
+        raise invalid_parameter("RedrivePolicy", text, "The dead-letter queue must be of the same type as its source.")
     return target, count

@@ -7,12 +7,14 @@ or from a deleted queue of the same name, cannot affect a message.
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import Final, NamedTuple
 
+from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.op_batcher import Outcome
-from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER
+from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER, RecordState
 from ayder.http.errors import error_response
 from ayder.http.messages import Answer, Deferred, Response
 from ayder.http.sqs import requests
@@ -26,6 +28,9 @@ from ayder.model.records import partition_uid
 _PREFIX_LENGTH: Final = 12
 _HANDLE: Final = re.compile(r"[0-9a-f]{44}")
 
+_Build = Callable[[Sequence[Outcome], Collection[Position]], Response]
+"""Builds a response from the outcomes of its operations and the positions of the messages that were dead-lettered."""
+
 
 def handle_prefix(queue: SqsQueue) -> str:
     """Return the text that precedes the receipt in all of a queue's receipt handles."""
@@ -37,6 +42,10 @@ class _Change(NamedTuple):
 
     handle: str
     op: QueueOp
+
+    @property
+    def position(self) -> Position:
+        return Position(self.op.partition, self.op.first)
 
 
 def _change(queue: SqsQueue, handle: str, kind: QueueOpKind, lease_ms: int = 0) -> _Change:
@@ -50,12 +59,18 @@ def _expired(handle: str) -> SqsError:
     return invalid_parameter("ReceiptHandle", handle, "The receipt handle has expired.")
 
 
-def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome) -> SqsError | None:
-    """Return the error to report for an applied operation, if any."""
+def _state_of(queue: SqsQueue, change: _Change) -> RecordState | None:
+    """Return the current state of a handle's message, or ``None`` if it is no longer in the queue."""
+    records = queue.queue.in_flight.get(partition_uid(queue.topic.topic_id, change.op.partition))
+    return None if records is None else records.state_of(change.op.first)
+
+
+def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome, dead: Collection[Position]) -> SqsError | None:
+    """Return the error to report for an applied operation, if any. ``dead`` has the messages that were dead-lettered."""
     if not outcome or isinstance(outcome, int):
         return None
     ((_, reason),) = outcome
-    if queue.is_fifo and reason != FINISHED:
+    if queue.is_fifo and (reason != FINISHED or change.position in dead):
         return _expired(change.handle)
     if change.op.kind == QueueOpKind.ACK:  # as at Amazon, a repeated delete succeeds, and so does a late one in a standard queue
         return None
@@ -68,26 +83,43 @@ def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome) -> SqsError | 
 class _PendingOps(Deferred):
     """The response to queue operations, built once they are applied. Implements ``OpWaiter``."""
 
-    build: Callable[[Sequence[Outcome]], Response]
+    call: Call
+    queue: SqsQueue
+    ops: list[QueueOp]
+    build: _Build
 
     def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
-        self.resolve(self.build(outcomes))
+        may_be_dead_lettered = self.queue.is_fifo and self.queue.queue.dead > 0 and any(outcomes)
+        if may_be_dead_lettered:
+            self.continue_with(partial(self._build_with_dead_letters, outcomes))
+        else:
+            self.resolve(self.build(outcomes, ()))
+
+    async def _build_with_dead_letters(self, outcomes: Sequence[Outcome]) -> Response:
+        """Tell late deletes from repeated ones. The queue does not record how a message left it, but its dead letters do."""
+        index, topic, queue = self.call.context.queues.dead_letters, self.queue.topic, self.queue.queue
+        refused = {Position(op.partition, op.first) for op, outcome in zip(self.ops, outcomes, strict=True) if outcome}
+        located = {}
+        if dead_topic := index.topic_of(queue):
+            with suppress(AyderError):  # the operations were applied, so an unreadable dead letter must not fail them
+                located = await index.locate(queue, topic, dead_topic, refused, include_acknowledged=True)
+        return self.build(outcomes, set(located.values()))
 
     def failed(self, error: AyderError) -> None:
         self.resolve(error_response(error))
 
 
-def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: Callable[[Sequence[Outcome]], Response]) -> Answer:
+def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> Answer:
     if not ops:
-        return build(())
-    pending = _PendingOps(build)
+        return build((), ())
+    pending = _PendingOps(call, queue, ops, build)
     call.context.queues.settle(queue.queue, queue.topic, ops, pending)
     return pending
 
 
 def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> Answer:
-    def build(outcomes: Sequence[Outcome]) -> Response:
-        error = _error_of(queue, change, outcomes[0])
+    def build(outcomes: Sequence[Outcome], dead: Collection[Position]) -> Response:
+        error = _error_of(queue, change, outcomes[0], dead)
         return call.respond({}) if error is None else error_response(error)
 
     return _submit(call, queue, [change.op], build)
@@ -102,10 +134,10 @@ def _submit_batch(call: Call, queue: SqsQueue, entries: Mapping[str, Callable[[]
         except SqsError as error:
             failed.append(error.batch_entry(entry_id))
 
-    def build(outcomes: Sequence[Outcome]) -> Response:
+    def build(outcomes: Sequence[Outcome], dead: Collection[Position]) -> Response:
         successful = []
         for (entry_id, change), outcome in zip(changes.items(), outcomes, strict=True):
-            if outcome and (error := _error_of(queue, change, outcome)):
+            if outcome and (error := _error_of(queue, change, outcome, dead)):
                 failed.append(error.batch_entry(entry_id))
             else:
                 successful.append({"Id": entry_id})
@@ -119,8 +151,7 @@ def _deletion(call: Call, queue: SqsQueue, handle: str) -> _Change:
     """Return the acknowledgement of a message. In a FIFO queue, a receipt handle ends with the visibility timeout."""
     change = _change(queue, handle, QueueOpKind.ACK)
     if queue.is_fifo:
-        records = queue.queue.in_flight.get(partition_uid(queue.topic.topic_id, change.op.partition))
-        state = None if records is None else records.state_of(change.op.first)
+        state = _state_of(queue, change)
         if state is not None and state.until_ms <= call.context.broker.now_ms():
             raise _expired(handle)
     return change
@@ -141,25 +172,32 @@ def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Answe
     # No entry can fail, so consecutive messages can share one operation.
     ranges = read_receipts([handle[_PREFIX_LENGTH:] for handle in handles])
     result = {"Successful": [{"Id": entry.id} for entry in body.entries], "Failed": []}
-    return _submit(call, queue, [QueueOp(QueueOpKind.ACK, *held, 0) for held in ranges], lambda _outcomes: call.respond(result))
+    return _submit(call, queue, [QueueOp(QueueOpKind.ACK, *held, 0) for held in ranges], lambda *_: call.respond(result))
 
 
 # -- changing visibility ------------------------------------------------------------------------------------------
-def _extension(queue: SqsQueue, handle: str, timeout_s: int | None) -> _Change:
+def _extension(call: Call, queue: SqsQueue, handle: str, timeout_s: int | None) -> _Change:
     """Return the operation that sets a lease's time. 0 becomes 1 ms, not a nack, after which the receipt could not delete."""
     if timeout_s is None:
         raise missing_parameter("VisibilityTimeout")
     lease_ms = requests.check_range("VisibilityTimeout", timeout_s, 0, MAX_VISIBILITY_S) * 1000 or 1
-    return _change(queue, handle, QueueOpKind.EXTEND, lease_ms)
+    change = _change(queue, handle, QueueOpKind.EXTEND, lease_ms)
+    if call.context.config.sqs.strict_compatibility and not queue.is_fifo:
+        state = _state_of(queue, change)
+        if state is not None and state.lease > change.op.lease:  # at Amazon, an earlier handle controls the current delivery
+            return _Change(handle, QueueOp(QueueOpKind.EXTEND, change.op.partition, change.op.first, 1, state.lease, lease_ms))
+    return change
 
 
 def change_visibility(call: Call, body: requests.ChangeVisibility) -> Answer:
     queue = call.queue(body.queue_url, "consume")
-    return _submit_single(call, queue, _extension(queue, body.receipt_handle, body.visibility_timeout))
+    return _submit_single(call, queue, _extension(call, queue, body.receipt_handle, body.visibility_timeout))
 
 
 def change_visibility_batch(call: Call, body: requests.ChangeVisibilityBatch) -> Answer:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("ChangeMessageVisibilityBatch", body.entries)
-    entries = {entry.id: partial(_extension, queue, entry.receipt_handle, entry.visibility_timeout) for entry in body.entries}
+    entries = {
+        entry.id: partial(_extension, call, queue, entry.receipt_handle, entry.visibility_timeout) for entry in body.entries
+    }
     return _submit_batch(call, queue, entries)

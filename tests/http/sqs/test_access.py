@@ -11,7 +11,7 @@ import pytest
 import trio
 import trio.testing
 
-from ayder.config.loading import ConfigError, load_config
+from ayder.config.loading import ConfigError, load_config, token_hash
 from ayder.config.report import effective_settings
 from ayder.config.secret_keys import read_secret_keys
 from ayder.http.auth import Authenticator
@@ -261,3 +261,18 @@ async def test_a_receive_that_loses_its_leader_returns_no_messages_instead_of_an
 def test_a_node_without_sqs_clients_loads_only_the_route():
     code = "import sys, ayder.http.serve; print(*sorted(name for name in sys.modules if 'sqs' in name))"
     assert subprocess.check_output([sys.executable, "-c", code], text=True).split() == ["ayder.http.sqs", "ayder.http.sqs.route"]
+
+
+async def test_anonymous_callers_and_readers_cannot_drain_a_queue(tmp_path):
+    toml = '[auth]\nanonymous_scopes = ["read", "consume"]\n' + credentials(tmp_path, owner="*", reader="read:*")
+    toml += f'[[auth.tokens]]\nname = "operator"\nsha256 = "{token_hash("operator")}"\nscopes = ["*"]\n'
+    async with running(toml) as client:
+        owner = holding(client, "owner")
+        await owner.send(await owner.create("q"), "m")
+        for operation in ("ReceiveMessage", "DeleteMessage", "PurgeQueue", "StartMessageMoveTask", "DeleteQueue"):
+            fields = {"QueueUrl": "q", **ALLOWED[operation][1]}
+            assert await holding(client, "reader").error(operation, **fields) == "AccessDeniedException"
+            assert await Sqs(client).error(operation, **fields) == "InvalidClientTokenId"
+            unsigned = await owner.post(json.dumps(fields).encode(), {"X-Amz-Target": f"AmazonSQS.{operation}"})
+            assert error_name(unsigned) == "MissingAuthenticationToken"
+        assert await owner.counts("q") == (1, 0, 0)

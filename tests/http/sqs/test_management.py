@@ -55,7 +55,7 @@ async def test_rejected_requests_change_nothing(sqs):
         ("ContentBasedDeduplication", "true", "InvalidAttributeName"),
         ("VisibilityTimeout", "43201", "InvalidAttributeValue"),
         ("MessageRetentionPeriod", "59", "InvalidAttributeValue"),
-        ("FifoQueue", "true", "InvalidAttributeName"),
+        ("FifoQueue", "true", "InvalidParameterValue"),
         ("RedrivePolicy", "[", "InvalidParameterValue"),
         ("RedrivePolicy", redrive_policy("missing", 1), "InvalidParameterValue"),
         ("RedrivePolicy", redrive_policy("other.fifo", 1), "InvalidParameterValue"),

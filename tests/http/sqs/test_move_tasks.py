@@ -1,5 +1,7 @@
 """Message move tasks."""
 
+import json
+
 import trio
 
 from ayder.broker.queues import move_tasks
@@ -105,3 +107,19 @@ async def test_invalid_tasks_are_rejected(sqs, clocks):
         assert await sqs.error("StartMessageMoveTask", **{"SourceArn": arn("dead")} | fields) == expected, fields
     assert await sqs.error("CancelMessageMoveTask", TaskHandle="é") == "InvalidParameterValue"
     assert await sqs.ok("ListMessageMoveTasks", SourceArn=arn("dead")) == {"Results": []}
+
+
+async def test_tasks_and_query_requests_are_audited_with_their_queues(sqs, clocks, caplog):
+    await dead_letters(sqs, clocks, "a", ["1", "2"])
+    caplog.set_level("INFO", "ayder.audit")
+    caplog.clear()
+    task = await sqs.ok("StartMessageMoveTask", SourceArn=arn("dead"), MaxNumberOfMessagesPerSecond=1)
+    await sqs.ok("CancelMessageMoveTask", **task)
+    await sqs.query("PurgeQueue", {"QueueUrl": "a"})
+    await sqs.query("DeleteQueue", {}, "GET", "/123456789012/a")
+    assert [(entry.message, json.loads(entry.details)) for entry in caplog.records if entry.name == "ayder.audit"] == [
+        ("SQS StartMessageMoveTask", {"SourceArn": arn("dead")}),
+        ("SQS CancelMessageMoveTask", task),
+        ("SQS PurgeQueue", {"QueueUrl": "a"}),
+        ("SQS DeleteQueue", {"QueueUrl": "a"}),
+    ]

@@ -183,3 +183,50 @@ async def test_polling_the_counts_reads_each_message_once(sqs, clocks, monkeypat
     assert await sqs.counts("q") == (4, 5, 2)
     await sqs.ok("DeleteMessage", "q", ReceiptHandle=received[0]["ReceiptHandle"])
     assert await sqs.counts("q") == (4, 4, 2)
+
+
+async def test_a_late_fifo_delete_of_a_dead_letter_fails_and_a_repeated_delete_succeeds(sqs, clocks):
+    await sqs.create("dead.fifo")
+    await sqs.create("q.fifo", RedrivePolicy=redrive_policy("dead.fifo", 1), VisibilityTimeout=1)
+    for name in ("late", "done"):
+        await sqs.send("q.fifo", name, MessageGroupId=name, MessageDeduplicationId=name)
+    handles = {message["Body"]: message["ReceiptHandle"] for message in await sqs.receive("q.fifo")}
+    await sqs.ok("DeleteMessage", "q.fifo", ReceiptHandle=handles["done"])
+    clocks.pass_ms(1000)
+    await sqs.receive("q.fifo")
+    assert await sqs.bodies("dead.fifo") == ["late"]
+    assert await sqs.error("DeleteMessage", "q.fifo", ReceiptHandle=handles["late"]) == "InvalidParameterValue"
+    entries = [{"Id": name, "ReceiptHandle": handle} for name, handle in handles.items()]
+    result = await sqs.ok("DeleteMessageBatch", "q.fifo", Entries=entries)
+    assert (result["Successful"], [entry["Id"] for entry in result["Failed"]]) == ([{"Id": "done"}], ["late"])
+
+
+async def test_a_queue_can_be_its_own_dead_letter_queue(sqs, clocks):
+    await sqs.create("q", FifoQueue="false", VisibilityTimeout=1)
+    await sqs.ok("SetQueueAttributes", "q", Attributes={"RedrivePolicy": redrive_policy("q", 1)})
+    message_id = await sqs.send("q", "m")
+    for _ in range(3):
+        assert [message["MessageId"] for message in await sqs.receive("q", WaitTimeSeconds=5)] == [message_id]
+        assert await sqs.counts("q") == (0, 1, 0)
+        clocks.pass_ms(1000)
+
+
+async def test_strict_compatibility(clocks):
+    async with running(sqs__strict_compatibility=True) as client:
+        sqs = Sqs(client)
+        assert await sqs.error("CreateQueue", QueueName="q", Attributes={"FifoQueue": "false"}) == "InvalidAttributeName"
+        await sqs.send(await sqs.create("q"), "m")
+        (outdated,) = await sqs.receive("q", VisibilityTimeout=1)
+        clocks.pass_ms(1000)
+        assert await sqs.bodies("q") == ["m"]
+        await sqs.ok("ChangeMessageVisibility", "q", ReceiptHandle=outdated["ReceiptHandle"], VisibilityTimeout=1)
+        clocks.pass_ms(1000)
+        assert await sqs.counts("q") == (1, 0, 0)
+
+        await sqs.ok("PurgeQueue", "q")
+        assert await sqs.error("PurgeQueue", "q") == "PurgeQueueInProgress"
+        await sqs.ok("DeleteQueue", "q")
+        clocks.pass_ms(59_999)
+        assert await sqs.error("CreateQueue", QueueName="q") == "QueueDeletedRecently"
+        clocks.pass_ms(1)
+        await sqs.ok("PurgeQueue", await sqs.create("q"))
