@@ -17,7 +17,8 @@ _GUIDES = (
     "topics producing consuming consumer-groups work-queues dead-letters transactions kv-store schemas data-erasure rocket-topics"
 )
 _REFERENCE = (
-    "http/admin http/cluster http/continuous-queries http/schedules http/queries http/queues http/webhooks errors metrics"
+    "http/admin http/cluster http/continuous-queries http/schedules http/queries http/queues http/reading http/webhooks "
+    "errors metrics"
 )
 SUBJECTS = (*(f"guides/{name}.md" for name in _GUIDES.split()), *(f"reference/{name}.md" for name in _REFERENCE.split()))
 """The pages that document endpoints."""

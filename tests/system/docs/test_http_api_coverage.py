@@ -139,7 +139,7 @@ async def test_documented_metrics_match_the_exported_ones() -> None:
 
 
 async def test_the_example_decoder_reads_every_binary_page_layout(tmp_path: Path) -> None:
-    (block,) = [example for example in examples(PAGES["guides/consuming.md"]) if example.language == "python"]
+    (block,) = [example for example in examples(PAGES["reference/http/reading.md"]) if example.language == "python"]
     async with running() as client:
         await client.produce("t", b"zero", b"one", b"two two", b"three")  # stored with newlines between the values
         await client.post("/broker/topics/t/produce?partition=0&key=k%00", b"four\nlines")

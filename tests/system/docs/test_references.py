@@ -108,7 +108,7 @@ def test_every_supported_legacy_variable_is_documented() -> None:
 
 def test_error_codes_in_the_migration_guide_exist() -> None:
     known = {code.wire for code in ErrorCode}
-    page = text_of("guides/migrating.md")
+    page = text_of("guides/migrating.md") + text_of("reference/c-implementation.md")
     assert set(re.findall(r"\b[45]\d\d `(\w+)`", page)) - known == set()
 
 
