@@ -15,6 +15,7 @@ import pytest
 from ayder.config import legacy_environment
 from ayder.config.loading import load_config
 from ayder.config.settings import settings
+from ayder.model import commands
 from ayder.model.errors import ErrorCode
 from tests.system.docs.pages import DOCS, PACKAGE, ROOT, anchors, text_of, without_blocks
 
@@ -110,6 +111,14 @@ def test_error_codes_in_the_migration_guide_exist() -> None:
     known = {code.wire for code in ErrorCode}
     page = text_of("guides/migrating.md") + text_of("reference/c-implementation.md")
     assert set(re.findall(r"\b[45]\d\d `(\w+)`", page)) - known == set()
+
+
+def test_the_storage_format_lists_every_command_tag() -> None:
+    rows = re.findall(r"^\| (\d+) \| `(\w+)` \|", text_of("internals/storage-format.md"), re.MULTILINE)
+    assert sorted(int(tag) for tag, _ in rows) == sorted({*commands._TAGS.values(), *commands._RAW})
+    for tag, name in rows:
+        command = getattr(commands, name)
+        assert commands._TAGS.get(command, command) == int(tag), name
 
 
 def test_adrs_are_numbered_and_indexed_and_have_the_standard_sections() -> None:
