@@ -6,6 +6,7 @@ import pytest
 import trio
 import trio.testing
 
+from ayder.broker.proposals import Proposals
 from ayder.broker.queues import dead_letter_index, job_list, recent_workers
 from ayder.broker.state import in_flight
 from ayder.broker.state.machine import StateMachine
@@ -92,17 +93,20 @@ async def test_a_paused_queue_delivers_nothing_and_a_waiting_poll_resumes(order,
         assert values(received) == ["b"]
 
 
-async def test_no_lease_follows_a_pause_that_is_not_applied_yet():
+async def test_no_lease_follows_a_pause_that_is_not_applied_yet(monkeypatch):
     async with running() as client, trio.open_nursery() as nursery:
         await create(client)
         await client.produce("t", b"a", b"b")
         await receive(client, "limit=1")
         topic = client.node.broker.topic("t")
         queue = client.node.queues.find(topic, "g")
-        nursery.start_soon(client.post, f"{QUEUE}/pause")
-        while not client.node.queues.dispatcher(queue, topic).pending_pauses:
-            await trio.lowlevel.checkpoint()
-        assert not queue.is_paused and await receive(client, "limit=1") == []
+        with monkeypatch.context() as unproposed:
+            unproposed.setattr(Proposals, "take_block", lambda _: None)
+            nursery.start_soon(client.post, f"{QUEUE}/pause")
+            while not client.node.queues.dispatcher(queue, topic).pending_pauses:
+                await trio.lowlevel.checkpoint()
+            assert await receive(client, "limit=1") == [] and not queue.is_paused
+        client.node.broker.driver.poke()
 
 
 # -- cancel and run now -----------------------------------------------------------------------------------------------
