@@ -41,6 +41,17 @@ def test_a_healthy_node_needs_no_fixes() -> None:
     assert {(one.state, one.mend) for one in findings(WELL)} == {("ok", "")}
 
 
+def test_the_p99_of_a_new_node_is_not_taken_for_its_median_sync_time() -> None:
+    (finding,) = findings({"sync_s": [0.004, 0.02]})
+    assert (finding.state, finding.text) == ("ok", "a disk sync takes 4.0 ms (median), at worst 20.0 ms")
+
+
+@pytest.mark.parametrize(("seconds", "text"), [(7 * DAY_S - 30, "6d"), (DAY_S + 4000, "25h"), (5430, "90m"), (0, "1m")])
+def test_the_time_until_the_feature_level_rises_is_rounded_down(seconds: int, text: str) -> None:
+    (finding,) = findings({"feature_level": {"current": 2, "newest": 3, "raised_in_ms": seconds * 1000}})
+    assert finding.text.endswith(f"It rises by itself in {text}")
+
+
 @pytest.mark.parametrize(
     ("wrong", "expected"),
     [
@@ -52,6 +63,8 @@ def test_a_healthy_node_needs_no_fixes() -> None:
         ({"members": [{**MEMBER, "clock_ahead_ms": -90_000}]}, "warning members the clock of b is 90s behind"),
         ({"nodes": [{"node_id": "b", "state": "behind", "lag_entries": 5000}]}, "warning copies b is behind by 5,000 log"),
         ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None}]}, "problem copies the leader cannot reach"),
+        ({"nodes": [{"node_id": "b", "state": "unreachable", "lag_entries": None, "reason": "x"}]},
+         "problem copies b rejects connections from the leader: x"),
         ({"sync_s": [0.02, 0.02, 0.03]}, "warning disk a disk sync takes 20.0 ms (median), at worst 30.0 ms"),
         ({"sync_s": [0.001, 0.001, 0.9]}, "warning disk a disk sync takes 1.0 ms (median), at worst 900.0 ms"),
         ({"disk": {**DISK, "free_bytes": 60 << 20}}, "problem space "),

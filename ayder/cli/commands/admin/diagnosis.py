@@ -12,7 +12,7 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from ayder.cli.output.progress import bytes_text
-from ayder.cli.parsing.values import duration_text
+from ayder.cli.parsing.values import UNIT_MS, duration_text
 
 __all__ = ["OK", "PROBLEM", "WARNING", "Finding", "below_level_3", "findings"]
 
@@ -23,6 +23,7 @@ Inputs = Mapping[str, Any]
 Requirement = Mapping[str, Any]
 """A resource's ``limit`` (``None`` if unlimited) and the amount that the settings may need, ``wanted``."""
 
+_REFUSAL_FIX: Final = "check that both nodes run compatible releases and belong to the same cluster"
 _SLOW_SYNC_S: Final = 0.01
 _STALLED_SYNC_S: Final = 0.5
 _CLOCK_MS: Final = 500
@@ -70,8 +71,8 @@ Results = Iterator[tuple[str, ...]]
 
 def _sync(times: list[float]) -> Results:
     """Check the disk sync time, which every write waits for before it is acknowledged."""
-    ordered = sorted(times)
-    median, worst = ordered[len(ordered) // 2], ordered[-1]
+    # A node that has just started reports only one median and one p99, and the p99 must not count as the median.
+    median, worst = sorted(times)[(len(times) - 1) // 2], max(times)
     text = f"a disk sync takes {_ms(median)} (median), at worst {_ms(worst)}"
     if worst >= _STALLED_SYNC_S:
         yield (
@@ -253,8 +254,15 @@ def _feature_level(level: dict[str, Any]) -> Results:
     elif level["raised_in_ms"] is None:
         yield OK, below_level_3(level["current"])
     else:
-        minutes = max(1, level["raised_in_ms"] // 60_000)
-        yield OK, f"{below_level_3(level['current'])}. It rises by itself in {duration_text(minutes * 60_000)}"
+        yield OK, f"{below_level_3(level['current'])}. It rises by itself in {_rough_duration(level['raised_in_ms'])}"
+
+
+def _rough_duration(ms: int) -> str:
+    """Format a duration, rounded down to the largest of days, hours and minutes that it contains twice."""
+    for unit in ("d", "h"):
+        if ms >= 2 * UNIT_MS[unit]:
+            return f"{ms // UNIT_MS[unit]}{unit}"
+    return f"{max(1, ms // UNIT_MS['m'])}m"
 
 
 def _members(members: list[dict[str, Any]]) -> Results:
@@ -262,11 +270,7 @@ def _members(members: list[dict[str, Any]]) -> Results:
     for one in members:
         name, ahead_ms = one["node_id"], one["clock_ahead_ms"]
         if one["refusal"]:
-            yield (
-                PROBLEM,
-                f"{name} rejects connections from this node: {one['refusal']}",
-                "check that both nodes run compatible releases and belong to the same cluster",
-            )
+            yield PROBLEM, f"{name} rejects connections from this node: {one['refusal']}", _REFUSAL_FIX
         elif not one["connected"]:
             yield PROBLEM, f"this node cannot reach {name}", f"start {name}, or check the network between the nodes"
         elif one["older_release"]:
@@ -286,7 +290,9 @@ def _replicas(nodes: list[dict[str, Any]]) -> Results:
     """Check the replication state of each member, as reported by the leader."""
     for one in nodes:
         lag = f" by {one['lag_entries']:,} log entries" if one["lag_entries"] else ""
-        if one["state"] == "unreachable":
+        if one["state"] == "unreachable" and one.get("reason"):
+            yield PROBLEM, f"{one['node_id']} rejects connections from the leader: {one['reason']}", _REFUSAL_FIX
+        elif one["state"] == "unreachable":
             yield PROBLEM, f"the leader cannot reach {one['node_id']}", f"start {one['node_id']}, or check its machine"
         elif one["state"] != "ready":
             yield (
