@@ -72,6 +72,7 @@ class ServedNode:
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)
         supply("ayder_http_active_connections", lambda: sum(server.clients for server in servers))
+        supply("ayder_http_frontend_exits", lambda: sum(server.frontend_exits for server in servers))
         supply("ayder_http_bodies_in_flight_bytes", lambda: self.application.bodies.held)
         supply("ayder_http_answers_in_flight_bytes", lambda: sum(server.held_answer_bytes for server in servers))
 

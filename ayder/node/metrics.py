@@ -196,6 +196,7 @@ GAUGES: Final[dict[str, str]] = {
 """Help text for each gauge."""
 
 COUNTERS: Final[dict[str, str]] = {
+    "ayder_http_frontend_exits": "Frontend processes that exited or hung, and whose clients were disconnected",
     "ayder_cold_reads": "Reads served from disk",
     "ayder_rocket_epochs": "Rocket topic epochs started by this process",
     "ayder_rocket_refused": "Produce requests rejected because rocket topics were at their memory limit",

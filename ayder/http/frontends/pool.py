@@ -163,5 +163,6 @@ class FrontendPool:
                 process.kill()
                 with trio.CancelScope(shield=True):
                     status = await process.wait()
+        self._server.state.frontend_exits += 1
         logger.error("a frontend process exited and will be restarted; its clients were disconnected", extra={"status": status})
         return frontend.has_started

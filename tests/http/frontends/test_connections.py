@@ -155,6 +155,16 @@ async def test_the_node_serves_clients_while_it_has_no_frontend():
             assert json.loads((await exchange(after, produce()))[0].body)["offset"] == 4
 
 
+async def test_a_frontend_that_exits_is_counted():
+    async with running() as node:
+        for exits in (0, 1):
+            async with await node.connect() as stream:
+                (response,) = await exchange(stream, request("GET", "/metrics"))
+            assert f"\nayder_http_frontend_exits_total {exits}.0\n".encode() in response.body
+            node.started[0].kill()
+            await until(lambda: len(node.started) == 2)
+
+
 async def test_draining_finishes_requests_and_large_responses():
     async with running() as node, await node.connect() as producer, await node.connect() as reader:
         await warm_up(producer)
