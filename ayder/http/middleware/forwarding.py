@@ -422,8 +422,8 @@ def client_host(request: Request) -> bytes:
 
 
 def _is_read(request: Request) -> bool:
-    """Return whether a request is a ``GET`` or ``HEAD`` that changes nothing. In the SQS protocol, a ``GET`` can write."""
-    return request.method in ("GET", "HEAD") and request.route.route.read_only
+    """Return whether a request changes nothing. The method does not tell: a query is a ``POST``, and an SQS ``GET`` can write."""
+    return bool(request.route.route.read_only)
 
 
 def _waits(request: Request) -> bool:

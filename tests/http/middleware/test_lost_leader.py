@@ -161,6 +161,12 @@ async def test_a_write_that_a_slow_leader_lets_time_out_is_not_repeated(mock_clo
         mock_clock.jump(7)
 
 
+@pytest.mark.parametrize("path", ["/broker/topics/t/decode", "/broker/query"])
+async def test_a_lost_post_that_only_reads_has_no_unknown_outcome(path):
+    async with leader_that(lambda stream: stream.receive_some()) as (forward, _):
+        assert (await forward(routed("POST", path, b"{}"))).error.code is ErrorCode.NO_QUORUM
+
+
 async def test_a_request_that_is_still_being_sent_leaves_a_former_leader():
     async with leader_that(lambda _stream: trio.sleep_forever()) as (forward, forwarder), trio.open_nursery() as nursery:
 
