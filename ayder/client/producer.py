@@ -18,7 +18,7 @@ from urllib.parse import unquote
 from ayder.client import tracing
 from ayder.client.background import BackgroundContext, SharedContext
 from ayder.client.batches import batch_call
-from ayder.client.errors import OutcomeUnknown
+from ayder.client.errors import Invalid, OutcomeUnknown
 from ayder.client.plans import Event, Plan, StopSignal, W, Wait, call, until_stopped
 from ayder.client.records import Data, Delay, Message, seconds_of
 from ayder.client.retry_policy import Call
@@ -85,7 +85,7 @@ class Producer(SharedContext[W, "_Block[W]"]):
         message = Message(value, key, headers, partition, timestamp_ms, delay)
         line = message.line()
         if tracing.is_enabled() and (traced := tracing.traced_message(self._topic, message)) is not message:
-            line = traced.line()
+            return self._buffer().add(_Entry(message, traced.line(), untraced_line=line))
         return self._buffer().add(_Entry(message, line))
 
     @call
@@ -155,6 +155,8 @@ class _Entry:
     message: Message
     line: bytes
     is_stored: bool = False
+    untraced_line: bytes | None = None
+    """The line without the trace context, if one was added."""
 
 
 class _Buffer:
@@ -279,9 +281,15 @@ class _Buffer:
                 return False
             if self.entries and self.failure is None:
                 request, count = self._batch = self._batch or self._next_batch()
-                if limit_s < math.inf:
-                    request = replace(request, timeout=limit_s)
-                yield from until_stopped(self._session.policy.execute(request), self._failed)
+                try:
+                    yield from self._execute(request, limit_s)
+                except Invalid as error:
+                    untraced = b"\n".join([entry.untraced_line or entry.line for entry in list(self.entries.copy())[:count]])
+                    if untraced == request.body or not tracing.exceeds_header_limit(error):
+                        raise
+                    request = replace(request, body=untraced)  # this node's limit leaves no room for the trace context
+                    self._batch = request, count
+                    yield from self._execute(request, limit_s)
                 if self.failure is None:
                     self._remove(count)
         except Exception as error:
@@ -293,6 +301,11 @@ class _Buffer:
                 if self.entries or len(self.senders) > 1:  # another sender may be waiting for its turn
                     self.wakeup.set()
         return True
+
+    def _execute(self, request: Call[None], limit_s: float) -> Plan[None]:
+        if limit_s < math.inf:
+            request = replace(request, timeout=limit_s)
+        return until_stopped(self._session.policy.execute(request), self._failed)
 
     def _next_batch(self) -> tuple[Call[None], int]:
         lines: list[bytes] = []

@@ -34,6 +34,11 @@ def is_enabled() -> bool:
     return "opentelemetry.trace" in sys.modules
 
 
+def exceeds_header_limit(error: Invalid) -> bool:
+    """Return whether a request was rejected because a record has more headers than the node allows."""
+    return "headers; the maximum is" in error.message
+
+
 class _Api:
     """The modules of the OpenTelemetry API, and the client's tracer."""
 
@@ -112,7 +117,7 @@ def _execute(policy: RetryPolicy, call: Call[T], span: Any, headers: Mapping[str
         try:
             result = yield from policy.execute(replace(call, headers={**call.headers, **headers}))
         except Invalid as error:
-            if not headers or "headers; the maximum is" not in error.message:
+            if not headers or not exceeds_header_limit(error):
                 raise
             result = yield from policy.execute(call)  # this node's limit leaves no room for the trace context
     except BaseException as error:

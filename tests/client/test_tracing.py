@@ -11,8 +11,9 @@ from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
-from ayder.client import AsyncClient, Message, NotFound, tracing
+from ayder.client import AsyncClient, Client, Invalid, Message, NotFound, tracing
 from ayder.client.retry_policy import Call, json_of
+from ayder.client.testing import running_node
 from tests.client.fake_cluster import FakeCluster, answer
 
 PARENT = f"00-{'1' * 32}-{'2' * 16}-01"
@@ -86,6 +87,21 @@ def test_a_node_that_allows_few_headers_gets_the_record_without_its_context(span
     nodes = FakeCluster(a=[too_many, answer(200, {"ok": True})])
     assert nodes.run(tracing.traced_send(nodes.policy(), Call("POST", "/", json_of), "t", [Message("x")])) == {"ok": True}
     assert ["ayder-header-traceparent" in request.headers for request in nodes.asked] == [True, False]
+
+
+@pytest.mark.soak
+def test_tracing_never_makes_a_record_exceed_a_low_header_limit(spans):
+    with running_node(topics__max_headers_per_record=1) as node, Client(node.url, token="dev") as client:
+        topic, own = client.topic("few-headers"), {"a": "b"}
+        topic.send("x", headers=own)
+        topic.send_batch([Message("x", headers=own)])
+        with client.transaction() as changes:
+            changes.send(topic.name, "x", headers=own)
+        with topic.producer() as producer:
+            producer.send("x", headers=own)
+        assert [record.headers for record in topic.read()] == [own] * 4
+        with pytest.raises(Invalid), topic.producer() as producer:
+            producer.send("x", headers={"a": "b", "c": "d"})
 
 
 def test_failures_are_errors(ayder, spans):
