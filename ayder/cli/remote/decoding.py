@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import time
 from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from typing import Final
 
 from ayder.cli.output.progress import say
 from ayder.cli.requests import path_of
-from ayder.client import Client, Record
+from ayder.client import Client, OutcomeUnknown, Record, Unavailable
+from ayder.client.retry_policy import RETRY_INTERVAL_S
 
 _MAX_BATCH_VALUES: Final = 1000
 _MAX_VALUE_BYTES: Final = 1 << 20
@@ -20,8 +22,9 @@ _MAX_VALUE_BYTES: Final = 1 << 20
 class RecordDecoder:
     """Replaces each value with one line of JSON. As in an export, an undecodable value becomes an object with ``_error``."""
 
-    def __init__(self, client: Client, topic: str) -> None:
+    def __init__(self, client: Client, topic: str, *, outlasts_outages: bool) -> None:
         self._client = client
+        self._outlasts_outages = outlasts_outages
         self._path = path_of("broker", "topics", topic, "decode")
         self.failures = 0
 
@@ -33,7 +36,14 @@ class RecordDecoder:
         if len(values[0]) > _MAX_VALUE_BYTES:
             return [{"error": f"the value has {len(values[0])} bytes, but at most {_MAX_VALUE_BYTES} can be decoded"}]
         body = {"values_b64": [b64encode(value).decode() for value in values]}
-        return list(self._client.api("POST", self._path, body, repeatable=True).json()["values"])
+        while True:
+            try:
+                return list(self._client.api("POST", self._path, body, repeatable=True).json()["values"])
+            except (Unavailable, OutcomeUnknown) as error:
+                if not self._outlasts_outages:  # Decoding changes nothing, so its outcome is never unknown.
+                    raise Unavailable(f"cannot decode the records: {error.message}") from error
+                say(f"{error.message} (retrying until a node is available)")
+                time.sleep(RETRY_INTERVAL_S)
 
     def _with_outcome(self, record: Record, outcome: dict[str, str]) -> Record:
         if "json" in outcome:

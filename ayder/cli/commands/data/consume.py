@@ -31,7 +31,7 @@ from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import OutcomeUnknown, Record, Refused, Unavailable
+from ayder.client import OutcomeUnknown, Record, Unavailable
 
 __all__ = ["add_arguments", "add_reading_arguments", "run"]
 
@@ -115,7 +115,7 @@ def _raise_stopped(number: int) -> None:
 def _print_records(node: Node, options: Options, text_of: Printer) -> None:
     ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
     commits = _Commits(node, options)
-    decoder = RecordDecoder(node.client, options.topic)
+    decoder = RecordDecoder(node.client, options.topic, outlasts_outages=options.follow and options.idle_timeout is None)
     # A progress line would mix with the records on a terminal.
     progress = Progress("records", quiet=options.quiet or is_terminal(error=False))
     try:
@@ -137,9 +137,6 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
     if options.idle_timeout is not None:
         about["idle_timeout"] = options.idle_timeout
-    elif options.follow:  # The reader would retry a wrong address indefinitely, instead of for --timeout.
-        with suppress(Refused):
-            client.topic(options.topic).info()
     start = None if options.start is None else _start(options.start)
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)

@@ -316,7 +316,7 @@ class _Sender:
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:
             text += f", partition {self._last['partition']}, offset {self._last['offset']}"
-        if self._duplicates:
+        if self._duplicates and self._options.once:  # Otherwise this run stored them, in an attempt that lost its response.
             text += f"; {'it was' if count == 1 else f'{amount(self._duplicates)} of them were'} already stored"
         self._progress.end(text)
 
