@@ -6,7 +6,7 @@ import logging
 import math
 from typing import TypeVar
 
-from ayder.client.errors import AyderError, NotFound, Unavailable
+from ayder.client.errors import NotFound, Unavailable
 from ayder.client.plans import CERTIFICATE_ERROR, Pause, Plan
 from ayder.client.records import seconds_of
 from ayder.client.retry_policy import RETRY_INTERVAL_S, Call, RetryPolicy
@@ -15,11 +15,6 @@ LONG_POLL_S = 10.0
 
 T = TypeVar("T")
 logger = logging.getLogger("ayder.client")
-
-
-def is_misconfiguration(error: AyderError) -> bool:
-    """Return whether a loop's first request failed in a way that waiting cannot fix: a bad certificate or another server."""
-    return CERTIFICATE_ERROR in error.message or 0 < error.status < 400
 
 
 class Following:
@@ -67,7 +62,7 @@ class Following:
             try:
                 result = yield from self._policy.execute(call)
             except Unavailable as error:
-                is_misconfigured = not self._has_connected and is_misconfiguration(error)
+                is_misconfigured = not self._has_connected and (CERTIFICATE_ERROR in error.message or 0 < error.status < 400)
                 if is_misconfigured or not self._outlasts_outages:
                     raise
                 logger.warning("%s %s failed and will be retried: %s", call.method, call.path, error)

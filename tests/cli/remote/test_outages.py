@@ -2,10 +2,9 @@
 
 import pytest
 
-from ayder.cli.commands.data import kv_watch, work
 from ayder.cli.remote import decoding
-from ayder.client import Client, OutcomeUnknown, Unavailable, following
-from ayder.client.plans import CERTIFICATE_ERROR, Broken
+from ayder.client import Client, OutcomeUnknown, Unavailable
+from ayder.client.plans import Broken
 from ayder.client.retry_policy import RetryPolicy
 
 pytestmark = pytest.mark.usefixtures("node")
@@ -21,8 +20,6 @@ LOOPS = [
 def fail(monkeypatch):
     """Return a function that makes the next requests whose path contains ``part`` fail as if ``--timeout`` had expired."""
     execute = RetryPolicy.execute
-    for module, name in [(work, "_POLL_S"), (kv_watch, "_RETRY_INTERVAL_S"), (following, "RETRY_INTERVAL_S")]:
-        monkeypatch.setattr(module, name, 0.001)
     monkeypatch.setattr(decoding, "RETRY_INTERVAL_S", 0.001)
 
     def start(*errors, part=""):
@@ -57,19 +54,9 @@ def lose_response(monkeypatch):
 
 
 @pytest.mark.parametrize("words", LOOPS)
-def test_a_loop_may_start_before_the_node(words, cli, fail):
-    cli("produce", "outage", "x")
-    cli("kv", "put", "outage/key", "x")
-    fail(Unavailable("down"), Unavailable("down"))
-    assert cli(*words).code == 0
-
-
-@pytest.mark.parametrize("words", LOOPS)
-def test_a_loop_gives_up_on_a_bad_certificate_or_if_it_has_an_idle_timeout(words, cli, fail):
-    fail(Unavailable(CERTIFICATE_ERROR))
-    assert cli(*words).code == 4
+def test_a_loop_that_has_never_reached_a_node_exits_after_its_timeout(words, cli, fail):
     fail(Unavailable("down"))
-    assert cli(*words[:2], "--idle-timeout", "1s", *words[2:]).code == 4
+    assert cli(*words).code == 4
 
 
 def test_decoding_outlasts_an_outage_only_when_following(cli, node, fail):

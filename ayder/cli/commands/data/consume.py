@@ -31,7 +31,7 @@ from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import OutcomeUnknown, Record, Unavailable
+from ayder.client import OutcomeUnknown, Record, Refused, Unavailable
 
 __all__ = ["add_arguments", "add_reading_arguments", "run"]
 
@@ -137,6 +137,9 @@ def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
     if options.idle_timeout is not None:
         about["idle_timeout"] = options.idle_timeout
+    elif options.follow:  # The reader would retry a wrong address indefinitely, instead of for --timeout.
+        with suppress(Refused):
+            client.topic(options.topic).info()
     start = None if options.start is None else _start(options.start)
     source: Any = client.group(options.group) if options.group else client.topic(options.topic)
     where = (options.topic, start) if options.group else ("earliest" if start is None else start,)

@@ -22,7 +22,6 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import start, wait
 from ayder.client import Unavailable
-from ayder.client.following import is_misconfiguration
 
 __all__ = ["add_arguments", "changes", "run"]
 
@@ -62,7 +61,7 @@ def run(options: Options) -> int:
 def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: float | None = None) -> Iterator[dict[str, Any]]:
     """Yield every change after version ``since`` (from now on, if it is ``None``), until none has come for ``idle_s`` seconds.
 
-    Without ``idle_s``, the watch waits out any outage, even one that began before it did.
+    Without ``idle_s``, a watch that has connected waits out any outage.
     """
     limit_s = math.inf if idle_s is None else idle_s
     idle_until, has_connected = time.monotonic() + limit_s, False
@@ -72,8 +71,7 @@ def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: 
         try:
             page = node.json(Call("GET", path_of("kv", namespace), query))
         except Unavailable as error:
-            is_misconfigured = not has_connected and is_misconfiguration(error)
-            if is_misconfigured or idle_s is not None:
+            if not has_connected or idle_s is not None:
                 raise
             say(f"{error.message} (retrying until a node is available)")
             time.sleep(_RETRY_INTERVAL_S)

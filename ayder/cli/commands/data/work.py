@@ -35,7 +35,6 @@ from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import Supervisor, add_grace_argument
 from ayder.client import AyderError, Conflict, NotFound, OutcomeUnknown, Unavailable
-from ayder.client.following import is_misconfiguration
 from ayder.client.renewal import Renewal
 
 __all__ = ["add_arguments", "run"]
@@ -211,15 +210,15 @@ class _Workers:
     def _ask(self, call: Call, gives_up: Callable[[], bool]) -> dict[str, Any]:
         """Send a request, and retry it through an outage until ``gives_up`` returns true.
 
-        ``--timeout`` applies only to a worker that exits when it has no work.
+        ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and to a worker
+        that exits when it has no work.
         """
-        is_patient = not self._options.drain and self._options.idle_timeout is None
+        is_patient = self._has_connected and not self._options.drain and self._options.idle_timeout is None
         while True:
             try:
                 response: dict[str, Any] = self._node.json(call, _RETRY_S if is_patient else None)
             except (Unavailable, OutcomeUnknown) as error:
-                is_misconfigured = not self._has_connected and is_misconfiguration(error)
-                if is_misconfigured or not is_patient or gives_up():
+                if not is_patient or gives_up():
                     raise
                 self._announce_wait("node", f"{error.message} (retrying until a node is available)")
                 time.sleep(_POLL_S)
