@@ -57,7 +57,9 @@ def test_exactly_the_matching_records_are_emptied(given_records: list[Record], b
 
 def test_a_mask_that_ignores_the_end_offset_is_detected(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(
-        erasure.Mask, "erased_indexes", lambda self, uid, base, run: self._matching(run, lambda ends, _: uid in ends)
+        erasure.Mask,
+        "erased_indexes",
+        lambda self, uid, base, run: self._matching(run.keys(0, run.count), lambda ends, _: uid in ends),
     )
     later = [Record(b"v", b"a"), Record(b"w", b"a")]
     with pytest.raises(AssertionError):
