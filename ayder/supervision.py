@@ -34,8 +34,6 @@ import trio
 from ayder.model.callbacks import CallbackGuard
 from ayder.model.errors import FatalError
 
-__all__ = ["FIRST_DELAY_S", "MAX_DELAY_S", "RECOVERY_S", "Policy", "Supervisor", "Task", "fatal_on_error", "mark_fatal"]
-
 logger = logging.getLogger("ayder.supervision")
 
 FIRST_DELAY_S: Final = 1.0

@@ -10,8 +10,6 @@ from ayder.archive.snapshot_writer import PinnedParts
 from ayder.model.entries import LogIndex
 from ayder.storage.snapshots.backup_tar import BackupManifest
 
-__all__ = ["ArchivedNode"]
-
 
 class ArchivedNode(Protocol):
     """The node whose log and state are archived. Use it only on the event loop."""
@@ -22,33 +20,26 @@ class ArchivedNode(Protocol):
     @property
     def leads(self) -> bool:
         """Whether this node is the leader and has applied the log that it started with."""
-        ...
 
     def position(self) -> Position:
         """Return the position of the last applied entry."""
-        ...
 
     @property
     def is_following(self) -> bool:
         """Whether this node is not the leader, including when there is no leader."""
-        ...
 
     @property
     def is_erasing(self) -> bool:
         """Whether this node still has to remove erased data from its files."""
-        ...
 
     def oldest_held(self) -> LogIndex:
         """Return the lowest index after which this node may retain its log for the archive, given ``archive.max_lag_bytes``."""
-        ...
 
     def erased_everywhere(self) -> LogIndex:
         """Return the index of the newest erasure that every member is known to have completed."""
-        ...
 
     def pinned(self) -> AbstractAsyncContextManager[tuple[BackupManifest, PinnedParts]]:
         """Take a snapshot of the applied state, and keep its files unchanged until the context exits.
 
         Raise ``AyderError``, ``CorruptLog``, ``LookupError`` or ``OSError`` on failure.
         """
-        ...

@@ -13,8 +13,6 @@ import attrs
 
 from ayder.config.settings import ArchiveConfig
 
-__all__ = ["Bucket", "BucketError", "MissingObject", "ObjectInfo", "bucket_of"]
-
 
 class BucketError(Exception):
     """The storage did not respond or rejected the request. The outcome of a write is unknown."""
@@ -42,23 +40,18 @@ class Bucket(Protocol):
 
         Either way, an object of that name is durably stored on return, so callers may delete the object that it replaces.
         """
-        ...
 
     def get(self, name: str) -> bytes:
         """Return an object's bytes. Raise ``MissingObject`` if it does not exist."""
-        ...
 
     def objects(self, prefix: str, after: str = "") -> Iterator[ObjectInfo]:
         """Yield, in name order, the objects under the folder ``prefix`` whose names sort after ``after``."""
-        ...
 
     def folders(self) -> list[str]:
         """Return the sorted names of the top-level folders."""
-        ...
 
     def delete(self, names: Iterable[str]) -> None:
         """Delete objects, ignoring any that do not exist."""
-        ...
 
 
 def bucket_of(url: str, config: ArchiveConfig) -> Bucket:

@@ -17,8 +17,6 @@ from ayder.model.errors import CorruptLog
 if TYPE_CHECKING:
     from ayder.archive.envelope import Envelope
 
-__all__ = ["ArchiveCatalog", "histories_of", "log_of", "snapshots_of"]
-
 
 @attrs.frozen
 class ArchiveCatalog:

@@ -24,8 +24,6 @@ from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.snapshots.backup_tar import BackupPart
 
-__all__ = ["ArchivedFiles", "NewFile", "opened_segment"]
-
 _CACHED_CHUNKS: Final = 2
 """Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
 

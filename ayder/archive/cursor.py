@@ -18,8 +18,6 @@ import attrs
 from ayder.archive.layout import EntryId, HistoryId, SnapshotId
 from ayder.model.entries import LogIndex
 
-__all__ = ["ArchiveCursor", "HistorySummary", "SnapshotSchedule"]
-
 EntryLookup = Callable[[LogIndex], EntryId | None]
 """Returns the id of the entry at an index in this node's log, or ``None`` if that entry cannot be read."""
 

@@ -18,8 +18,6 @@ from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 from ayder.runtime import platform
 
-__all__ = ["DirectoryBucket", "open_bucket"]
-
 _INCOMPLETE: Final = ".part"
 """Suffix of a file that is still being written. Files left by a crash appear in listings and are pruned later."""
 

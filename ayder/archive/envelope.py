@@ -27,8 +27,6 @@ if sys.version_info >= (3, 14):
 else:
     from backports import zstd
 
-__all__ = ["FORMAT_VERSION", "MAX_CONTENT_BYTES", "DamagedObject", "Envelope"]
-
 FORMAT_VERSION: Final = 1
 MAX_CONTENT_BYTES: Final = 1 << 31
 """Maximum declared size of an object's content. The writer stays far below it, so a larger size means corruption."""

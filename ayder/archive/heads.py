@@ -19,8 +19,6 @@ from ayder.archive.layout import HEADS, HistoryId
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 
-__all__ = ["Head", "newest_head", "write_head"]
-
 _NAME: Final = re.compile(r".*/[0-9a-f]{16}-[0-9a-f]{12}")
 
 

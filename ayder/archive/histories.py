@@ -28,8 +28,6 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.frame import HARD_STATE
 
-__all__ = ["Histories", "History"]
-
 
 class History:
     """One history (a gapless archived log with its snapshots), as listed when this object was created."""

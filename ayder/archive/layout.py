@@ -24,24 +24,6 @@ import attrs
 from ayder.broker.state.timestamps import Stretch
 from ayder.model.entries import LogIndex, Term
 
-__all__ = [
-    "BEFORE_ALL",
-    "CHUNKS",
-    "ERASURES",
-    "HEADS",
-    "LOG",
-    "SNAPSHOTS",
-    "EntryId",
-    "HistoryId",
-    "Position",
-    "SnapshotId",
-    "erasure_name",
-    "erasure_time_of",
-    "log_index_of",
-    "log_name",
-    "revision_of",
-]  # fmt: skip
-
 LOG: Final = "log"
 SNAPSHOTS: Final = "copies"
 CHUNKS: Final = "pieces"

@@ -17,8 +17,6 @@ from ayder.archive.layout import EntryId
 from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
 from ayder.model.errors import CorruptLog
 
-__all__ = ["LogObject"]
-
 _LENGTH: Final = struct.Struct("<I")
 
 

@@ -21,8 +21,6 @@ from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import LogStore
 
-__all__ = ["MAX_OBJECT_BYTES", "LogWriter"]
-
 logger = logging.getLogger("ayder.archive")
 
 MAX_OBJECT_BYTES: Final = 8 << 20

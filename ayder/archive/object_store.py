@@ -19,8 +19,6 @@ from obstore.store import S3Store
 from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 
-__all__ = ["ObjectStoreBucket", "open_bucket"]
-
 _CONNECT: Final = timedelta(seconds=5)
 _CALL: Final = timedelta(seconds=60)
 """Timeout for transferring one object of at most 8 MiB."""

@@ -16,8 +16,6 @@ from ayder.archive.layout import CHUNKS, ERASURES, HEADS, LOG, SNAPSHOTS, Histor
 from ayder.archive.pruning_rules import HistoryListing
 from ayder.model.errors import CorruptLog
 
-__all__ = ["Pruner"]
-
 logger = logging.getLogger("ayder.archive")
 
 

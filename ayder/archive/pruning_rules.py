@@ -20,20 +20,6 @@ import attrs
 from ayder.archive.bucket import ObjectInfo
 from ayder.archive.layout import HistoryId, SnapshotId, erasure_time_of, log_index_of
 
-__all__ = [
-    "GRACE_PERIOD_MS",
-    "HistoryListing",
-    "expired_histories",
-    "expired_snapshots",
-    "may_refer_to",
-    "obsolete_log",
-    "old_heads",
-    "old_lists",
-    "replaced_log",
-    "temporary_files",
-    "unreferenced_chunks",
-]
-
 GRACE_PERIOD_MS: Final = 24 * 3600 * 1000
 _TEMPORARY_SUFFIX: Final = ".part"
 """Suffix of a file left by an interrupted write, in an archive that is a directory."""

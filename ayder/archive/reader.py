@@ -25,8 +25,6 @@ from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.snapshot_set import Manifest
 
-__all__ = ["ArchivedSet", "LogEnd", "SnapshotRef", "entries_after", "later_commands", "read_ahead"]
-
 _AHEAD: Final = 8
 """Number of objects read concurrently. Each holds at most 8 MiB."""
 

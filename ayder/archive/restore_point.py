@@ -16,8 +16,6 @@ from ayder.archive.reader import SnapshotRef
 from ayder.archive.timeline import Timeline
 from ayder.model.errors import CorruptLog
 
-__all__ = ["NotRestorable", "RestorePoint", "find_restore_point", "time_text"]
-
 
 class NotRestorable(CorruptLog):
     """No history in the archive matches the restore request, or several do. The message lists the available histories."""

@@ -10,8 +10,6 @@ from ayder.archive.layout import EntryId
 from ayder.model.errors import CorruptLog
 from ayder.storage.snapshots.backup_tar import BackupManifest
 
-__all__ = ["ChunkedFile", "SnapshotManifest"]
-
 FORMAT_VERSION: Final = 1
 
 

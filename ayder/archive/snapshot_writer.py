@@ -22,8 +22,6 @@ from ayder.storage.segments.footer import TRAILER_BYTES
 from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import LOG
 
-__all__ = ["CHUNK_BYTES", "KnownSegments", "PinnedParts", "SnapshotWriter", "intact_segments", "known_segments"]
-
 CHUNK_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
 _MIXING_RELEASE: Final = "0.1.0"
@@ -41,7 +39,6 @@ class PinnedParts(Protocol):
 
     def read(self, part: int, offset: int, length: int) -> bytes:
         """Read up to ``length`` bytes at ``offset`` from the file at index ``part`` in the manifest."""
-        ...
 
 
 class SnapshotWriter:

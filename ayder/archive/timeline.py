@@ -25,8 +25,6 @@ from ayder.archive.reader import LogEnd, SnapshotRef, later_commands, read_ahead
 from ayder.model.commands import CorrectClock
 from ayder.model.errors import CorruptLog
 
-__all__ = ["Timeline"]
-
 _AGREEMENT_MS: Final = 60_000
 
 

@@ -23,8 +23,6 @@ from ayder.archive.pruning_rules import GRACE_PERIOD_MS
 from ayder.archive.snapshot_writer import KnownSegments, SnapshotWriter, intact_segments, known_segments
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
-__all__ = ["SnapshotUploader"]
-
 logger = logging.getLogger("ayder.archive")
 
 _LIMIT_S: Final = GRACE_PERIOD_MS / 2000

@@ -25,8 +25,6 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.supervision import Supervisor
 
-__all__ = ["ArchiveWriter"]
-
 logger = logging.getLogger("ayder.archive")
 
 _Result = TypeVar("_Result")

@@ -13,8 +13,6 @@ from ayder.model.callbacks import UNGUARDED, CallbackGuard
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError
 
-__all__ = ["AckAllWaiters"]
-
 
 class _Waiter(NamedTuple):
     """One waiter. ``number`` keeps waiters for the same index in arrival order."""

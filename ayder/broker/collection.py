@@ -23,8 +23,6 @@ from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CompactingLogStore, LogStore, SegmentInfo, StorageFull
 from ayder.supervision import Supervisor
 
-__all__ = ["TASK", "LogStarts", "SegmentCollector", "by_uid", "neighbours_to_join"]
-
 logger = logging.getLogger("ayder.log_cleaner")
 
 TASK = "log_collection"

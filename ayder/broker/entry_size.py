@@ -17,8 +17,6 @@ from ayder.config.settings import Config
 from ayder.model.commands import COMMAND_HEADER_BYTES
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["EntryLimits", "EntryTooLarge", "encoded_size"]
-
 _MESSAGE_OVERHEAD_BYTES: Final = 64 * KIB
 """Reserved in a frame for the headers of the message and the entry."""
 _ENCODING_OVERHEAD_BYTES: Final = MIB

@@ -13,8 +13,6 @@ from typing import NamedTuple
 from ayder.model.erasure import Erasure, digest_of, emptied
 from ayder.model.runs import KEYS, Run
 
-__all__ = ["Copy", "without_erased"]
-
 
 class Copy(NamedTuple):
     """A copied record: its index in the new run (``place``), and the partition ``uid`` and ``offset`` of its original."""

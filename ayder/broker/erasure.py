@@ -29,8 +29,6 @@ from ayder.storage.erasure import forget_erased, load_erased, save_erased
 from ayder.storage.snapshots.install import has_received
 from ayder.storage.snapshots.snapshot_set import pinned_files
 
-__all__ = ["Eraser"]
-
 logger = logging.getLogger("ayder.eraser")
 
 _POLL_INTERVAL_S: Final = 0.5

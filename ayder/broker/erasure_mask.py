@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Sequence
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Erasure, Mask, deleted_keys, digest_of
 
-__all__ = ["ErasedRecords"]
-
 
 class ErasedRecords:
     """This node's progress on erasures.

@@ -15,8 +15,6 @@ from ayder.kv.commands import STREAM_STATE, namespace_prefix
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Erasure
 
-__all__ = ["STATE_KEY_BYTES", "are_clean", "have_read", "mark_key", "pending_erasures", "state_prefix"]
-
 STATE_KEY_BYTES: Final = 8
 """Size of the big-endian number that follows ``state_prefix`` in each key."""
 _MARK: Final = b"\xff" * STATE_KEY_BYTES

@@ -13,8 +13,6 @@ from ayder.model.commands import LEVEL_3, Command, RaiseLevel, RequireLevel
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["FeatureLevels"]
-
 
 class FeatureLevels:
     """Raises the feature level on demand.

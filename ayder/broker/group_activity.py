@@ -15,8 +15,6 @@ from typing import Final
 from ayder.model.commands import ResultWaiter
 from ayder.runtime import clocks
 
-__all__ = ["READING_MS", "GroupActivity"]
-
 READING_MS: Final = 60_000
 """How long after its last read a group still counts as being read."""
 UNCOMMITTED_MS: Final = 86_400_000

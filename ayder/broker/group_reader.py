@@ -18,8 +18,6 @@ from ayder.model.records import TopicPosition
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS
 
-__all__ = ["GroupTurns", "PartitionGroupReader", "TopicGroupReader", "hides_records"]
-
 _SCAN_RECORDS = 2000
 _SCAN_BYTES = 1 << 20
 _MAX_TURNS = 10_000

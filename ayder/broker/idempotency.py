@@ -33,8 +33,6 @@ from ayder.model.commands import IDEMPOTENCY_LEVEL, KV_CLOCK_TICK, KV_FORGET, Se
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.supervision import Policy, Task
 
-__all__ = ["MINIMUM_S", "IdempotencyKeeper", "configured_policy"]
-
 logger = logging.getLogger("ayder.idempotency")
 
 MINIMUM_S: Final = 120

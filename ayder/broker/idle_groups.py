@@ -34,8 +34,6 @@ from ayder.model.records import partition_of, topic_of
 from ayder.runtime import clocks
 from ayder.supervision import Supervisor
 
-__all__ = ["IdleGroups", "obsolete_groups", "removal", "remove_groups"]
-
 logger = logging.getLogger("ayder.groups")
 
 _TASK: Final = "idle_groups"

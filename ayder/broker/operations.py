@@ -20,8 +20,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import partition_uid
 
-__all__ = ["ANY", "NOTHING", "Append", "Commit", "CommitAll", "KeyChange", "Operation", "Settle", "TransactionView"]
-
 ANY: Final = -2
 """Expected offset that matches any committed offset."""
 NOTHING: Final = -1
@@ -58,16 +56,13 @@ class Operation(Protocol):
     @property
     def reads(self) -> Collection[Hashable]:
         """Identifiers of the state that the operation's outcome depends on, other than partition end offsets."""
-        ...
 
     @property
     def changes(self) -> Collection[Hashable]:
         """Identifiers of the state that the operation changes."""
-        ...
 
     def evaluate(self, view: TransactionView) -> None:
         """Raise ``AyderError`` if the operation cannot take effect."""
-        ...
 
 
 def _failed(message: str, **details: object) -> AyderError:

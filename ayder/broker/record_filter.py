@@ -16,8 +16,6 @@ from ayder.model.records import TopicPosition
 from ayder.model.redriven import redriven_indexes
 from ayder.model.runs import HEADERS, KEYS
 
-__all__ = ["FilteredPage", "KeySearch", "RecordFilter"]
-
 _STEP_RECORDS: Final = 5000
 _STEP_BYTES: Final = 1 << 20
 _MAX_SCANNED_RECORDS: Final = 1_000_000

@@ -38,8 +38,6 @@ from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
 from ayder.storage.interface import JoinedRead, RunEntry, RunRead
 
-__all__ = ["Fetcher", "HeldRuns", "Page", "Read", "Slice", "average_size", "coalesce"]
-
 logger = logging.getLogger("ayder.fetch")
 
 _READ_AHEAD_RECORDS = 1000

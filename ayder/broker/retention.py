@@ -32,8 +32,6 @@ from ayder.model.sizes import RunSizes
 from ayder.storage.interface import RunEntry
 from ayder.supervision import Supervisor
 
-__all__ = ["RetentionEnforcer"]
-
 logger = logging.getLogger("ayder.log_cleaner")
 
 _TASK = "retention"

@@ -27,8 +27,6 @@ from ayder.model.commands import BATCH_HEAD, KV_ONCE, RUN, BatchHead, decode_com
 from ayder.model.entries import LogIndex
 from ayder.model.runs import DIGEST_BYTES, RUN_HEADER_BYTES, peek_producer
 
-__all__ = ["Retries"]
-
 _LOOKUPS_PER_CHECK: Final = 256
 """Number of lookups in an idempotency window after which its oldest key is compared with the horizon again."""
 _MAX_WINDOWS: Final = 100_000

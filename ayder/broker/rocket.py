@@ -31,8 +31,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import PartitionUid, partition_of, partition_uid, topic_of
 from ayder.model.runs import DIGEST_BYTES, TIMESTAMPS, Run, encode_run
 
-__all__ = ["AppendResult", "RocketPartition", "RocketTopic", "require_epoch"]
-
 CHUNK_RECORDS: Final = 256
 CHUNK_BYTES: Final = 64 << 10
 _COMPACT_AT: Final = 1024

@@ -7,8 +7,6 @@ from typing import Final
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["CHUNK_OVERHEAD_BYTES", "VALUE_OVERHEAD_BYTES", "RocketMemory"]
-
 CHUNK_OVERHEAD_BYTES: Final = 448
 """Memory that a chunk uses beyond its encoded records: two objects, their integers and a list slot."""
 VALUE_OVERHEAD_BYTES: Final = 96

@@ -34,8 +34,6 @@ from ayder.model.records import partition_of, partition_uid, topic_of
 from ayder.raft.consensus import Role
 from ayder.supervision import Policy, Supervisor, Task
 
-__all__ = ["ROCKET", "HeldResponse", "RocketTopics"]
-
 ROCKET = "rocket"
 """The ``storage`` of a rocket topic in the catalogue."""
 _MAX_UNDELAYED_RESPONSES = 8
@@ -49,11 +47,9 @@ class HeldResponse(Protocol):
 
     def release(self) -> None:
         """Send the response."""
-        ...
 
     def failed(self, error: AyderError) -> None:
         """Send an error instead, because ``release`` raised."""
-        ...
 
 
 class RocketTopics:

@@ -19,8 +19,6 @@ from ayder.model.errors import CorruptLog
 from ayder.storage.interface import Scrub
 from ayder.supervision import Supervisor
 
-__all__ = ["Scrubber"]
-
 logger = logging.getLogger("ayder.scrubber")
 
 _FIRST_PASS_S = 60.0

@@ -11,8 +11,6 @@ from typing import Final
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 
-__all__ = ["SkippedCopies"]
-
 _MAX_RANGES: Final = 65_536
 
 

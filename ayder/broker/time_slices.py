@@ -10,8 +10,6 @@ from typing import Final
 
 import trio
 
-__all__ = ["TimeSlice"]
-
 SLICE_S: Final = 0.002
 
 

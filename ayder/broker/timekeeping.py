@@ -21,8 +21,6 @@ from ayder.broker.state.timestamps import Timestamps
 from ayder.model.clocks import LogClock
 from ayder.model.commands import CorrectClock
 
-__all__ = ["DAY_MS", "Timekeeper", "common_difference"]
-
 DAY_MS = 86_400_000
 """A clock that has not been adjusted for this long is trusted."""
 STEP_MS = 1_000

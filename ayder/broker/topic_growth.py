@@ -20,8 +20,6 @@ from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.commands import PARTITIONS_LEVEL, GrowTopic, encode_command
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["growth_settled", "more_partitions"]
-
 _NEVER_NS: Final = (1 << 63) - 1
 
 

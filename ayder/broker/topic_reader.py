@@ -26,8 +26,6 @@ from ayder.broker.record_reader import Fetcher, HeldRuns, Page, Read, average_si
 from ayder.broker.state.partition import Partition
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
-__all__ = ["SHARES", "Skipped", "TopicPage", "TopicRead", "end_of", "start_of", "wait_for_records"]
-
 SHARES: Final = 8
 """Maximum number of parts into which a page is divided. Each part has a fixed cost, however few records it holds."""
 _MAX_LOADS: Final = 4

@@ -32,8 +32,6 @@ from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import partition_of
 
-__all__ = ["Decided", "Outcome", "Transaction", "TransactionQueue", "decode_outcome"]
-
 
 class Outcome(msgspec.Struct, array_like=True, frozen=True):
     """The outcome of a transaction, apart from the versions of its KV keys."""

@@ -19,8 +19,6 @@ from ayder.broker.state.machine import Result
 from ayder.model.entries import LogEntry, LogIndex, Term
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["UndecidedBlocks"]
-
 
 @attrs.frozen(slots=True)
 class _Undecided:

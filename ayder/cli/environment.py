@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import sys
 
-__all__ = ["environment", "is_terminal", "settings_path", "variable"]
-
 
 def variable(name: str) -> str:
     """Return the stripped value of an environment variable, or an empty string if it is not set."""

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["DONE", "INTERRUPTED", "REFUSED", "UNAVAILABLE", "UNKNOWN", "USAGE_ERROR", "CommandExit", "UsageError", "outcome_of"]
-
 DONE: Final = 0
 REFUSED: Final = 1
 """Exit code for an operation that did not happen, including a missing key and a failed condition."""

@@ -12,8 +12,6 @@ from typing import Final
 from ayder import __version__
 from ayder.cli.registry import CLIENT_COMMANDS, CLIENT_FLAGS, NODE_COMMANDS, move_flags_after_command
 
-__all__ = ["main", "overview"]
-
 _HELP_HEADER: Final = """\
 ayder: an HTTP-native durable event log and message bus.
 

@@ -12,8 +12,6 @@ from typing import Final, NoReturn
 
 from ayder.cli.exit_codes import UsageError
 
-__all__ = ["CommandParser"]
-
 _REWRITES: Final = {
     r"^argument (?=\S+: )": "",
     r"the following arguments are required: ": "missing: ",

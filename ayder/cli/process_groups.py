@@ -11,8 +11,6 @@ from typing import Final, Self
 
 from ayder.runtime.zombies import has_only_zombies
 
-__all__ = ["Watchdog", "foreground_group", "has_members", "set_foreground_group", "signal_group"]
-
 _WATCHDOG: Final = (
     "trap '' HUP INT TERM; while read -r line; do last=$line; done; for group in $last; do kill -s KILL -- -$group; done"
 )

@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["CLIENT_COMMANDS", "CLIENT_FLAGS", "NODE_COMMANDS", "SYNONYMS", "module_of", "move_flags_after_command"]
-
 CLIENT_COMMANDS: Final = {
     "Records": {
         "produce": "send records from the arguments or from standard input",

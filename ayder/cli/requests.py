@@ -14,8 +14,6 @@ from urllib.parse import quote, urlencode
 
 import msgspec
 
-__all__ = ["JSON", "RECORDS", "STANDARD_INPUT", "Call", "as_curl", "json_call", "path_of"]
-
 JSON: Final = "application/json"
 RECORDS: Final = "application/vnd.ayder.records+ndjson"
 """Content type of a typed batch: one JSON object per line, with value, key, headers and partition."""

@@ -22,8 +22,6 @@ from ayder.cli.output.standard_streams import discard_output, flush_or_discard, 
 from ayder.cli.parser import CommandParser
 from ayder.cli.registry import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
 
-__all__ = ["Action", "Options", "flags_of", "run", "value_of"]
-
 Options = argparse.Namespace
 """A command's parsed arguments, plus ``closing``, an ``ExitStack`` that is closed when the command finishes."""
 _RUN_PROGRAMS: Final = ("work", "kv lock", "kv watch")

@@ -28,8 +28,6 @@ from ayder.cli.parsing.values import duration_ms
 from ayder.cli.process_groups import Watchdog, foreground_group, has_members, set_foreground_group, signal_group
 from ayder.cli.runner import value_of
 
-__all__ = ["Supervisor", "add_grace_argument", "handle_signals", "start", "wait"]
-
 _GRACE_MS: Final = 10_000
 """Default time between SIGTERM and SIGKILL."""
 _POLL_S: Final = 0.05

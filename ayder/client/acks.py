@@ -13,8 +13,6 @@ from ayder.client.records import as_bytes
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
 
-__all__ = ["ACK_DELAY_S", "AckBuffer", "Messages"]
-
 ACK_DELAY_S = 0.05
 """Maximum time, in seconds, for which a ``Worker`` holds an acknowledgement back."""
 MAX_RECEIPTS = 10_000

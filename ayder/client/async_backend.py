@@ -30,8 +30,6 @@ from ayder.client.plans import (
     next_page_until_closed,
 )
 
-__all__ = ["AsyncBackend"]
-
 T = TypeVar("T")
 
 CLEANUP_TIMEOUT_S = 2.0

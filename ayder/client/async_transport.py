@@ -32,8 +32,6 @@ from ayder.client.connections import (
 from ayder.client.http1 import encode_request
 from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
-__all__ = ["AsyncTransport"]
-
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
 """Returns whether the node is gone; ``None`` if only the timeout ends a wait."""

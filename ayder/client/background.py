@@ -17,8 +17,6 @@ from ayder.client.errors import AyderError
 from ayder.client.plans import Awaits, Blocks, Event, Plan, W
 from ayder.client.session import Resource, Session
 
-__all__ = ["BackgroundContext", "SharedContext"]
-
 CLEANUP_TIMEOUT_S = 2.0
 """Maximum time, in seconds, to wait after Ctrl-C, first for the background work and then for the cleanup."""
 

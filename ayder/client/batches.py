@@ -8,8 +8,6 @@ from typing import TypeVar
 from ayder.client.plans import Reply
 from ayder.client.retry_policy import Call
 
-__all__ = ["batch_call"]
-
 T = TypeVar("T")
 
 

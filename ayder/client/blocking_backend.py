@@ -26,8 +26,6 @@ from ayder.client.plans import (
     next_page_until_closed,
 )
 
-__all__ = ["BlockingBackend"]
-
 T = TypeVar("T")
 
 STARTER_CHECK_S = 1.0

@@ -26,8 +26,6 @@ from ayder.client.connections import (
 from ayder.client.http1 import encode_request
 from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
-__all__ = ["BlockingTransport"]
-
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], bool] | None
 """Returns whether the node is gone; ``None`` if only the timeout ends a wait."""

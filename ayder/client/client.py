@@ -28,8 +28,6 @@ from ayder.client.sql.methods import SqlMethods
 from ayder.client.topics import Topic
 from ayder.client.transactions import Transaction
 
-__all__ = ["AsyncClient", "Client"]
-
 DEFAULT_URL = "http://127.0.0.1:1109"
 DEV_TOKEN = "dev"
 """The token that a node without configured tokens accepts from loopback connections."""

@@ -19,8 +19,6 @@ from urllib.parse import urlsplit
 from ayder.client.http1 import ResponseParser
 from ayder.client.plans import Broken, Reply
 
-__all__ = ["READ", "WRITE", "Connection", "ConnectionPool", "Steps", "broken", "describe", "split_origin", "tls_context"]
-
 T = TypeVar("T")
 READ: Final = "read"
 WRITE: Final = "write"

@@ -14,8 +14,6 @@ from ayder.client.records import Data, as_bytes, milliseconds_of
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.typed_values import JsonValue
 
-__all__ = ["Change", "Entry", "delete_call", "get_call", "key_path", "list_call", "put_call", "watch_call"]
-
 PAGE = 500
 
 

@@ -13,8 +13,6 @@ from ayder.client.plans import Pause, Plan, W, call
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session
 
-__all__ = ["ErasedKeys", "Erasure", "erase_call", "progress_call"]
-
 ErasedKeys = str | bytes | Iterable[str | bytes]
 """One key or several."""
 POLL_INTERVAL_S: Final = 0.5

@@ -5,18 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Any
 
-__all__ = [
-    "AyderError",
-    "Conflict",
-    "Forbidden",
-    "Invalid",
-    "NotFound",
-    "OutcomeUnknown",
-    "Refused",
-    "Unavailable",
-    "error_class",
-]
-
 
 class AyderError(Exception):
     """The base class for failed requests. The subclass says whether the operation may have taken effect."""

@@ -14,8 +14,6 @@ from ayder.client.records import Record, as_bytes
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session, path_segment
 
-__all__ = ["Group", "GroupRecord", "commit_fields", "execute_commits"]
-
 T = TypeVar("T")
 
 

@@ -10,8 +10,6 @@ import httptools
 
 from ayder.client.plans import Broken, Exchange, Reply
 
-__all__ = ["ResponseParser", "encode_request"]
-
 MAX_HEAD_BYTES = 1 << 20
 _TOKEN = re.compile(r"[!#$%&'*+.^_`|~0-9A-Za-z-]+")
 _TARGET = re.compile(r"/[!-~]*")

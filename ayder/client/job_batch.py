@@ -17,8 +17,6 @@ from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Session
 
-__all__ = ["JobBatch", "close_abandoned"]
-
 logger = logging.getLogger("ayder.client")
 
 _CLOSING_POLL_S = 0.005

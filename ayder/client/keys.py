@@ -12,8 +12,6 @@ from ayder.client.records import Data
 from ayder.client.retry_policy import RetryPolicy
 from ayder.client.session import Resource, Session, path_segment
 
-__all__ = ["Keys"]
-
 
 class Keys(Resource[W]):
     """A namespace of the KV store. Get one from ``client.kv(namespace)``.

@@ -16,8 +16,6 @@ from ayder.client.renewal import Renewal
 from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
-__all__ = ["Lock", "LockLost"]
-
 POLL_INTERVAL_S = 10.0
 """Maximum time, in seconds, between attempts to acquire a lock."""
 

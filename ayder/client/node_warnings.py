@@ -9,8 +9,6 @@ from typing import Any
 from ayder.client.plans import Reply
 from ayder.client.retry_policy import json_of
 
-__all__ = ["json_with_warning"]
-
 logger = logging.getLogger("ayder.client")
 
 

@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Sequence
 from contextlib import suppress
 from urllib.parse import urlsplit
 
-__all__ = ["Nodes", "address"]
-
 FIRST_PAUSE_S = 0.05
 MAX_PAUSE_S = 1.0
 TIMEOUT_PAUSE_S = 1.0

@@ -17,28 +17,6 @@ from functools import wraps
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Protocol, TypeAlias, TypeVar, overload
 
-__all__ = [
-    "Awaits",
-    "Backend",
-    "Blocks",
-    "Broken",
-    "Event",
-    "Exchange",
-    "Pages",
-    "Pause",
-    "Plan",
-    "PlanRunner",
-    "Reply",
-    "ResourceBase",
-    "StopSignal",
-    "Unreachable",
-    "W",
-    "Wait",
-    "call",
-    "pages",
-    "until_stopped",
-]  # fmt: skip
-
 P = ParamSpec("P")
 S = TypeVar("S")
 T = TypeVar("T")

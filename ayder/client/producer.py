@@ -24,8 +24,6 @@ from ayder.client.records import Data, Delay, Message, seconds_of
 from ayder.client.retry_policy import Call
 from ayder.client.session import Session
 
-__all__ = ["Producer"]
-
 BATCH_RECORDS = 5_000
 BATCH_BYTES = 4 << 20
 WAITING_RECORDS = 10_000

@@ -12,8 +12,6 @@ from ayder.client.plans import Plan
 from ayder.client.records import as_bytes
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
-__all__ = ["Incomplete", "incomplete_message", "run_query", "time_limit_s"]
-
 _PAGE_S = 60.0
 _SCAN_S = 600.0
 _PAGING_FIELDS = ("limit", "partition", "offset", "offsets", "group")

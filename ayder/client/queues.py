@@ -26,8 +26,6 @@ from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 from ayder.client.typed_values import JsonValue
 
-__all__ = ["Job", "Queue", "Worker"]
-
 WAIT_S = 10.0
 """Maximum time, in seconds, that an idle ``Worker`` waits before it checks its state again."""
 INCOMPLETE_PAUSE_S = 0.05

@@ -23,8 +23,6 @@ from ayder.client.plans import Follower, Pause, Plan, Reply
 from ayder.client.records import Record, records_of
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
-__all__ = ["Options", "Reader", "Start", "from_parameter", "partition_numbers"]
-
 Start: TypeAlias = int | str | datetime | timedelta
 """A start position: an offset, ``-10`` (the last ten records), ``"earliest"``, ``"latest"``, a ``datetime``, or a ``timedelta``
 before now.

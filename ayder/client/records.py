@@ -14,19 +14,6 @@ from typing import Any, TypeAlias, TypeVar
 
 from ayder.client.typed_values import JsonValue, plain_value
 
-__all__ = [
-    "Data",
-    "Delay",
-    "Message",
-    "Record",
-    "as_bytes",
-    "key_bytes",
-    "milliseconds_of",
-    "records_of",
-    "seconds_of",
-    "text_or_base64",
-]
-
 Data: TypeAlias = object
 """A value to send: ``bytes`` are sent unchanged, ``str`` as UTF-8, and anything else, including a dataclass, an attrs
 class, an enum or a pydantic model, as JSON.

@@ -22,8 +22,6 @@ from ayder.client.nodes import Nodes, address
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
 from ayder.client.records import seconds_of
 
-__all__ = ["Call", "RetryPolicy", "json_of"]
-
 CONNECT_S = 3.0
 SILENCE_S = 7.0
 """Read timeout, in seconds, after which a request is retried. A healthy node responds within 5 seconds, if only with 504.

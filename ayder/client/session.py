@@ -13,8 +13,6 @@ from ayder.client.errors import AyderError
 from ayder.client.plans import Backend, Plan, ResourceBase, W
 from ayder.client.retry_policy import RetryPolicy
 
-__all__ = ["Resource", "Session", "path_segment"]
-
 _NAMES = ("topic", "name", "namespace", "group")
 """The attributes that identify a resource in its ``repr``, in the order of the constructor's arguments."""
 

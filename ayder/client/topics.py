@@ -16,8 +16,6 @@ from ayder.client.records import Data, Delay, Message, Record, as_bytes, key_byt
 from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
-__all__ = ["Receipt", "Topic"]
-
 T = TypeVar("T")
 
 _MAX_QUERY_KEY_LENGTH = 1024

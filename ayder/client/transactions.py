@@ -16,8 +16,6 @@ from ayder.client.records import Data, Delay, Message, Record, as_bytes, millise
 from ayder.client.retry_policy import Call
 from ayder.client.session import Resource, Session
 
-__all__ = ["Transaction"]
-
 
 class Transaction(Resource[W]):
     """Collects operations in a ``with`` block and applies them atomically at its end. Get one from ``client.transaction()``.

@@ -7,8 +7,6 @@ import attrs
 
 from ayder.config.declaration import MIB, milliseconds, not_empty, server_url, setting, size
 
-__all__ = ["ArchiveConfig", "archive_url"]
-
 
 def archive_url(value: str) -> str | None:
     """Return an error message if ``value`` is not a valid archive URL, otherwise ``None``."""

@@ -7,8 +7,6 @@ import attrs
 from ayder.config.declaration import not_empty, path_prefixes, setting
 from ayder.config.misplaced_tokens import shown_scope
 
-__all__ = ["SCOPE", "AccessKeyConfig", "AuthConfig", "SqsConfig", "TokenConfig"]
-
 SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|read|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
 _SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
 

@@ -11,22 +11,6 @@ from urllib.parse import urlsplit
 
 import attrs
 
-__all__ = [
-    "KIB",
-    "MIB",
-    "ONE_DAY_MS",
-    "InvalidValue",
-    "count",
-    "milliseconds",
-    "node_name",
-    "not_empty",
-    "origins",
-    "path_prefixes",
-    "server_url",
-    "setting",
-    "size",
-]  # fmt: skip
-
 KIB = 1024
 MIB = 1024 * KIB
 ONE_DAY_MS = 24 * 3600 * 1000

@@ -16,8 +16,6 @@ from ayder.config.settings import Config, StartedWith, TokenConfig
 from ayder.formats.text_encoding import decode_text
 from ayder.runtime import platform
 
-__all__ = ["TOKEN_FILE", "config_from_process", "module_command", "refuse_optimised", "reload_config", "token_path", "with_token"]
-
 TOKEN_FILE = "token"
 MAX_CONFIG_FILE_BYTES = 1 << 20
 _MIN_TOKEN_CHARACTERS = 16

@@ -11,8 +11,6 @@ from collections.abc import Mapping
 
 import attrs
 
-__all__ = ["LegacySettings", "translate"]
-
 MAX_TOKENS = 128
 MAX_TOKEN_BYTES = 127
 

@@ -9,8 +9,6 @@ import hashlib
 import re
 from collections.abc import Iterable
 
-__all__ = ["HIDDEN", "is_secret", "shown_name", "shown_scope", "token_hash"]
-
 HIDDEN = "(not shown: it looks like a token)"
 ACTIONS = ("admin", "metrics", "produce", "consume", "read", "kv", "schemas")
 

@@ -7,8 +7,6 @@ from ayder.config.auth_settings import AccessKeyConfig, SqsConfig
 from ayder.config.loading import ConfigError
 from ayder.formats.text_encoding import decode_text
 
-__all__ = ["read_secret_keys"]
-
 _MAX_FILE_BYTES = 4096
 
 

@@ -4,8 +4,6 @@ import attrs
 
 from ayder.config.declaration import MIB, count, size
 
-__all__ = ["StreamsConfig"]
-
 
 @attrs.frozen(kw_only=True)
 class StreamsConfig:

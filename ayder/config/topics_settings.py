@@ -4,8 +4,6 @@ import attrs
 
 from ayder.config.declaration import KIB, MIB, ONE_DAY_MS, count, milliseconds, setting, size
 
-__all__ = ["DEFAULT_WINDOW_ENTRIES", "TopicsConfig"]
-
 DEFAULT_WINDOW_ENTRIES = 16_384
 
 

@@ -16,8 +16,6 @@ from typing import Any, Final
 from ayder.deprecated_imports.modules import MOVED_MODULES
 from ayder.deprecated_imports.names import MOVED_NAMES, REMOVED_NAMES
 
-__all__ = ["AliasFinder"]
-
 _OLD_MODULES: Final = {*MOVED_MODULES, *REMOVED_NAMES, *(old_module for old_module, _ in MOVED_NAMES)}
 _OLD_PACKAGES: Final = {module.rpartition(".")[0] for module in _OLD_MODULES}
 
@@ -65,6 +63,8 @@ def _resolve(module: str, name: str) -> Any:
                     return getattr(import_module(new_module), entry.rpartition("=")[2])
     if name in REMOVED_NAMES.get(module, "").split():
         return import_module("ayder.deprecated_imports.removed").RemovedName(f"{module}.{name}")
+    if module in MOVED_MODULES and name == "__all__":
+        return [public for public in vars(import_module(MOVED_MODULES[module])) if not public.startswith("_")]
     if module in MOVED_MODULES and name != "__path__":
         return getattr(import_module(MOVED_MODULES[module]), name)
     raise AttributeError(f"module {module!r} has no attribute {name!r}")

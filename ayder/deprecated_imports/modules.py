@@ -2,8 +2,6 @@
 
 from typing import Final
 
-__all__ = ["MOVED_MODULES"]
-
 MOVED_MODULES: Final = {
     "ayder.archive.copier": "ayder.archive.uploader",
     "ayder.archive.copy_manifest": "ayder.archive.snapshot_manifest",

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-__all__ = ["MOVED_NAMES", "REMOVED_NAMES"]
-
 MOVED_NAMES: Final = {
     ("ayder.archive.bucket", "ayder.archive.bucket"): "Stored=ObjectInfo",
     ("ayder.archive.copier", "ayder.archive.uploader"): "Copier=SnapshotUploader",

@@ -9,8 +9,6 @@ from __future__ import annotations
 from itertools import accumulate
 from typing import Final
 
-__all__ = ["MAX_JSON_DEPTH", "TOO_DEEP", "nests_too_deeply"]
-
 MAX_JSON_DEPTH: Final = 900
 """Maximum nesting depth. Python 3.11 parses 1000 levels minus the depth of the call stack."""
 TOO_DEEP: Final = f"it nests deeper than {MAX_JSON_DEPTH} levels"

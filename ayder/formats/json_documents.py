@@ -17,8 +17,6 @@ import msgspec
 from ayder.formats.lenient_json import describe_json_error
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["InvalidJson", "array_elements", "is_unfinished", "joined_objects"]
-
 _TRAILING: Final = re.compile(r"trailing characters \(byte ([0-9]+)\)")
 _ARRAY_OF_OBJECTS: Final = re.compile(rb'\s*+\[\s*+\{\s*+"')
 _FORMATTED_OBJECT: Final = re.compile(rb'\s*+\{[^\S\n]*+\n\s*+"[^"\n]*+"\s*+:')

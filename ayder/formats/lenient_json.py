@@ -13,8 +13,6 @@ from typing import Final
 
 from ayder.formats.text_encoding import decode_text
 
-__all__ = ["as_utf8", "describe_json_error", "describe_value_error", "readable", "replace_lone_surrogates", "with_line"]
-
 _MARKS: Final = (codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE, codecs.BOM_UTF32_BE)
 _UTF16_MARKS: Final = _MARKS[1:3]
 _UTF16: Final = (

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-__all__ = ["printable"]
-
 
 def printable(text: str) -> str:
     r"""Return ``text`` with unprintable characters replaced by Python escapes such as ``\n`` or ``\x1b``."""

@@ -16,16 +16,6 @@ from ayder.formats.json_documents import InvalidJson, array_elements, joined_obj
 from ayder.formats.lenient_json import as_utf8
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = [
-    "COMPRESSED_MAGIC",
-    "InvalidFile",
-    "check_utf8",
-    "json_values",
-    "lines_start_with_objects",
-    "normalised",
-    "unquoted",
-]
-
 COMPRESSED_MAGIC: Final = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
 """Magic numbers of gzip and zstd files, which must not be split at every byte that happens to be LF."""
 _BLANK: Final = b" \t\r\n"

@@ -8,8 +8,6 @@ import msgspec
 
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["key_from_field"]
-
 _SHOWN_FIELDS: Final = 8
 _decode_object = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
 _decode_string = msgspec.json.Decoder(str).decode

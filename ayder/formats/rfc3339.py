@@ -10,8 +10,6 @@ import datetime
 import re
 from typing import Final
 
-__all__ = ["parse_time"]
-
 _EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
 _MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 _LEAP_SECOND: Final = re.compile(r"(?<=:59):60(?![0-9])")

@@ -8,8 +8,6 @@ from __future__ import annotations
 import codecs
 from typing import Final
 
-__all__ = ["decode_text"]
-
 _MARKS: Final = (
     (codecs.BOM_UTF8, "utf-8"),
     (codecs.BOM_UTF32_LE, "utf-32-le"),  # checked first because it starts with the UTF-16 mark

@@ -77,24 +77,19 @@ class RunningNode(Protocol):
     @property
     def application(self) -> Application:
         """The application that handles requests."""
-        ...
 
     @property
     def poller(self) -> Poller | None:
         """The node's poller, or ``None`` if the server must create its own."""
-        ...
 
     def add_server(self, server: ServerState) -> None:
         """Register a server that handles requests for the node."""
-        ...
 
     async def wait_ready(self) -> None:
         """Wait until the node can serve requests."""
-        ...
 
     async def begin_stop(self) -> None:
         """Transfer leadership, then reject new requests. Requests in progress still complete."""
-        ...
 
 
 NodeOpener = Callable[[], AbstractAsyncContextManager[tuple[RunningNode, HttpConfig]]]

@@ -6,8 +6,6 @@ import trio
 
 from ayder.http.messages import Answer, Deferred, Response, Work
 
-__all__ = ["response_of"]
-
 
 async def response_of(answer: Answer) -> Response:
     """Wait for the response and return it. If the caller is cancelled, a ``Deferred`` is abandoned."""

@@ -18,8 +18,6 @@ from ayder.http.messages import Request
 from ayder.http.router import Match
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["BodyBudget", "Reservation"]
-
 
 class BodyBudget:
     """The total body memory held by a node's requests, in bytes. Thread-safe."""

@@ -55,17 +55,6 @@ if TYPE_CHECKING:
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
 
-__all__ = [
-    "Context",
-    "NodeServices",
-    "linearizable",
-    "read_with_consistency",
-    "reads_are_current",
-    "require_ready",
-    "topic_cursors",
-    "wants_local",
-]
-
 
 class NodeServices(Protocol):
     """The node-level state and services that handlers use."""
@@ -73,37 +62,30 @@ class NodeServices(Protocol):
     @property
     def starting_reasons(self) -> list[str]:
         """The reasons why the node is not ready; empty when it is ready."""
-        ...
 
     @property
     def warnings(self) -> list[str]:
         """Problems that need an operator's attention but do not stop the node from serving requests."""
-        ...
 
     @property
     def levels(self) -> FeatureLevels:
         """The object that decides whether all cluster members support a log command, based on the feature level."""
-        ...
 
     @property
     def level_raiser(self) -> LevelRaiser:
         """Raises the feature level when the delay after an upgrade has passed."""
-        ...
 
     @property
     def eraser(self) -> Eraser:
         """Erases records and tracks each member's progress."""
-        ...
 
     @property
     def archive(self) -> ArchiveWriter | None:
         """The archive writer, or ``None`` if no archive is configured."""
-        ...
 
     @property
     def growth(self) -> ClusterConversion:
         """Converts a standalone node into the first member of a cluster."""
-        ...
 
     @property
     def busiest_loop_share(self) -> float:
@@ -112,22 +94,18 @@ class NodeServices(Protocol):
     @property
     def traffic_history(self) -> TrafficHistory:
         """This node's traffic statistics for the last hour."""
-        ...
 
     def confirm_clock(self) -> int:
         """Add unconfirmed downtime to log time, and return the number of milliseconds added.
 
         Raises ``AyderError``.
         """
-        ...
 
     def leader_host(self) -> str:
         """Return the host of the leader's peer address as it is written in a URL, or ``""`` if it is unknown."""
-        ...
 
     def peer_status(self) -> Mapping[str, PeerStatus]:
         """Return the status of each peer connection by node id; empty on a standalone node."""
-        ...
 
 
 @attrs.frozen(slots=True, eq=False)

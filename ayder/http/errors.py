@@ -13,8 +13,6 @@ import msgspec
 from ayder.http.messages import Response
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 
-__all__ = ["STATUS", "abbreviated", "error_response"]
-
 STATUS: Final[dict[ErrorCode, int]] = {
     ErrorCode.INVALID_REQUEST: 400,
     ErrorCode.INVALID_JSON: 400,

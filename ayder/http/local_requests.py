@@ -14,8 +14,6 @@ from typing import Final
 
 from ayder.config.settings import is_loopback
 
-__all__ = ["non_local_reason", "via_entry"]
-
 _PROXY_FIELDS: Final = (b"forwarded", b"x-real-ip", b"via")
 _CACHED_HOSTS: Final = 64
 _PROXY_PREFIX: Final = b"x-forwarded-"

@@ -28,8 +28,6 @@ from ayder.http.openapi.builder import document
 from ayder.http.router import Route
 from ayder.http.sqs import route as sqs
 
-__all__ = ["DOCUMENT_ROUTES", "formatted_document", "table"]
-
 
 def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /openapi.json``."""

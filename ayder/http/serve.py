@@ -44,8 +44,6 @@ from ayder.runtime.process import tune_process
 from ayder.schemas.value_check import SchemaCheck
 from ayder.supervision import Policy, Task
 
-__all__ = ["ServedNode", "run_node"]
-
 _LEADER_WAIT_FRACTION = 0.6
 """Fraction of the drain timeout after which requests waiting for a leader are rejected, while clients are still connected."""
 logger = logging.getLogger("ayder.node")

@@ -19,8 +19,6 @@ from ayder.http.messages import ReservedMemory
 from ayder.model.errors import AyderError
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["LoopBudget", "Threads", "parse_if_quick", "parse_in_thread", "run_first_steps", "run_steps"]
-
 T = TypeVar("T")
 
 _PAUSE_S: Final = 0.001

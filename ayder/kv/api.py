@@ -22,8 +22,6 @@ from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 
-__all__ = ["MAX_TTL_MS", "KvApi", "KvChange", "KvChanges", "KvFound", "KvListing"]
-
 MAX_TTL_MS: Final = 10 * 366 * 24 * 3600 * 1000
 """The maximum time to live of a KV key: ten years (guarantee TTL-8)."""
 _FULL_RATIO: Final = 0.9

@@ -79,11 +79,9 @@ class KvView(Protocol):
 
     def items(self) -> Iterator[tuple[bytes, bytes]]:
         """Yield all ``(key, item)`` pairs in key order."""
-        ...
 
     def history(self) -> Iterator[tuple[int, bytes]]:
         """Yield all history records in revision order."""
-        ...
 
 
 class KvBackend(Protocol):
@@ -93,17 +91,14 @@ class KvBackend(Protocol):
     @property
     def stats(self) -> KvStats:
         """The counters and hash as of the last batch."""
-        ...
 
     @property
     def history_first(self) -> int:
         """The oldest revision in the history, or ``stats.revision + 1`` if it is empty."""
-        ...
 
     @property
     def history_bytes(self) -> int:
         """The size of the history in bytes."""
-        ...
 
     @property
     def shortage(self) -> str:
@@ -111,43 +106,34 @@ class KvBackend(Protocol):
 
         While this is set, no more than ``reusable_bytes`` can be written.
         """
-        ...
 
     @property
     def reusable_bytes(self) -> int:
         """During a ``shortage``, the number of bytes that can still be written into the space of removed items."""
-        ...
 
     def fill_ratio(self) -> float:
         """Return the fraction of the configured size in use. It can exceed 1."""
-        ...
 
     def get(self, key: bytes) -> bytes | None:
         """Return the encoded item (version, expiry and value) of a stored key, or ``None`` if the key is absent."""
-        ...
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
         """Return up to ``limit`` items with ``first <= key < stop``, in key order."""
-        ...
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
         """Return up to ``limit`` expiry index entries that are due at or before ``until_ms``, earliest first."""
-        ...
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
         """Return about ``max_bytes`` of history records with changes after revision ``after``, and at least one if any exist.
 
         The first record may start at or before ``after``.
         """
-        ...
 
     def condemn(self, reason: str) -> None:
         """Write a marker file that flags the store as damaged, so that it is never opened again."""
-        ...
 
     def trust(self) -> None:
         """Record that the process has survived several seconds with the store open, so a later crash is not blamed on it."""
-        ...
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:
@@ -155,21 +141,16 @@ class KvBackend(Protocol):
 
         Raises ``KvDamaged`` or ``StorageFull`` if nothing was written, or ``StoragePoisoned`` if the disk fails.
         """
-        ...
 
     def check_free_space(self) -> None:
         """Check whether the backend can grow, and update ``shortage`` and ``reusable_bytes`` accordingly."""
-        ...
 
     def sync(self) -> None:
         """Block until everything written so far is durable."""
-        ...
 
     def close(self) -> None:
         """Close the backend. No method may be called afterwards."""
-        ...
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def view(self) -> AbstractContextManager[KvView]:
         """Return a context manager with a snapshot as of the last batch. Only the calling thread may use the snapshot."""
-        ...

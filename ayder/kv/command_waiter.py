@@ -9,8 +9,6 @@ import trio
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError
 
-__all__ = ["CommandWaiter"]
-
 
 class CommandWaiter:
     """A ``ResultWaiter`` that a task can await. ``deadline_ns`` is measured on ``Log.clock_ns``."""

@@ -25,32 +25,6 @@ from typing import Final, NamedTuple
 
 from ayder.model.errors import AyderError, CorruptLog
 
-__all__ = [
-    "ANY_VERSION",
-    "FENCES",
-    "MAX_STORED_KEY_BYTES",
-    "STREAM_STATE",
-    "KvDecided",
-    "KvDelete",
-    "KvDeleted",
-    "KvExpired",
-    "KvPut",
-    "KvRepeated",
-    "KvResult",
-    "KvSkipped",
-    "KvStored",
-    "decode_delete",
-    "decode_expire",
-    "decode_put",
-    "encode_delete",
-    "encode_expire",
-    "encode_put",
-    "fence_key",
-    "namespace_prefix",
-    "split_key",
-    "stored_key",
-]
-
 ANY_VERSION: Final = -1
 MAX_STORED_KEY_BYTES: Final = 511
 """LMDB's maximum key length."""

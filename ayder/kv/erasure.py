@@ -18,8 +18,6 @@ from ayder.kv.transactions import transaction_with
 from ayder.model.commands import KV_DELETE, KV_EXPIRE, KV_ONCE, KV_PUT, KV_TRANSACTION
 from ayder.model.entries import LogIndex
 
-__all__ = ["Renamed", "RenamedAt", "ViewWithout", "command_without", "name_for"]
-
 ERASED: Final = "_erased"
 """The internal namespace of anonymised keys. Client namespaces may not start with an underscore."""
 

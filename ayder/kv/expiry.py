@@ -13,8 +13,6 @@ from typing import Final
 
 from ayder.kv.backend import Expiry, KvBackend
 
-__all__ = ["ExpiryQueue", "has_expired"]
-
 _END_OF_TIME_MS: Final = 1 << 62
 
 

@@ -19,8 +19,6 @@ from ayder.model.clocks import next_wake
 from ayder.model.commands import KV_CLOCK_TICK, KV_EXPIRE
 from ayder.model.errors import AyderError
 
-__all__ = ["ExpiryLoop"]
-
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _TICK_MS: Final = 250

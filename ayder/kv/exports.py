@@ -33,8 +33,6 @@ from ayder.model.errors import CorruptLog, NewerFormat
 from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison, pread_readable, remove_if_exists, write_exactly
 from ayder.storage.interface import Scrub, StorageFull
 
-__all__ = ["ExportReader", "KvExports", "export_pieces"]
-
 logger = logging.getLogger("ayder.storage.kv_exports")
 
 _T = TypeVar("_T")

@@ -37,8 +37,6 @@ from ayder.storage.interface import SegmentInfo, StorageFull
 from ayder.storage.writer_thread import WriterThread
 from ayder.supervision import Policy, Task, fatal_on_error
 
-__all__ = ["KvFlusher"]
-
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _FLUSH_BYTES: Final = 4 << 20

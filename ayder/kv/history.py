@@ -13,8 +13,6 @@ from operator import attrgetter
 
 from ayder.kv.items import Change, ChangeRun
 
-__all__ = ["ChangeRing"]
-
 _first_revision = attrgetter("first_revision")
 
 

@@ -28,12 +28,6 @@ from ayder.model.commands import KV_ONCE
 from ayder.model.entries import LogEntry
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 
-__all__ = [
-    "DIGEST_BYTES", "HEADS", "TRANSACTION", "InternalItems", "Remembered", "Use", "Window", "apply_forget", "apply_once",
-    "can_forget", "encode_forget", "encode_once", "find", "held_keys", "is_remembered", "mismatch", "namespace_of_once",
-    "oldest_index", "once_with", "remember", "repeated_result",
-]  # fmt: skip
-
 DIGEST_BYTES: Final = 16
 
 _ONCE: Final = struct.Struct("<16sQIHBB")
@@ -58,15 +52,12 @@ class InternalItems(Protocol):
 
     def recall(self, key: bytes) -> bytes | None:
         """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
-        ...
 
     def keep(self, key: bytes, value: bytes | None) -> None:
         """Set an internal item, or remove it if ``value`` is ``None``. Watchers are not notified."""
-        ...
 
     def apply(self, tag: int, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
         """Apply a command."""
-        ...
 
 
 class Window(NamedTuple):

@@ -24,20 +24,6 @@ from crc32c import crc32c
 
 from ayder.kv.backend import KvDamaged
 
-__all__ = [
-    "CHECKSUM_BYTES",
-    "ITEM_HEADER_BYTES",
-    "Change",
-    "ChangeKind",
-    "ChangeRun",
-    "decode_changes",
-    "encode_change",
-    "encode_item",
-    "item_metadata",
-    "item_value",
-    "verify_item",
-]
-
 _METADATA: Final = struct.Struct("<QQ")
 _CRC: Final = struct.Struct("<I")
 CHECKSUM_BYTES: Final = _CRC.size

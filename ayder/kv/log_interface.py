@@ -11,8 +11,6 @@ from ayder.model.commands import ResultWaiter
 from ayder.model.errors import AyderError
 from ayder.storage.interface import LogStore
 
-__all__ = ["Log"]
-
 
 class _State(Protocol):
     """The applied state of this node."""
@@ -20,12 +18,10 @@ class _State(Protocol):
     @property
     def kv(self) -> KvStateMachine:
         """The KV state machine."""
-        ...
 
     @property
     def log_time_ms(self) -> int:
         """Log time of the last entry applied."""
-        ...
 
 
 class _Driver(Protocol):
@@ -34,7 +30,6 @@ class _Driver(Protocol):
     @property
     def ready(self) -> bool:
         """Whether this node is the leader and has applied all previously committed entries."""
-        ...
 
 
 class Log(Protocol):
@@ -43,32 +38,25 @@ class Log(Protocol):
     @property
     def config(self) -> Config:
         """Settings of the node."""
-        ...
 
     @property
     def clock_ns(self) -> Callable[[], int]:
         """The monotonic clock on which deadlines are measured."""
-        ...
 
     @property
     def state(self) -> _State:
         """The applied state."""
-        ...
 
     @property
     def driver(self) -> _Driver:
         """The Raft driver, which reports whether this node is ready to act as the leader."""
-        ...
 
     @property
     def store(self) -> LogStore:
         """The log on disk."""
-        ...
 
     def not_ready(self) -> AyderError:
         """Return the error for a read that must be retried later or on another node."""
-        ...
 
     def submit(self, tag: int, body: bytes, waiter: ResultWaiter | None, /) -> None:
         """Append an encoded command. If this raises ``AyderError``, nothing was added to the log."""
-        ...

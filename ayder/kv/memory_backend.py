@@ -11,8 +11,6 @@ from contextlib import contextmanager
 
 from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvStats, KvView
 
-__all__ = ["MemoryKv"]
-
 
 class _Copy:
     """A copy of the tables as a ``KvView``."""

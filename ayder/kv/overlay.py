@@ -13,8 +13,6 @@ from typing import Final
 from ayder.kv.backend import Expiry, KvBackend
 from ayder.kv.items import ChangeRun
 
-__all__ = ["Generation", "merged"]
-
 _ENTRY_OVERHEAD_BYTES: Final = 150
 
 

@@ -36,21 +36,6 @@ from ayder.model.errors import CorruptLog, LostBytes, NewerFormat
 from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, StorageFull
 
-__all__ = [
-    "REPAIRED",
-    "catch_up",
-    "copy_kv",
-    "fill",
-    "install_export",
-    "kv_lost_error",
-    "open_kv",
-    "open_memory_kv",
-    "prepare_kv",
-    "remove_aside",
-    "replace_kv",
-    "require_matching_kv",
-]  # fmt: skip
-
 logger = logging.getLogger("ayder.kv_recovery")
 
 _INCOMING: Final = ".incoming-"

@@ -27,8 +27,6 @@ from ayder.model.entries import LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.interface import LogStore
 
-__all__ = ["KvRepair"]
-
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _READ_BYTES: Final = 4 << 20

@@ -22,8 +22,6 @@ from ayder.kv.state_machine import KvStateMachine
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage.interface import StorageFull
 
-__all__ = ["RepairLoop"]
-
 logger = logging.getLogger("ayder.kv_upkeep")
 
 _RETRY_S: Final = 10.0
@@ -35,15 +33,12 @@ class Writing(Protocol):
 
     def paused(self) -> AbstractAsyncContextManager[None]:
         """Wait for any flush or export in progress, and block new ones for the duration of the context."""
-        ...
 
     def wait_for_writer(self) -> None:
         """Block until the current batch is written."""
-        ...
 
     def retire(self, backend: KvBackend) -> None:
         """Schedule a replaced backend to be closed once it is no longer in use."""
-        ...
 
 
 class RepairLoop:

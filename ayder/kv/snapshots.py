@@ -25,8 +25,6 @@ from ayder.storage.snapshots.checkpoints import read_keys_mark
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
 
-__all__ = ["KvSnapshots"]
-
 _EXPORT = f"{CHECKPOINTS}/kv-"
 
 

@@ -71,8 +71,6 @@ from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.fence import Fence, check_fence
 
-__all__ = ["KvEntry", "KvPage", "KvStateMachine", "prefix_end"]
-
 _FENCE: Final = struct.Struct("<QQ?")
 _INDEX: Final = struct.Struct("<Q")
 _REMEMBERED_EXPIRIES: Final = 10_000

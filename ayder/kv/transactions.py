@@ -26,8 +26,6 @@ from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.entries import LogEntry
 from ayder.model.errors import CorruptLog
 
-__all__ = ["NO_USE", "apply_transaction", "encode_transaction", "first_outcome", "transaction_with"]
-
 _HEAD: Final = struct.Struct(f"<{DIGEST_BYTES}sQIIHBx")
 _CHANGE: Final = struct.Struct("<B3xI")
 NO_USE: Final = Use(b"", bytes(DIGEST_BYTES), 0, 0)

@@ -16,8 +16,6 @@ import trio
 from ayder.kv.items import ChangeRun
 from ayder.model.callbacks import UNGUARDED, CallbackGuard
 
-__all__ = ["Watch", "Watches"]
-
 _UNKNOWN: Final = 0
 
 

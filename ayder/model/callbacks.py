@@ -11,8 +11,6 @@ from typing import Final
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["UNGUARDED", "CallbackGuard"]
-
 
 class CallbackGuard:
     """Passes each exception of a callback to ``report``, which raises it again if it must not be contained."""

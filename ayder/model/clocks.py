@@ -18,8 +18,6 @@ from typing import Final
 
 import attrs
 
-__all__ = ["ClockReading", "LogClock", "log_time_at_start", "next_wake"]
-
 _NS_PER_MS: Final = 1_000_000
 _MAX_TRUSTED_GAP_MS: Final = 86_400_000
 """How far past the newest entry the wall clock is trusted when there is no other measure of the elapsed time."""

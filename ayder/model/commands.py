@@ -20,73 +20,6 @@ import msgspec
 from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.runs import RUN_HEADER_BYTES
 
-__all__ = [
-    "BATCH_HEAD",
-    "BLOCK_HEADER_BYTES",
-    "CLOCK_LEVEL",
-    "COMMAND_HEADER_BYTES",
-    "ERASE_LEVEL",
-    "GROUPS_LEVEL",
-    "GUARD_LEVEL",
-    "IDEMPOTENCY_LEVEL",
-    "KV_CLOCK_TICK",
-    "KV_DELETE",
-    "KV_EXPIRE",
-    "KV_FORGET",
-    "KV_ONCE",
-    "KV_PUT",
-    "KV_TAGS",
-    "KV_TRANSACTION",
-    "LEVEL_3",
-    "NEWEST_LEVEL",
-    "PARTITIONS_LEVEL",
-    "QUEUES_LEVEL",
-    "QUEUE_OPS",
-    "RECORD_KEYS",
-    "RECORD_KEY_BYTES",
-    "RUN",
-    "TRANSACTIONS_LEVEL",
-    "BatchHead",
-    "ClaimPartitions",
-    "Command",
-    "CommitOffset",
-    "CommitOffsets",
-    "CommittedAt",
-    "Condition",
-    "CorrectClock",
-    "CreateCheckedTopic",
-    "CreateTopic",
-    "DeleteQueue",
-    "DeleteStream",
-    "DeleteTopic",
-    "EndsAt",
-    "Erase",
-    "ErasingStep",
-    "GrowTopic",
-    "Guard",
-    "NodeCommand",
-    "PutQueue",
-    "PutStream",
-    "QueueSettings",
-    "RaiseLevel",
-    "RequireLevel",
-    "ResultWaiter",
-    "Retention",
-    "SetIdempotencyPolicy",
-    "SetRetention",
-    "SetStreamState",
-    "SetTopicSchema",
-    "StreamCommand",
-    "StreamStep",
-    "TopicSchema",
-    "TrimPartition",
-    "TrimPartitions",
-    "decode_block",
-    "decode_command",
-    "encode_block",
-    "encode_command",
-]
-
 KV_PUT: Final = 8
 KV_DELETE: Final = 9
 KV_EXPIRE: Final = 10
@@ -512,8 +445,6 @@ class ResultWaiter(Protocol):
 
     def applied(self, result: Any, log_index: int) -> None:
         """Called with the command's result when it has been applied."""
-        ...
 
     def failed(self, error: AyderError) -> None:
         """Called when the command was rejected or its outcome is unknown. The error code says which."""
-        ...

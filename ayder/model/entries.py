@@ -9,8 +9,6 @@ import enum
 
 import attrs
 
-__all__ = ["EntryKind", "HardState", "LogEntry", "LogIndex", "NodeId", "Placement", "Term"]
-
 NodeId = str
 Term = int
 LogIndex = int

@@ -17,19 +17,6 @@ from ayder.model.entries import LogIndex
 from ayder.model.records import Record, partition_of, topic_of
 from ayder.model.runs import KEYS, Run, encode_headers, encode_records, with_erased_sizes, with_record_bytes
 
-__all__ = [
-    "DIGEST_BYTES",
-    "ERASED_HEADER",
-    "ERASED_HEADERS",
-    "SALT_BYTES",
-    "Erasure",
-    "Mask",
-    "deleted_keys",
-    "digest_of",
-    "digest_of_stored",
-    "emptied",
-]
-
 DIGEST_BYTES: Final = 16
 SALT_BYTES: Final = 16
 _INDEX_BYTES: Final = 8

@@ -10,8 +10,6 @@ from __future__ import annotations
 import enum
 from typing import Any
 
-__all__ = ["AyderError", "CorruptLog", "ErrorCode", "FatalError", "LostBytes", "NewerFormat", "Outcome", "StoragePoisoned"]
-
 
 class Outcome(enum.Enum):
     """Whether the operation that failed may still have taken effect."""

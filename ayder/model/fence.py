@@ -13,8 +13,6 @@ from typing import Final, NamedTuple
 
 from ayder.model.commands import DeleteStream, ErasingStep, PutStream, SetStreamState, StreamCommand, StreamStep
 
-__all__ = ["FAILED", "PAUSED", "RUNNING", "Fence", "check_fence"]
-
 RUNNING: Final = "running"
 PAUSED: Final = "paused"
 FAILED: Final = "failed"

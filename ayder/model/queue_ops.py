@@ -23,22 +23,6 @@ from typing import Final, NamedTuple
 
 from ayder.model.errors import CorruptLog
 
-__all__ = [
-    "BACKOFF_MS",
-    "LEASE_BITS",
-    "OP_BYTES",
-    "QUEUE_HEAD",
-    "RELEASE_LEVEL",
-    "QueueOp",
-    "QueueOpKind",
-    "coalesced",
-    "decode_ops",
-    "encode_op",
-    "read_receipts",
-    "set_op_count",
-    "write_receipts",
-]
-
 QUEUE_HEAD: Final = struct.Struct("<Q")
 _OP: Final = struct.Struct("<BBHIQQq")
 OP_BYTES: Final = _OP.size

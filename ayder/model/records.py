@@ -11,24 +11,6 @@ import attrs
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = [
-    "MAX_PARTITIONS",
-    "NAME",
-    "NO_OFFSET",
-    "NO_PARTITION",
-    "TOPIC_NAME",
-    "Offset",
-    "PartitionUid",
-    "Record",
-    "TopicId",
-    "TopicPosition",
-    "check_name",
-    "partition_of",
-    "partition_uid",
-    "topic_of",
-    "whole_topic",
-]
-
 Offset = int
 """Position of a record in its partition: 0, 1, 2, … without gaps or reuse."""
 TopicId = NewType("TopicId", int)

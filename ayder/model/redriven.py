@@ -10,8 +10,6 @@ from typing import Final
 
 from ayder.model.runs import HEADERS, Run, decode_headers
 
-__all__ = ["ONLY_FOR", "redriven_indexes"]
-
 ONLY_FOR: Final = "ayder-only-for"
 """Header that marks a redriven copy and names the group that it is for. Only a redrive can set it."""
 _ENCODED_NAME: Final = bytes((len(ONLY_FOR),)) + ONLY_FOR.encode()

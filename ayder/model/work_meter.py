@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["UNMETERED", "WorkMeter"]
-
 
 class WorkMeter:
     """Receives a parser's reports. This base class ignores them; subclasses may sleep, or raise to stop the parser."""

@@ -29,8 +29,6 @@ from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from ayder.supervision import Supervisor
 
-__all__ = ["node_archive", "open_archive"]
-
 _MISSING = "archives need {}, which is not installed; run: pip install cryptography obstore"
 
 

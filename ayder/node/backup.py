@@ -33,8 +33,6 @@ from ayder.storage.interface import StorageFull
 from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 
-__all__ = ["Backups", "SnapshotTaken"]
-
 TIMEOUT_S: Final = 600.0
 """Time limit for one snapshot, in seconds. Exporting a large KV store is slow."""
 _LEADER_WAIT_S: Final = 3.0

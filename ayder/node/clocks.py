@@ -24,8 +24,6 @@ from ayder.raft.peers.network import PeerClocks, PeerNetwork
 from ayder.runtime import clocks as system_clocks
 from ayder.storage.clock_file import save_clock
 
-__all__ = ["NodeClocks", "start_log_clock"]
-
 logger = logging.getLogger("ayder.clocks")
 
 _CHECK_INTERVAL_S = 1.0

@@ -34,8 +34,6 @@ from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 from ayder.supervision import Policy, Supervisor, Task
 
-__all__ = ["ClusterConversion"]
-
 _RETRY_S: Final = 5.0
 _EXIT_DELAY_S: Final = 0.2
 """Delay, in seconds, between detecting corruption and exiting, so that finished responses can still be sent."""

@@ -38,17 +38,6 @@ from ayder.storage.snapshots.install import finish_switch
 from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 
-__all__ = [
-    "DataDirectory",
-    "StartingPoint",
-    "load_checkpoint",
-    "logged_memberships",
-    "older_checkpoint",
-    "open_data_directory",
-    "reconcile_log",
-    "restore_state",
-]  # fmt: skip
-
 logger = logging.getLogger("ayder.node")
 
 _SCAN_BYTES = 4 << 20

@@ -13,8 +13,6 @@ from ayder.model.clocks import next_wake
 from ayder.model.errors import FatalError
 from ayder.storage.directory_lock import LOCK_FILE
 
-__all__ = ["DirectoryGone", "watch_directory"]
-
 INTERVAL_S = 5.0
 
 

@@ -5,8 +5,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 
-__all__ = ["Histogram"]
-
 
 class Histogram:
     """Non-cumulative counts per bucket. The last bucket holds values above the highest bound."""

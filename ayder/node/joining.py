@@ -18,8 +18,6 @@ from ayder.model.entries import NodeId
 from ayder.node.member_directory import MemberDirectory
 from ayder.storage.capabilities import can_join_cluster
 
-__all__ = ["ClusterIdLearner"]
-
 logger = logging.getLogger("ayder.node")
 
 

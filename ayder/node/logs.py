@@ -15,8 +15,6 @@ import sys
 from ayder.config.settings import LoggingConfig
 from ayder.formats.printable import printable
 
-__all__ = ["set_up_logging"]
-
 _STANDARD_ATTRIBUTES = frozenset(vars(logging.LogRecord("", 0, "", 0, "", (), None))) | {"message", "asctime", "taskName"}
 _INDENT = "    "
 

@@ -18,8 +18,6 @@ from ayder.formats.x509 import common_validity
 from ayder.runtime import platform
 from ayder.runtime.process import RESERVED_FILES
 
-__all__ = ["machine_info", "memory_limit", "sync_times"]
-
 _SYNC_SAMPLES: Final = 40
 _SAMPLE_DATA: Final = bytes(4096)
 _MAX_SYNC_TEST_S: Final = 5.0

@@ -41,8 +41,6 @@ from ayder.raft.raft_log import RaftLog
 from ayder.storage.capabilities import has_segment_files
 from ayder.storage.interface import LogStore
 
-__all__ = ["MemberDirectory"]
-
 _QUERY_INTERVAL_S: Final = 1.0
 _REPORT_INTERVAL_S: Final = 10.0
 _MAX_SKIPPED_NOOPS: Final = 16

@@ -25,32 +25,6 @@ from ayder.storage.capabilities import serves_member
 from ayder.storage.interface import LogStore
 from ayder.storage.member_file import MemberFile
 
-__all__ = [
-    "CONVERSION_ADVICE",
-    "PeerEndpoint",
-    "TlsFiles",
-    "bind_address",
-    "check_identity",
-    "client_urls",
-    "cluster_id",
-    "damage_reasons",
-    "founders",
-    "is_member",
-    "may_connect",
-    "may_have_memberships",
-    "member_address",
-    "membership_at",
-    "newest_membership",
-    "parse_address",
-    "peer_addresses",
-    "peer_endpoint",
-    "require_same_founders",
-    "require_standalone",
-    "saved_addresses",
-    "stale_directory_message",
-    "with_known_addresses",
-]  # fmt: skip
-
 Address = tuple[str, int]
 
 CONVERSION_ADVICE = (

@@ -20,18 +20,6 @@ from prometheus_client.registry import Collector
 from ayder.node.histogram import Histogram
 from ayder.node.labelled_metrics import LABELLED, Series
 
-__all__ = [
-    "CONTENT_TYPE",
-    "MAX_LABELS",
-    "OTHER",
-    "Metrics",
-    "PeerSample",
-    "QueueSample",
-    "Sample",
-    "TopicTraffic",
-    "bounded",
-]
-
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 MAX_LABELS: Final = 1000
 OTHER: Final = "_other"

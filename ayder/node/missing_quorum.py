@@ -7,8 +7,6 @@ from collections.abc import Collection
 from ayder.model.entries import NodeId
 from ayder.raft.consensus import Consensus
 
-__all__ = ["missing_quorum"]
-
 _NEW_CLUSTER = (
     "start a new cluster from the surviving data or from a backup with `ayder restore --new-cluster` "
     "(see `ayder docs operations/restore`)"

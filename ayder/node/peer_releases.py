@@ -25,8 +25,6 @@ from ayder.raft.peers.network import PeerNetwork
 from ayder.storage.capabilities import serves_member
 from ayder.storage.peers_file import Upgrade, load_peer_versions, save_peer_versions
 
-__all__ = ["PeerReleases", "versions_at_start"]
-
 logger = logging.getLogger("ayder.node")
 
 _VERSION_OF_LEVEL_0: Final = 2

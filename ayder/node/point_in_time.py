@@ -47,8 +47,6 @@ from ayder.storage.snapshots.checkpoints import checkpoint_name, read_checkpoint
 from ayder.storage.snapshots.restore import RESTORING, restore_archive
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG
 
-__all__ = ["restore_from_archive"]
-
 _APPEND_BYTES: Final = 16 << 20
 """Approximate number of bytes written per sync."""
 

@@ -31,8 +31,6 @@ from ayder.storage.meta import MetaState
 from ayder.storage.snapshots.backup_tar import Archive, BackupManifest
 from ayder.storage.snapshots.restore import restore_archive
 
-__all__ = ["EXPIRY_NOTICE", "MEMBER_NOTICE", "WrongIdentity", "identity_for", "restore"]
-
 EXPIRY_NOTICE: Final = (
     "retention and TTLs continue from where the restored data ends; to read it before anything expires, start every node with "
     "--set storage.pause_expiry=true"

@@ -39,8 +39,6 @@ from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Par
 from ayder.storage.snapshots.stopped_directory import DirectorySet, StoppedLog, locked_for_reading, open_stopped_log
 from ayder.storage.start_record import StartFile
 
-__all__ = ["restore_directory"]
-
 _ALL_COMMITTED = "only writes whose response was lost; every entry was committed"
 
 

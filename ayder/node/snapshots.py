@@ -29,8 +29,6 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, prepare_switch
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet, SnapshotSets
 
-__all__ = ["NodeSnapshots", "SnapshotCompanion", "stream_snapshots"]
-
 
 class SnapshotCompanion(Protocol):
     """A part of the state, such as the KV store, that is kept in its own files next to the checkpoint."""
@@ -41,18 +39,15 @@ class SnapshotCompanion(Protocol):
         Runs in a worker thread. Names have the form ``<word>-<16 hex digits>.<suffix>``. Raises ``LookupError`` if there are
         no such files, in which case no snapshot can be made at present.
         """
-        ...
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Load this component's state from a fully received snapshot, using ``incoming.path(name)``.
 
         Runs in a worker thread. Raises ``CorruptLog`` or ``OSError``.
         """
-        ...
 
     def installed(self) -> None:
         """Switch to the prepared data. Called on the event loop after the log is replaced and before later entries apply."""
-        ...
 
 
 class NodeSnapshots:

@@ -12,8 +12,6 @@ import attrs
 
 from ayder.node.histogram import Histogram
 
-__all__ = ["INTERVAL_S", "MAX_INTERVALS", "IntervalStats", "Totals", "TrafficHistory"]
-
 INTERVAL_S: Final = 10.0
 MAX_INTERVALS: Final = 360
 

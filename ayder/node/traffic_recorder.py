@@ -12,9 +12,6 @@ from ayder.model.clocks import next_wake
 from ayder.node.metrics import Metrics
 from ayder.node.traffic_history import INTERVAL_S, MAX_INTERVALS, Totals, TrafficHistory
 
-__all__ = ["TrafficRecorder"]
-
-
 _MIN_REQUESTS_PER_S = 500
 """An interval with fewer requests was busy with something else, such as replaying the log."""
 

@@ -30,8 +30,6 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest
 from ayder.storage.snapshots.stopped_directory import locked_for_reading, open_stopped_log
 
-__all__ = ["Findings", "verify", "verify_archive", "verify_directory", "verify_files"]
-
 
 @attrs.define(slots=True)
 class Findings:

@@ -29,8 +29,6 @@ from ayder.storage.capabilities import fills_ahead
 from ayder.storage.interface import StorageFull
 from ayder.storage.writer_thread import Job, LogWriter
 
-__all__ = ["BatchSource", "BatchWriter"]
-
 _Result = TypeVar("_Result")
 
 _FAST_WRITE_S = 0.0005
@@ -48,27 +46,21 @@ class BatchSource(Protocol):
 
     def next_batch(self) -> Ready | None:
         """Return the next batch that needs a write, or ``None``."""
-        ...
 
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
         """Return a function that writes the batch, to be run on the writer thread."""
-        ...
 
     def batch_written(self, batch: Ready, placements: list[Placement]) -> None:
         """Handle a batch that is now on disk, and send the responses."""
-        ...
 
     def missing_requests(self) -> int:
         """Return how many of the clients that just got a response have not yet sent another request."""
-        ...
 
     def awaits_replication(self) -> bool:
         """Return whether the last write is about to be committed, so that its clients will soon get responses."""
-        ...
 
     def batch_refused(self, full: StorageFull) -> float:
         """Handle a write that failed on a full disk. Return the number of seconds to wait before the next write."""
-        ...
 
 
 class BatchWriter:

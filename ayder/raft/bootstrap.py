@@ -14,8 +14,6 @@ from ayder.model.entries import NodeId
 from ayder.raft.messages import FoundingQuery, FoundingReply, Outbound
 from ayder.raft.peer_reports import ReportingNode
 
-__all__ = ["BootstrapNode"]
-
 
 class BootstrapNode(ReportingNode):
     """The rules for starting a new cluster from empty disks. ``Consensus`` extends this class with the rest of Raft."""

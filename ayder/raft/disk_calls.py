@@ -27,8 +27,6 @@ from ayder.storage.interface import StorageFull
 from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
 
-__all__ = ["WriteCalls", "placement", "read_for"]
-
 _MAX_TAKEN_BYTES = 512 << 10
 
 _Arguments = ParamSpec("_Arguments")

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from ayder.model.entries import LogEntry, LogIndex, Placement
 
-__all__ = ["HalfApplied"]
-
 
 class HalfApplied:
     """An ``Applier`` whose every operation raises ``failure``."""

@@ -15,8 +15,6 @@ from collections.abc import Collection, Iterable
 from ayder.model.entries import EntryKind, LogEntry, LogIndex, Term
 from ayder.raft.messages import EntryMark
 
-__all__ = ["MAX_MARKS", "HistoryMarks", "mark_of"]
-
 MAX_MARKS = 8
 
 

@@ -37,8 +37,6 @@ from ayder.raft.messages import (
 from ayder.raft.progress import Limits, Progress, ProgressState, ReadRange, SendSnapshot
 from ayder.raft.raft_log import RaftLog
 
-__all__ = ["Leader", "ReadReady"]
-
 _NEAR_ENTRIES = 8
 """A leadership transfer considers its target almost up to date if it lags by at most this many entries."""
 

@@ -24,8 +24,6 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.model.errors import CorruptLog
 from ayder.raft.quorum import VoteResult, joint_committed_index, joint_vote
 
-__all__ = ["MemberAddress", "Membership", "MembershipHistory"]
-
 _VERSION = 1
 _VERSION_WITH_ADDRESSES = 2
 _U16 = struct.Struct("<H")

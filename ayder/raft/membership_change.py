@@ -14,8 +14,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
 
-__all__ = ["confirm", "settle"]
-
 
 async def confirm(driver: Driver) -> None:
     """Wait until the current configuration is committed and, in a cluster, a quorum confirms this node's leadership.

@@ -16,12 +16,6 @@ from ayder.model.entries import LogEntry, LogIndex, NodeId, Term
 from ayder.raft.membership import Membership
 from ayder.storage.start_record import HighWater
 
-__all__ = [
-    "AppendEntries", "AppendReply", "Barrier", "EntryMark", "FoundingQuery", "FoundingReply", "Heartbeat", "HeartbeatReply",
-    "InstallSnapshot", "MembersQuery", "MembersReply", "Message", "Outbound", "PeerReport", "RequestVote", "Snapshot",
-    "SnapshotChunk", "SnapshotMeta", "SnapshotRequest", "TimeoutNow", "VoteReply",
-]  # fmt: skip
-
 
 @attrs.frozen(slots=True)
 class RequestVote:

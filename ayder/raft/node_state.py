@@ -24,8 +24,6 @@ from ayder.raft.repair import Repair
 from ayder.raft.rollback import RollbackCheck
 from ayder.storage.start_record import StartRecord
 
-__all__ = ["NodeState", "Poll", "Ready", "Role"]
-
 
 class Role(enum.Enum):
     """The three roles of a node (figure 4 of the paper). A node that asks for pre-votes is still a follower."""

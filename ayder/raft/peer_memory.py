@@ -18,8 +18,6 @@ from ayder.raft.messages import PeerReport
 from ayder.raft.progress import Progress
 from ayder.storage.start_record import MAX_PEERS, HighWater, PeerRecord, StartRecord
 
-__all__ = ["PeerMemory"]
-
 
 class PeerMemory:
     """The in-memory record of the highest values seen from each peer. Also decides when to write that record to disk.

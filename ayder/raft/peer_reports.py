@@ -17,8 +17,6 @@ from ayder.raft.restore_agreement import RestoreAgreement, restore_agreement
 from ayder.raft.rollback import RollbackCheck
 from ayder.storage.start_record import StartRecord
 
-__all__ = ["ReportingNode"]
-
 
 class ReportingNode(NodeState):
     """The rules for peer reports. ``Consensus`` extends this class with the rest of Raft."""

@@ -21,8 +21,6 @@ import attrs
 from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.messages import Barrier
 
-__all__ = ["Limits", "Progress", "ProgressState", "ReadRange", "SendSnapshot"]
-
 
 @attrs.frozen(kw_only=True)
 class Limits:

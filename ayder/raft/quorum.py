@@ -11,8 +11,6 @@ from __future__ import annotations
 import enum
 from collections.abc import Collection, Mapping
 
-__all__ = ["VoteResult", "committed_index", "joint_committed_index", "joint_vote", "majority", "vote_lost", "vote_won"]
-
 
 class VoteResult(enum.Enum):
     """The state of an election."""

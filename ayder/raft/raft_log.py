@@ -20,8 +20,6 @@ from ayder.raft.history import HistoryMarks
 from ayder.raft.messages import SnapshotMeta
 from ayder.storage.start_record import StartRecord
 
-__all__ = ["LogView", "RaftLog"]
-
 
 class LogView(Protocol):
     """The subset of a log store that consensus uses. None of its members performs I/O."""
@@ -29,21 +27,17 @@ class LogView(Protocol):
     @property
     def first_index(self) -> LogIndex:
         """The oldest index on disk, or ``last_index + 1`` if the log is empty."""
-        ...
 
     @property
     def last_index(self) -> LogIndex:
         """The newest index on disk."""
-        ...
 
     @property
     def hard_state(self) -> HardState:
         """Term and vote on disk."""
-        ...
 
     def term_at(self, index: LogIndex) -> Term:
         """Return the term of an entry on disk. Raise ``LookupError`` if there is no such entry."""
-        ...
 
 
 class RaftLog:

@@ -12,8 +12,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Consensus
 from ayder.raft.interfaces import Applier
 
-__all__ = ["PendingRead", "PendingReads"]
-
 
 class PendingRead:
     """A linearizable read that waits for a quorum to confirm the leader.

@@ -23,8 +23,6 @@ from collections.abc import Collection
 from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.messages import Barrier
 
-__all__ = ["Repair"]
-
 
 class Repair:
     """Tracks whether this node has lost synced data (is damaged), and the conditions under which it may vote again.

@@ -18,8 +18,6 @@ from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.membership import Membership
 from ayder.raft.messages import PeerReport
 
-__all__ = ["RestoreAgreement", "restore_agreement"]
-
 
 @attrs.frozen(slots=True)
 class RestoreAgreement:

@@ -18,8 +18,6 @@ from ayder.raft.membership import Membership
 from ayder.raft.messages import PeerReport
 from ayder.storage.start_record import StartRecord
 
-__all__ = ["RollbackCheck"]
-
 
 class RollbackCheck:
     """The stale-directory check for one start. If ``start`` is ``None``, starts are not counted and the node may vote.

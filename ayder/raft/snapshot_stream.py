@@ -37,8 +37,6 @@ from ayder.storage.interface import StorageFull
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import Manifest, Part, PinnedSet
 
-__all__ = ["CHUNK_BYTES", "WINDOW", "SnapshotHolder", "SnapshotReceiver", "SnapshotSender", "SnapshotStreams", "TransferCounts"]
-
 logger = logging.getLogger("ayder.raft.snapshot_stream")
 
 CHUNK_BYTES = 256 << 10
@@ -63,26 +61,21 @@ class SnapshotHolder(Protocol):
 
         Raises ``LookupError`` if there is no checkpoint, ``CorruptLog`` or ``OSError``.
         """
-        ...
 
     async def catch_up(self) -> None:
         """Write a checkpoint if ``pin`` may have failed for lack of a recent one. The caller must set a timeout."""
 
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Decode the state in a fully received snapshot. If ``CorruptLog`` or ``OSError`` is raised, nothing has changed."""
-        ...
 
     def exclusive(self) -> AbstractAsyncContextManager[None]:
         """Return a context in which no other task changes whole segments or applies entries read from disk."""
-        ...
 
     def install(self, manifest: Manifest) -> None:
         """Replace the log with the prepared snapshot, on the writer thread. Raises ``StorageFull`` or ``StoragePoisoned``."""
-        ...
 
     def installed(self) -> None:
         """Switch to the prepared state after the log has been replaced. Called synchronously on the event loop."""
-        ...
 
 
 @attrs.define(slots=True)

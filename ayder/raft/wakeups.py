@@ -21,8 +21,6 @@ from ayder.model.entries import LogIndex, NodeId
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.progress import Progress, ProgressState
 
-__all__ = ["MaintenanceTimer", "ReplicationTimer", "Ticks", "peers_to_wake"]
-
 _SETTLING_S: Final = 1.0
 """For this many seconds after an append, log maintenance runs at every tick."""
 _REST_S: Final = 1.0

@@ -10,8 +10,6 @@ import re
 from collections.abc import Iterator
 from pathlib import PurePosixPath
 
-__all__ = ["cpu_limit", "memory_limit"]
-
 
 def memory_limit(root: str = "") -> int | None:
     """Return the memory limit in bytes, or ``None``. Cgroup v1 reports "no limit" as a number close to 2**63."""

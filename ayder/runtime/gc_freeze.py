@@ -17,8 +17,6 @@ from typing import Any, Final, NoReturn, Protocol
 
 import trio
 
-__all__ = ["SurvivorFreezer", "freeze_survivors"]
-
 _OLDEST_GENERATION: Final = 2
 _POLL_INTERVAL_S: Final = 0.25
 _SLACK: Final = 100_000
@@ -30,23 +28,18 @@ class Collector(Protocol):
 
     def freeze(self) -> None:
         """Move all tracked objects to the permanent generation."""
-        ...
 
     def unfreeze(self) -> None:
         """Move the permanent objects to the oldest generation."""
-        ...
 
     def get_freeze_count(self) -> int:
         """Return the number of frozen objects. This visits all of them."""
-        ...
 
     def get_objects(self, generation: int | None = None) -> list[Any]:
         """Return the objects in a generation."""
-        ...
 
     def get_stats(self) -> list[dict[str, int]]:
         """Return statistics for each generation, including its number of ``collections``."""
-        ...
 
 
 class SurvivorFreezer:

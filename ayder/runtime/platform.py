@@ -25,12 +25,6 @@ from typing import Final, Protocol
 
 from ayder.runtime import cgroups
 
-__all__ = [
-    "READABLE", "PollSet", "Wakeup", "boot_clock_ns", "boot_id", "clock_is_synchronised", "cpu_count", "drop_cache", "fallocate",
-    "fdatasync", "fsync", "limit_malloc_arenas", "memory_bytes", "open_poll_set",
-    "pwritev", "set_tcp_user_timeout", "sync_directory",
-]  # fmt: skip
-
 logger = logging.getLogger("ayder.platform")
 
 _Buffer = bytes | bytearray | memoryview
@@ -135,27 +129,21 @@ class PollSet(Protocol):
     @property
     def closed(self) -> bool:
         """Whether ``close`` was called."""
-        ...
 
     def fileno(self) -> int:
         """Return a descriptor that is readable while any registered descriptor is."""
-        ...
 
     def register(self, fd: int, eventmask: int, /) -> None:
         """Watch a descriptor; ``eventmask`` must be ``READABLE``."""
-        ...
 
     def unregister(self, fd: int, /) -> None:
         """Stop watching a descriptor."""
-        ...
 
     def poll(self, timeout: float, maxevents: int, /) -> list[tuple[int, int]]:
         """Return up to ``maxevents`` readable descriptors with their events. If more are readable, later calls return them."""
-        ...
 
     def close(self) -> None:
         """Release the set's own descriptor."""
-        ...
 
 
 class _SelectorPollSet:

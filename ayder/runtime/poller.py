@@ -23,8 +23,6 @@ import trio
 
 from ayder.runtime import platform
 
-__all__ = ["MAX_CALLBACKS_PER_ITERATION", "Poller"]
-
 MAX_CALLBACKS_PER_ITERATION: Final = 256
 _MAX_CONSECUTIVE_ITERATIONS: Final = 8
 _FD_SETSIZE: Final = 1024

@@ -19,8 +19,6 @@ from typing import Final
 
 from ayder.runtime import platform
 
-__all__ = ["RESERVED_FILES", "RESERVED_FROM_UPSTREAM", "is_reserved", "raise_limit", "share_heaps", "tune_process"]
-
 RESERVED_FILES: Final = 384
 """Descriptors that clients may not take. They are for segments, the KV store, peers, and connections to other servers."""
 RESERVED_FROM_UPSTREAM: Final = 128

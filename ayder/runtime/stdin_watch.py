@@ -13,8 +13,6 @@ import threading
 import time
 from typing import Final
 
-__all__ = ["stop_with_standard_input"]
-
 _STOP_TIMEOUT_S: Final = 30.0
 """Seconds between SIGTERM and SIGKILL; the same grace period that ``ayder cluster`` uses."""
 

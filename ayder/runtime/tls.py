@@ -25,8 +25,6 @@ from typing import Any, Final
 
 import trio
 
-__all__ = ["TlsSocket", "TlsStream"]
-
 _RECORD_BYTES: Final = 16 << 10
 """Maximum plaintext size of a TLS record."""
 _CHUNK_BYTES: Final = 64 << 10

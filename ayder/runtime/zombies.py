@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 from contextlib import suppress
 
-__all__ = ["has_only_zombies"]
-
 
 def has_only_zombies(group: int) -> bool:
     """Return whether no process of a process group is still running. Without ``/proc``, return ``False``."""

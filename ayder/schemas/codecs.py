@@ -32,8 +32,6 @@ from ayder.schemas.registry_codecs import (
 from ayder.schemas.schema_text import plain_schema_text
 from ayder.schemas.subjects import Registered
 
-__all__ = ["SlowCodec", "build_codec", "compiled", "in_worker", "run_schema_work"]
-
 _ENTRY_POINTS: Final = "ayder.codecs"
 _SHORT_SCHEMA_CHARACTERS: Final = 4_096
 _NAMES: Final = ("avro", "json", "proto")

@@ -27,8 +27,6 @@ from ayder.schemas.avro.names import (
 )
 from ayder.schemas.avro.unions import ReaderUnions
 
-__all__ = ["Compatibility", "avro_reasons", "protobuf_reasons"]
-
 Compatibility = Literal["none", "backward", "forward", "full"]
 """``backward``: the new version can read the previous version's data. ``forward``: the reverse. ``full``: both."""
 

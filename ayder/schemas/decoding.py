@@ -18,8 +18,6 @@ from ayder.formats.lenient_json import describe_value_error, readable
 from ayder.model.records import NAME
 from ayder.schemas.errors import ALWAYS_READ_BYTES, MAY_BE_FRAMED, SchemaRefused, Undecodable, check_json_complexity
 
-__all__ = ["MAX_VALUE_BYTES", "STRICT", "Codec", "Decode", "Encoding", "Framing", "JsonCodec", "ReadOptions"]
-
 INT64_MAX: Final = (1 << 63) - 1
 
 MAX_VALUE_BYTES: Final = 1 << 20
@@ -37,7 +35,6 @@ class Codec(Protocol):
 
         Malformed input must raise ``Undecodable`` and no other exception.
         """
-        ...
 
 
 _decode_json = msgspec.json.Decoder(float_hook=Decimal).decode

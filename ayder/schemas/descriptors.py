@@ -13,19 +13,6 @@ from google.protobuf import descriptor, descriptor_pb2, descriptor_pool, message
 
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 
-__all__ = [
-    "WELL_KNOWN",
-    "files_of",
-    "message_called",
-    "message_classes",
-    "message_levels",
-    "message_name_at",
-    "own_file_of",
-    "pool_of",
-    "size_of",
-    "widest",
-]
-
 WELL_KNOWN: Final = "google.protobuf."
 File = descriptor_pb2.FileDescriptorProto
 

@@ -15,21 +15,6 @@ import msgspec
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.formats.lenient_json import describe_value_error, with_line
 
-__all__ = [
-    "ALWAYS_READ_BYTES",
-    "MAX_DEPTH",
-    "MAX_NODES",
-    "MAX_SCHEMA_BYTES",
-    "MAY_BE_FRAMED",
-    "Mistake",
-    "SchemaRefused",
-    "SpecRefused",
-    "Undecodable",
-    "check_json_complexity",
-    "describe_binary_error",
-    "json_of",
-]
-
 MAX_SCHEMA_BYTES: Final = 64 << 10
 """Maximum size of a schema's text, in UTF-8 bytes."""
 MAX_DEPTH: Final = 16

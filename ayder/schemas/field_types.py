@@ -15,8 +15,6 @@ from ayder.schemas.descriptors import WELL_KNOWN, files_of, message_called, pool
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES
 from ayder.schemas.subjects import SchemaContent
 
-__all__ = ["FieldType", "type_of"]
-
 FieldType: TypeAlias = str | dict[str, Any]
 
 _AVRO: Final = {"null": "null", "boolean": "boolean", "int": "int64", "long": "int64", "float": "double", "double": "double"}

@@ -16,8 +16,6 @@ from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.descriptors import own_file_of
 from ayder.schemas.subjects import SchemaContent
 
-__all__ = ["normal_digest"]
-
 _encode: Final = msgspec.json.Encoder(order="sorted").encode
 
 

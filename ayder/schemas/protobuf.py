@@ -21,8 +21,6 @@ from ayder.schemas.descriptors import files_of, message_called, message_classes,
 from ayder.schemas.errors import SchemaRefused, Undecodable, describe_binary_error, json_of
 from ayder.schemas.protobuf_values import Converter, PlainMessages
 
-__all__ = ["ProtobufCodec", "with_path"]
-
 _MAX_JSON_MESSAGES: Final = 101
 """Maximum message nesting in JSON, including the top level. Matches the library's limit for the binary encoding."""
 _MAX_PARSED_BYTES: Final = 64 << 20

@@ -20,8 +20,6 @@ from ayder.schemas.descriptors import WELL_KNOWN
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.single_precision import shortest_decimal
 
-__all__ = ["Converter", "PlainMessages"]
-
 Converter = Callable[[Any], Any]
 """Converts a value from the Protobuf library to a plain value."""
 _MAX_VALUES: Final = 20_000

@@ -17,8 +17,6 @@ import trio
 
 from ayder.schemas.errors import MAX_SCHEMA_BYTES, SchemaRefused
 
-__all__ = ["ProtoCompiler"]
-
 _TIMEOUT_S: Final = 5.0
 _MEMORY_KIB: Final = 512 << 10
 _CACHED_TEXTS: Final = 64

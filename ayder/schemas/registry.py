@@ -38,8 +38,6 @@ from ayder.schemas.registry_codecs import codec_of, incompatibilities
 from ayder.schemas.schema_text import plain_schema_text
 from ayder.schemas.subjects import Directory, Registered, SchemaContent, VersionEntry, decode_content, encode_content
 
-__all__ = ["SCHEMAS", "CompatibilityResult", "Registration", "SchemaRegistry", "schemas_named"]
-
 SCHEMAS: Final = "_schemas"
 """The registry's KV namespace. Clients cannot access it, because their namespaces cannot start with an underscore."""
 _PREFIX: Final = namespace_prefix(SCHEMAS)

@@ -21,18 +21,6 @@ from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.subjects import Registered, SchemaContent
 
-__all__ = [
-    "CodecBySchemaId",
-    "Schemas",
-    "avro_codec",
-    "codec_of",
-    "incompatibilities",
-    "is_slow",
-    "protobuf_codec",
-    "reject_writer_schema",
-    "written_with",
-]  # fmt: skip
-
 _MAX_SCHEMA_IDS: Final = 64
 """Maximum number of distinct schema ids per source. Each one needs its own codec."""
 
@@ -42,11 +30,9 @@ class Schemas(Protocol):
 
     def find(self, name: str, version: int | None) -> Registered | None:
         """Return the given or latest version of a schema, or ``None`` if it does not exist."""
-        ...
 
     def with_id(self, number: int) -> Registered | None:
         """Return the version with this id, or ``None`` if it does not exist."""
-        ...
 
 
 def codec_of(

@@ -11,8 +11,6 @@ from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.formats.text_encoding import decode_text
 from ayder.schemas.errors import SchemaRefused
 
-__all__ = ["plain_schema_text"]
-
 _MARK_AS_LATIN_1: Final = "\u00ef\u00bb\u00bf"
 """The byte-order mark of a UTF-8 file that was read as Latin-1."""
 _REPLACEMENT: Final = "\ufffd"

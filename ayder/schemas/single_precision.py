@@ -6,8 +6,6 @@ import math
 import struct
 from typing import Final
 
-__all__ = ["nearest_single", "shortest_decimal"]
-
 _SINGLE = struct.Struct("<f")
 _PRECISION_BITS: Final = 24
 

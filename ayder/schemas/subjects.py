@@ -16,8 +16,6 @@ import msgspec
 
 from ayder.schemas.compatibility import Compatibility
 
-__all__ = ["Directory", "Registered", "SchemaContent", "Subject", "VersionEntry", "decode_content", "encode_content"]
-
 
 class SchemaContent(msgspec.Struct, array_like=True, frozen=True):
     """The schema of one version."""

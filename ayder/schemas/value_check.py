@@ -28,8 +28,6 @@ from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.registry_codecs import codec_of, is_slow
 from ayder.schemas.subjects import Registered
 
-__all__ = ["SMALL_BYTES", "SchemaCheck"]
-
 SMALL_BYTES: Final = 16 << 10
 """Size in bytes up to which a value is checked on the event loop. Larger values are checked in a worker thread."""
 

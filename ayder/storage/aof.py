@@ -39,8 +39,6 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SegmentHeader, SegmentWriter, UnsealedSegment
 from ayder.storage.segments.verification import scrub_segment
 
-__all__ = ["AofLogStore", "AofOptions"]
-
 _Result = TypeVar("_Result")
 _MAX_BUFFERS = 512  # pwritev accepts at most 1024 buffers
 _SWITCH_BYTES = 256 << 10

@@ -26,8 +26,6 @@ if TYPE_CHECKING:
     _FOR_MEMBERS: tuple[type[MemberLogStore], ...] = (AofLogStore, MemoryLogStore)
     _WITH_SNAPSHOTS: type[SnapshotLogStore] = AofLogStore
 
-__all__ = ["LogStoreBackend", "log_store_backend", "log_store_names"]
-
 GROUP = "ayder.log_stores"
 _BUILT_IN = {"aof": "ayder.storage.aof:AofLogStore", "memory": "ayder.storage.memory:MemoryLogStore"}
 

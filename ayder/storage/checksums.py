@@ -7,8 +7,6 @@ from __future__ import annotations
 
 from crc32c import crc32c
 
-__all__ = ["PREFIX_BYTES", "checksum_matches", "with_checksum"]
-
 PREFIX_BYTES = 8
 _MAGIC_BYTES = 4
 

@@ -15,8 +15,6 @@ from ayder.model.clocks import ClockReading
 from ayder.model.errors import NewerFormat
 from ayder.storage.files import REAL_FILES, Files, read_file, replace_file
 
-__all__ = ["CLOCK_FILE", "load_clock", "save_clock"]
-
 CLOCK_FILE = "clock"
 _VERSION = 1
 

@@ -36,17 +36,6 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, segment_id_of, segment_name
 from ayder.storage.segments.verification import verify_sealed
 
-__all__ = [
-    "has_lost_files",
-    "is_marked_corrupt",
-    "is_marked_unusable",
-    "mark_corrupt",
-    "mark_unusable",
-    "remove_lost_files",
-    "start_over",
-    "truncate_to_valid_prefix",
-]
-
 
 @attrs.define(slots=True)
 class _ValidEnd:

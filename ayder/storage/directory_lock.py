@@ -15,8 +15,6 @@ from typing import Self
 
 from ayder.storage.files import REAL_FILES
 
-__all__ = ["DirectoryInUse", "DirectoryLock"]
-
 LOCK_FILE = "lock"
 _PID_BYTES = 32
 

@@ -15,8 +15,6 @@ import msgspec
 from ayder.model.entries import LogIndex
 from ayder.storage.files import REAL_FILES, Files, read_file, replace_file
 
-__all__ = ["ERASED_FILE", "forget_erased", "load_erased", "save_erased"]
-
 ERASED_FILE = "erased"
 _VERSION = 1
 

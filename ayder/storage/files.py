@@ -19,11 +19,6 @@ from typing import NoReturn, Protocol
 from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.runtime import platform
 
-__all__ = [
-    "NO_SPACE", "REAL_FILES", "TEMPORARY_SUFFIX", "Files", "FreshReads", "Poison", "RealFiles", "link_or_copy", "pread_exactly",
-    "pread_readable", "read_file", "remove_if_exists", "replace_file", "write_exactly", "write_pieces",
-]  # fmt: skip
-
 Buffer = bytes | bytearray | memoryview
 
 TEMPORARY_SUFFIX = ".tmp"
@@ -44,78 +39,60 @@ class Files(Protocol):
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
         """Open a file and return its descriptor. It is read-only if ``write`` is false. With ``create``, it must not exist."""
-        ...
 
     def close(self, fd: int) -> None:
         """Close the file descriptor."""
-        ...
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         """Read ``length`` bytes, or fewer if the end of the file is reached."""
-        ...
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
         """Write ``data`` and return the number of bytes written, which may be less than its length."""
-        ...
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
         """Write up to 1024 buffers consecutively and return the number of bytes written, which may be short."""
-        ...
 
     def fsync(self, fd: int) -> None:
         """Make the file's contents and metadata durable."""
-        ...
 
     def fdatasync(self, fd: int) -> None:
         """Make the file's contents and size durable."""
-        ...
 
     def fallocate(self, fd: int, position: int, length: int) -> None:
         """Allocate disk space, extending the file with zeros."""
-        ...
 
     def ftruncate(self, fd: int, length: int) -> None:
         """Set the length of the file."""
-        ...
 
     def size(self, fd: int) -> int:
         """Return the length of the file in bytes."""
-        ...
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
         """Evict a range from the page cache, so that the next read comes from disk. A length of 0 means the rest of the file.
 
         Dirty pages and pages only partly inside the range are not evicted. On macOS, nothing is evicted.
         """
-        ...
 
     def rename(self, old: str, new: str) -> None:
         """Rename a file, replacing any existing file called ``new``."""
-        ...
 
     def link(self, old: str, new: str) -> None:
         """Create a hard link called ``new``, which must not exist yet."""
-        ...
 
     def unlink(self, path: str) -> None:
         """Remove a directory entry."""
-        ...
 
     def fsync_dir(self, path: str) -> None:
         """Make the directory's entries durable."""
-        ...
 
     def listdir(self, path: str) -> list[str]:
         """Return the names in the directory, in arbitrary order."""
-        ...
 
     def mkdir(self, path: str) -> None:
         """Durably create the directory and any missing parents."""
-        ...
 
     def free_bytes(self, path: str) -> int:
         """Return the free space, in bytes, of the file system that contains ``path``."""
-        ...
 
 
 class RealFiles:

@@ -137,66 +137,52 @@ class LogStore(Protocol):
     @property
     def survives_restart(self) -> bool:
         """Whether the log outlives the process. Write acknowledgements report this (guarantee D-1)."""
-        ...
 
     @property
     def first_index(self) -> LogIndex:
         """The first index from which the log is complete, or ``last_index + 1`` if the log is empty."""
-        ...
 
     @property
     def last_index(self) -> LogIndex:
         """The index of the newest entry on disk, or 0 if there is none."""
-        ...
 
     @property
     def hard_state(self) -> HardState:
         """The term and vote on disk."""
-        ...
 
     @property
     def cluster_id(self) -> str:
         """The cluster ID (32 hex digits) that was passed to ``open`` when the log was created."""
-        ...
 
     def term_at(self, index: LogIndex) -> Term:
         """Return the term of an entry, or 0 for index 0. Raises ``LookupError`` outside ``first_index..last_index``."""
-        ...
 
     def placement(self, index: LogIndex) -> Placement:
         """Return the location of an entry in an unsealed segment. Raises ``LookupError`` for any other entry."""
-        ...
 
     def segments(self) -> list[SegmentInfo]:
         """Return all segments, oldest first. The last one is the open segment, which receives appends."""
-        ...
 
     def end_segment(self) -> None:
         """Start a new segment at the next ``append`` or ``idle``, unless the open one is empty. Thread-safe."""
-        ...
 
     def note_run(self, segment_id: int, uid: int, entry: RunEntry) -> None:
         """Add an applied record run to an unsealed segment's offset index; ignore a sealed segment. Event loop only."""
-        ...
 
     def forget_partition(self, uid: int) -> None:
         """Remove a deleted topic's partition from the offset index of unsealed segments. Event loop only."""
-        ...
 
     @property
     def incarnation(self) -> int:
         """A number that increases whenever this node's log is lost or truncated because of damage. See ``MemberLogStore``."""
-        ...
 
     @property
     def damaged(self) -> bool:
         """Whether synced data, possibly including the term and vote, was lost and is not yet repaired (guarantee R-16)."""
-        ...
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def mark_repaired(self) -> None:
         """Durably clear ``damaged`` once the lost data is restored and synced. Raises ``StoragePoisoned`` or ``OSError``."""
-        ...
 
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:
         """Write and sync the entries and, if given, the hard state. Returns the placement of each entry.
@@ -207,22 +193,18 @@ class LogStore(Protocol):
         Raises ``StorageFull`` if nothing was written, ``StoragePoisoned`` if the outcome is unknown and the node must exit,
         or ``ValueError`` if the entries cannot follow the log.
         """
-        ...
 
     def release_reserve(self) -> bool:
         """Let the next ``append`` use the space reserved for writes that must succeed on a full disk.
 
         Returns false if no space is reserved.
         """
-        ...
 
     def idle(self) -> None:
         """Do light housekeeping. Called when there has been nothing to append for a while."""
-        ...
 
     def close(self) -> None:
         """Close the store. All other methods raise ``StoragePoisoned`` afterwards."""
-        ...
 
     # -- worker ---------------------------------------------------------------------------------------------------
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
@@ -232,14 +214,12 @@ class LogStore(Protocol):
         partition to its next offset at the end of the segment; runs of other partitions are dropped from the index. Raises
         ``ValueError`` for any other segment, or ``StorageFull``.
         """
-        ...
 
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         """Return as many entries in ``first..last`` as fit in ``max_bytes``, but at least one.
 
         Raises ``LookupError`` for entries outside ``first_index..last_index``, or ``CorruptLog``.
         """
-        ...
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
         """Return runs in offset order, starting with the one that contains ``offset`` (or else the next one).
@@ -248,31 +228,24 @@ class LogStore(Protocol):
         ``max_bytes``. At least one run is returned if any exists at or after ``offset``. Raises ``CorruptLog`` if a run fails
         its CRC check.
         """
-        ...
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
         """Return the index entry of the record run that contains ``offset`` (or else the next run), or ``None``."""
-        ...
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
         """Return the first record run whose log time is at least ``time_ms``, or ``None`` if all runs are older."""
-        ...
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
         """Return the last record run that starts at most ``bytes_before`` bytes into the partition, or ``None``."""
-        ...
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         """Return the bytes of retained records in a sealed segment. Partitions not in ``log_starts`` count as deleted."""
-        ...
 
     def drop_segment(self, segment_id: int) -> int:
         """Durably remove a sealed segment that has no retained records. Returns the number of bytes freed."""
-        ...
 
     def rewrite_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         """Atomically rewrite a sealed segment with only its retained record runs. Returns the number of bytes freed."""
-        ...
 
     def start_over_next(self, reason: str) -> bool:
         """Make the next start begin with an empty log, because the node lost files that cannot be rebuilt from the log.
@@ -280,15 +253,12 @@ class LogStore(Protocol):
         The other members then repair the node (guarantee R-16). On a standalone node, this does nothing and returns false.
         Raises ``OSError``.
         """
-        ...
 
     def scrubs(self) -> list[Scrub]:
         """Return the immutable files, for periodic background verification."""
-        ...
 
     def verify(self) -> list[str]:
         """Read the whole log and verify every checksum. Returns a description of each problem found."""
-        ...
 
 
 class MemberLogStore(LogStore, Protocol):
@@ -303,34 +273,28 @@ class MemberLogStore(LogStore, Protocol):
     @property
     def opening_warnings(self) -> Sequence[str]:
         """Messages for the operator about the problems that ``open`` found and repaired."""
-        ...
 
     @property
     def unsealed_first_index(self) -> LogIndex:
         """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
-        ...
 
     @property
     def founders(self) -> str:
         """The comma-separated IDs of the cluster's initial voters, or an empty string if they were not recorded."""
-        ...
 
     @property
     def had_log(self) -> bool:
         """Whether this node lost an earlier log and is not yet repaired. Such a node must not bootstrap a cluster."""
-        ...
 
     def on_rot(self, tell: Callable[[], None]) -> None:
         """Register ``tell`` to be called, from any thread, when a read, a scrub or ``verify`` detects corruption.
 
         The node then exits, and the next ``open`` truncates the log at the corruption.
         """
-        ...
 
     # -- writer, before anything is appended ----------------------------------------------------------------------
     def record_founders(self, founders: str) -> None:
         """Durably record the IDs of the cluster's initial voters. Raises ``StoragePoisoned``."""
-        ...
 
 
 class RevocableLogStore(MemberLogStore, Protocol):
@@ -344,7 +308,6 @@ class RevocableLogStore(MemberLogStore, Protocol):
 
         Runs on the writer thread. Raises ``StoragePoisoned`` or ``OSError``.
         """
-        ...
 
 
 class GrowingLogStore(MemberLogStore, Protocol):
@@ -355,11 +318,9 @@ class GrowingLogStore(MemberLogStore, Protocol):
 
         The log must be empty. Runs on the writer thread. Raises ``StoragePoisoned``.
         """
-        ...
 
     def serve_member(self, is_member: bool) -> None:
         """Set whether this log belongs to a cluster member, which peers can repair. Overrides ``open``. Thread-safe."""
-        ...
 
 
 class FillingLogStore(LogStore, Protocol):
@@ -367,7 +328,6 @@ class FillingLogStore(LogStore, Protocol):
 
     def fill_ahead(self) -> None:
         """Prepare disk space for the next append. The writer thread calls this after each append; errors are deferred."""
-        ...
 
 
 class CompactingLogStore(LogStore, Protocol):
@@ -380,14 +340,12 @@ class CompactingLogStore(LogStore, Protocol):
     # -- worker ---------------------------------------------------------------------------------------------------
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         """Return the bytes of a segment's record runs that are no longer retained. Raises ``LookupError``, ``CorruptLog``."""
-        ...
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         """Estimate the size of any segment after compaction, or return 0 if it has no retained runs.
 
         Raises like ``dead_bytes``.
         """
-        ...
 
     def forget_runs(self, segment_id: int, log_starts: Mapping[int, int]) -> None:
         """Remove unretained runs from the index of a segment that is about to be sealed.
@@ -395,7 +353,6 @@ class CompactingLogStore(LogStore, Protocol):
         On a full disk, the index of many small records might not fit otherwise. All of the segment's entries must have been
         applied. ``log_starts`` lists the partitions that were trimmed.
         """
-        ...
 
     def join_segments(self, segment_ids: Sequence[int], log_starts: Mapping[int, int]) -> int:
         """Merge adjacent sealed segments into one that has only their retained runs. Returns the number of bytes freed.
@@ -404,23 +361,19 @@ class CompactingLogStore(LogStore, Protocol):
         return duplicates then, and ``live_bytes`` of those old segments is 0. Raises like ``rewrite_segment``, and
         ``ValueError`` if the segments are not adjacent.
         """
-        ...
 
     def has_room(self) -> bool:
         """Resize the disk space reserved for deletions, and return whether enough is reserved to allow client writes."""
-        ...
 
     def lend_reserve(self) -> None:
         """Make the reserve available for reclaiming space on a full disk, until ``take_reserve`` is called.
 
         Meanwhile ``append`` raises ``StorageFull`` instead of using that space, unless ``release_reserve`` was called first.
         """
-        ...
 
     # -- memory ---------------------------------------------------------------------------------------------------
     def take_reserve(self) -> None:
         """Undo ``lend_reserve``. ``append`` succeeds again as soon as the reserved disk space can be refilled."""
-        ...
 
 
 class ErasingLogStore(LogStore, Protocol):
@@ -452,7 +405,6 @@ class Pinnable(Protocol):
     @property
     def cluster_id(self) -> str:
         """The cluster ID, as 32 hexadecimal digits."""
-        ...
 
     def pin(self, last_index: LogIndex, link: Callable[[str, int], None]) -> LogIndex:
         """Call ``link(file_name, generation)`` for each file of the sealed segments up to ``last_index``.
@@ -460,7 +412,6 @@ class Pinnable(Protocol):
         No segment is removed or rewritten during the call. The same name and nonzero generation always identify the same
         file; generation 0 makes no such promise. Returns the last index in these segments, or 0 if there are none.
         """
-        ...
 
 
 class SnapshotLogStore(Pinnable, LogStore, Protocol):
@@ -476,7 +427,6 @@ class SnapshotLogStore(Pinnable, LogStore, Protocol):
         If ``prepare(hard_state)`` raises ``StorageFull``, nothing has changed. ``switch`` then replaces the files; if it
         fails, the store is poisoned and the next start completes the switch. Raises ``StorageFull`` or ``StoragePoisoned``.
         """
-        ...
 
 
 class LogStoreClass(Protocol):
@@ -495,7 +445,6 @@ class LogStoreClass(Protocol):
         Raises ``CorruptLog`` if the directory belongs to another node or cluster, or has lost data that only a backup can
         restore. May also raise ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
         """
-        ...
 
 
 class CheckpointStore(Protocol):
@@ -504,27 +453,21 @@ class CheckpointStore(Protocol):
     @property
     def damaged(self) -> Sequence[str]:
         """A description of each corrupt checkpoint that was skipped."""
-        ...
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
         """Return the index and state of the newest valid checkpoint. Corrupt ones are skipped and listed in ``damaged``."""
-        ...
 
     def newest_until(self, limit: LogIndex | None) -> tuple[LogIndex, bytes] | None:
         """Return the index and state of the newest valid checkpoint at or before ``limit`` (``None``: no limit)."""
-        ...
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
         """Remove the checkpoints after ``index``, where the log was truncated, and return their indexes. Raises ``OSError``."""
-        ...
 
     def scrubs(self) -> list[Scrub]:
         """Return all checkpoints, for periodic background verification."""
-        ...
 
     def keys_mark(self, index: LogIndex) -> int:
         """Return the KV store fingerprint that was saved with the checkpoint at ``index``, or 0 if it is unknown."""
-        ...
 
     def write(self, index: LogIndex, state: bytes, keys_mark: int = 0) -> None:
         """Durably add a checkpoint, and remove all but the two newest.

@@ -13,8 +13,6 @@ import msgspec
 from ayder.model.errors import CorruptLog, NewerFormat
 from ayder.storage.files import REAL_FILES, Files, read_file, remove_if_exists, replace_file
 
-__all__ = ["MEMBER_FILE", "MemberFile", "OtherMember", "load_member", "remove_member", "save_member"]
-
 MEMBER_FILE = "member"
 _VERSION = 1
 

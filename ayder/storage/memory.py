@@ -19,8 +19,6 @@ from ayder.model.errors import CorruptLog, StoragePoisoned
 from ayder.model.runs import Run
 from ayder.storage.interface import RunEntry, RunRead, Scrub, SegmentInfo, StorageFull
 
-__all__ = ["MemoryDisk", "MemoryLogStore", "MemoryOptions"]
-
 _FRAME_OVERHEAD = 48
 """Bytes added to each entry's payload. It matches the on-disk format, so that segments fill at the same rate."""
 _FIRST_POSITION = 64

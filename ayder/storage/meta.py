@@ -31,18 +31,6 @@ from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksu
 from ayder.storage.files import Files, pread_readable, replace_file
 from ayder.storage.slot_file import SlotFile
 
-__all__ = [
-    "CORRUPTION_MARKER",
-    "DROPPED_FILE",
-    "LOST_SUFFIX",
-    "META_FILE",
-    "UNUSABLE_MARKER",
-    "DroppedSegments",
-    "MetaFile",
-    "MetaState",
-    "Watermark",
-]
-
 META_FILE = "meta"
 DROPPED_FILE = "dropped"
 CORRUPTION_MARKER = "rot"

@@ -17,8 +17,6 @@ from ayder.storage.meta import META_FILE, DroppedSegments, MetaFile, MetaState
 from ayder.storage.recovery import Listing, Recovered, recover_log
 from ayder.storage.segments.sealed import SegmentReader
 
-__all__ = ["Opened", "open_directory"]
-
 
 @attrs.frozen
 class Opened:

@@ -11,8 +11,6 @@ import msgspec
 
 from ayder.storage.files import REAL_FILES, Files, read_file, replace_file
 
-__all__ = ["Upgrade", "load_peer_versions", "load_upgrade", "save_peer_versions"]
-
 _NAME = "peers"
 _VERSION = 1
 

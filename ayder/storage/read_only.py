@@ -12,8 +12,6 @@ from typing import NoReturn
 
 from ayder.storage.files import REAL_FILES, Buffer
 
-__all__ = ["ReadOnlyFiles"]
-
 
 def _refused(path: object) -> NoReturn:
     raise OSError(errno.EROFS, f"cannot modify {path}: the directory is open read-only")

@@ -37,9 +37,6 @@ from ayder.storage.segments.rewrite_unsynced import rewrite_in_place, rewrite_un
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
 
-__all__ = ["Listing", "Recovered", "RecoveryReport", "TermStarts", "recover_log"]
-
-
 _READ_BYTES = 1 << 20
 _ADVICE = (
     "Nothing was changed. Synced data has been lost, so the log is not truncated automatically. Leave this directory "

@@ -23,8 +23,6 @@ from typing import Any, Final, TypeVar
 from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_exists
 from ayder.storage.interface import StorageFull
 
-__all__ = ["RESERVE_FILE", "Reserve", "ReserveFiles", "reserve_of", "segment_limit"]
-
 RESERVE_FILE: Final = "reserve"
 
 _Result = TypeVar("_Result")

@@ -32,8 +32,6 @@ from ayder.storage.segments.retained import count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.verification import verify_sealed, verify_unsealed
 
-__all__ = ["SegmentChanges"]
-
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
 _CHEAP_COPY_RATIO = 8

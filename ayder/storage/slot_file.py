@@ -13,8 +13,6 @@ from ayder.model.errors import LostBytes
 from ayder.storage.files import NO_SPACE, Files, Poison, pread_readable, replace_file, write_exactly
 from ayder.storage.interface import StorageFull
 
-__all__ = ["SlotFile"]
-
 _State = TypeVar("_State")
 
 

@@ -24,8 +24,6 @@ from ayder.storage.files import NO_SPACE, REAL_FILES, Files, Poison
 from ayder.storage.interface import StorageFull
 from ayder.storage.slot_file import SlotFile
 
-__all__ = ["MAX_PEERS", "HighWater", "PeerRecord", "StartFile", "StartRecord", "begin_start"]
-
 FORMAT_VERSION = 1
 
 _MAGIC = b"AYST"

@@ -20,8 +20,6 @@ import trio
 
 from ayder.runtime import platform
 
-__all__ = ["Job", "LogWriter", "WriterThread", "and_then"]
-
 T = TypeVar("T")
 
 

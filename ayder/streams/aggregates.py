@@ -61,23 +61,18 @@ class Accumulator(Protocol):
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         """Add a value, which may be ``MISSING``. Return the growth in bytes, which is negative if memory was freed."""
-        ...
 
     def merge(self, other: Any) -> None:
         """Absorb another accumulator of the same type, which must not be used afterwards."""
-        ...
 
     def result(self) -> Any:
         """Return the result as a JSON value."""
-        ...
 
     def dump(self) -> Any:
         """Return the state, using only types that ``state_codec`` can encode."""
-        ...
 
     def load(self, state: Any) -> None:
         """Restore a state returned by ``dump``. The accumulator must be empty."""
-        ...
 
 
 def accumulator(measure: Measure) -> Accumulator:

@@ -13,8 +13,6 @@ from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.expressions import segments
 
-__all__ = ["BatchDecoder"]
-
 _MAX_BATCH_BYTES: Final = 128 << 10
 """Maximum size of a batch to decode without pausing."""
 

@@ -9,8 +9,6 @@ import datetime
 from typing import Final, Literal
 from zoneinfo import ZoneInfo
 
-__all__ = ["PERIODS", "Period", "Periods", "zone_named"]
-
 Period = Literal["day", "week", "month"]
 PERIODS: Final = ("day", "week", "month")
 

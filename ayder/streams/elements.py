@@ -14,8 +14,6 @@ from ayder.streams.expressions import MISSING, getter, segments
 from ayder.streams.rules import Rules
 from ayder.streams.spec import Aggregate, Window
 
-__all__ = ["MAX_ELEMENTS", "elements_of"]
-
 MAX_ELEMENTS: Final = 1000
 """Maximum number of elements per record. A record is processed without pausing, so more would block the event loop."""
 _MAX_WORK: Final = 10_000

@@ -11,8 +11,6 @@ from collections.abc import Sequence
 from ayder.streams.rules import FIRST, NEWEST, Rules
 from ayder.streams.spec import Measure
 
-__all__ = ["field_names", "measure_names"]
-
 
 def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
     """Return the output names of the fields at these paths."""

@@ -9,8 +9,6 @@ from typing import Any
 from ayder.streams.expressions import getter
 from ayder.streams.rules import Rules
 
-__all__ = ["Key", "group_key", "group_keys", "key_of_values", "large_table"]
-
 Key = Any
 """A group key: a string, a number, ``(bool,)`` or ``None``, or a tuple of these for several fields.
 

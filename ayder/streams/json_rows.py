@@ -11,19 +11,6 @@ import msgspec
 from ayder.streams.grouping import Group
 from ayder.streams.rules import FIRST, NEWEST, Rules
 
-__all__ = [
-    "JoinedRecord",
-    "JsonArrayChunks",
-    "encode",
-    "encode_or_null",
-    "group_key_parts",
-    "group_row",
-    "join_key_fields",
-    "join_row",
-    "stored_text_of",
-    "text_of",
-]
-
 _PIECE_BYTES: Final = 64 << 10
 _MAX_PLAIN_DIGITS: Final = 40
 """Numbers with more digits than this before or after the decimal point keep their exponent in a key."""

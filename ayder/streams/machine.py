@@ -58,7 +58,6 @@ class Machine(Protocol):
 
     def feed(self, batch: Batch) -> int:
         """Consume records until the operator stops or the time slice ends, and return how many."""
-        ...
 
 
 @attrs.frozen

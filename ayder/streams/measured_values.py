@@ -8,8 +8,6 @@ from typing import Any, Final
 
 from ayder.streams.comparisons import comparable
 
-__all__ = ["finite_or_none", "held_bytes", "number_of"]
-
 _SIZED: Final = (str, int, Decimal)
 """Types whose values have no size limit."""
 _SHORT_VALUE_BYTES: Final = 48

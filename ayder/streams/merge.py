@@ -18,8 +18,6 @@ import attrs
 
 from ayder.streams.machine import Batch
 
-__all__ = ["Budget", "Chunk", "Cursor", "Merge", "RecordSource"]
-
 _BATCH_RECORDS: Final = 128
 _BATCH_BYTES: Final = 64 << 10
 _READ_RECORDS: Final = 1000
@@ -52,7 +50,6 @@ class RecordSource(Protocol):
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
         """Read records starting at ``offset``. Return at least one if any exists below the cursor's end offset."""
-        ...
 
 
 @attrs.define(slots=True, eq=False)

@@ -6,8 +6,6 @@ from typing import Any, Final
 
 from ayder.streams.expressions import MISSING
 
-__all__ = ["MAX_EXPLAINED", "Omissions", "describe_value"]
-
 MAX_EXPLAINED: Final = 100
 _MAX_REASON_CHARACTERS: Final = 300
 _MAX_SHOWN_CHARACTERS: Final = 40

@@ -18,8 +18,6 @@ from ayder.streams.grouping import Group
 from ayder.streams.json_rows import group_key_parts
 from ayder.streams.spec import Aggregate
 
-__all__ = ["Sorter", "column_getters", "count_of", "sort_key"]
-
 _RUN_ENTRIES: Final = 1000
 """Number of entries that are sorted or freed in one step."""
 _REVERSED_BYTES: Final = bytes(max(254 - byte, 0) for byte in range(256))

@@ -13,8 +13,6 @@ from ayder.model.runs import HEADERS
 from ayder.streams.machine import ERASED
 from ayder.streams.merge import Chunk, Cursor, Merge
 
-__all__ = ["PartitionReader", "chunk_of", "merge_of"]
-
 _FEW_PARTITIONS: Final = 16
 """Up to this number, reading the first records of every partition costs less than looking up their times."""
 

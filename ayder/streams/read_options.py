@@ -12,8 +12,6 @@ from ayder.streams.expressions import segments
 from ayder.streams.rules import FIRST, NEWEST, Rules
 from ayder.streams.spec import JoinRequest, QueryRequest
 
-__all__ = ["paths_of", "read_options"]
-
 _PATHS: Final = frozenset({
     "each", "field", "group_by", "left_fields", "left_key", "left_keys", "left_time_field", "partition_by", "right_fields",
     "right_key", "right_keys", "right_time_field", "time_field", "value_field",

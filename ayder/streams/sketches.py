@@ -16,8 +16,6 @@ import msgspec
 from ayder.streams.group_keys import group_key
 from ayder.streams.measured_values import number_of
 
-__all__ = ["DISTINCT_STANDARD_ERROR", "MAX_EXACT_VALUES", "PERCENTILE_ERROR", "DistinctSketch", "PercentileSketch"]
-
 _INDEX_BITS: Final = 12
 _REGISTERS: Final = 1 << _INDEX_BITS
 _RANK_BITS: Final = 64 - _INDEX_BITS

@@ -11,8 +11,6 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["pack", "unpack"]
-
 _INT64: Final = 1 << 63
 _TUPLE: Final = "t"
 _DECIMAL: Final = "d"

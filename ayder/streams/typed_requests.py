@@ -17,8 +17,6 @@ from msgspec import Struct
 
 from ayder.schemas.errors import Mistake, SpecRefused
 
-__all__ = ["MAX_ITEMS", "MAX_MISTAKES", "first_mistakes", "typed"]
-
 MAX_MISTAKES: Final = 100
 MAX_ITEMS: Final = 256
 """Maximum number of items in an array of objects."""

@@ -7,8 +7,6 @@ from typing import Any
 
 from ayder.streams.expressions import MISSING, getter
 
-__all__ = ["UnseenFields"]
-
 
 class UnseenFields:
     """A set of paths that shrinks as records are observed."""

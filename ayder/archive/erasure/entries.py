@@ -26,8 +26,6 @@ from ayder.model.records import topic_of
 from ayder.model.runs import KEYS, Run
 from ayder.storage.segments.chunk import Chunk
 
-__all__ = ["ArchivedErasure", "EntryMask", "EntryMasks"]
-
 _RUN_HEAD: Final = struct.Struct("<4xxB2xI")
 """Unpacks the flags and topic id from the header of a run (a batch of one partition's records)."""
 _NEVER: Final = 1 << 62

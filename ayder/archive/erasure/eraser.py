@@ -21,8 +21,6 @@ from ayder.archive.erasure.pending import ErasureList
 from ayder.archive.erasure.rewrite import ErasurePass
 from ayder.model.errors import CorruptLog
 
-__all__ = ["ArchiveEraser"]
-
 logger = logging.getLogger("ayder.archive")
 
 _PAUSE_DIVISOR: Final = 4

@@ -20,8 +20,6 @@ from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
 from ayder.storage.snapshots.snapshot_set import LOG
 
-__all__ = ["Replace", "clear_kv_checksum", "erase_file"]
-
 Replace = Callable[[str, Callable[[Files, str], None]], None]
 """Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
 

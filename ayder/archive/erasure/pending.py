@@ -22,8 +22,6 @@ from ayder.model.erasure import DIGEST_BYTES, Erasure, deleted_keys
 from ayder.model.errors import CorruptLog
 from ayder.model.records import topic_of
 
-__all__ = ["ErasureList", "archived_erasure", "erasures_in"]
-
 _TEMPORARY_SUFFIX: Final = ".part"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode

@@ -26,8 +26,6 @@ from ayder.model.entries import EntryKind, LogEntry, LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 
-__all__ = ["LaterErasures"]
-
 _DIGESTS_PER_ENTRY: Final = 2000
 _TERMS_PER_KEY: Final = 1000
 """Amount by which each erased key raises the Raft term of the repeated erasures.

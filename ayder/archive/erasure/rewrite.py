@@ -30,8 +30,6 @@ from ayder.model.errors import CorruptLog
 from ayder.storage.files import Files
 from ayder.storage.snapshots.backup_tar import BackupPart
 
-__all__ = ["ErasurePass"]
-
 _MAX_BATCH: Final = 4
 """Maximum number of small log objects that are read concurrently."""
 _MAX_BATCH_BYTES: Final = 64 << 10

@@ -8,8 +8,6 @@ from typing import Protocol
 from ayder.model.entries import LogIndex
 from ayder.storage.interface import SegmentInfo
 
-__all__ = ["LogDependent"]
-
 
 class LogDependent(Protocol):
     """State that is rebuilt after a crash from an export file plus the later log entries, such as the KV store."""
@@ -19,30 +17,24 @@ class LogDependent(Protocol):
 
         ``limit`` is the log index that both checkpoints have reached. Raises ``CorruptLog``.
         """
-        ...
 
     async def exported_index(self) -> LogIndex:
         """Return the log index of the newest intact export file, or 0 if there is none."""
-        ...
 
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Ensure that an export file includes all changes so far, and return its log index, or 0 if the state is unused.
 
         Raises ``StorageFull`` or ``CorruptLog``.
         """
-        ...
 
     async def rewrite_files(self) -> LogIndex:
         """Rewrite the state's files without deleted data, and return the log index of a new export file, or 0 if unused.
 
         Afterwards only older export files contain the deleted data. Raises ``StorageFull`` or ``CorruptLog``.
         """
-        ...
 
     async def drop_exports_before(self, index: LogIndex) -> None:
         """Delete the export files older than log index ``index``. Both retained checkpoints must already be past it."""
-        ...
 
     async def flush_until(self, index: LogIndex) -> None:
         """Persist changes up to ``index`` before a checkpoint is written there, since a restart replays only later entries."""
-        ...

@@ -19,8 +19,6 @@ from ayder.broker.collection import LogStarts
 from ayder.model.entries import LogIndex
 from ayder.storage.interface import SegmentInfo
 
-__all__ = ["Eligibility"]
-
 _MIN_LAG_BYTES = 1 << 20
 """A follower that lags by at most this many bytes is assumed to catch up faster from the log than from a snapshot."""
 _LOG_OVERHEAD = 2

@@ -31,8 +31,6 @@ from ayder.storage.capabilities import erases_records
 from ayder.storage.interface import ErasingLogStore, SegmentInfo, StorageFull
 from ayder.supervision import Supervisor
 
-__all__ = ["SegmentEraser"]
-
 logger = logging.getLogger("ayder.log_cleaner")
 
 _FOLLOWER_POLL_S, _FOLLOWER_POLLS = 0.1, 100

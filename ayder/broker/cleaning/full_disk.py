@@ -16,8 +16,6 @@ from ayder.broker.broker import Broker
 from ayder.storage.capabilities import frees_space
 from ayder.storage.reserve import reserve_of
 
-__all__ = ["DiskSpace"]
-
 _FULL_S = 60.0
 """The disk is treated as full for this many seconds after the last rejected write."""
 

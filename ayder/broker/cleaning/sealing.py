@@ -36,8 +36,6 @@ from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CheckpointStore, SegmentInfo, StorageFull
 from ayder.supervision import fatal_on_error
 
-__all__ = ["Sealer"]
-
 logger = logging.getLogger("ayder.log_cleaner")
 
 _LOG_RATIO = 4

@@ -9,8 +9,6 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-__all__ = ["PartitionAssignor"]
-
 _GRACE_PERIOD_MS: Final = 30_000
 """Time for which a new leader treats an owner as active without having heard from it."""
 

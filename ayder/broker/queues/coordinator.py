@@ -46,8 +46,6 @@ from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind, coalesced
 from ayder.model.records import partition_of
 from ayder.supervision import Policy, Supervisor, Task
 
-__all__ = ["DEFAULT_QUEUE_SETTINGS", "QueueCoordinator"]
-
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
 """Settings of an implicitly created queue. The backoff stops a record that always fails from keeping workers and the log busy."""
 _MAX_SCAN_S: Final = 1.0

@@ -20,8 +20,6 @@ from ayder.broker.state.queues import Queue
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
 
-__all__ = ["ErasedDelays"]
-
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
 

@@ -10,8 +10,6 @@ from typing import Final
 
 from ayder.broker.state.in_flight import InFlightRecords
 
-__all__ = ["ExclusivePartition"]
-
 _NEVER: Final = sys.maxsize
 
 

@@ -12,8 +12,6 @@ from collections.abc import Iterator, Mapping, Sequence
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.state.queues import Queue
 
-__all__ = ["KeysAcrossGrowth"]
-
 
 class KeysAcrossGrowth:
     """Orders records with the same key in different partitions. Implements ``OtherPartitions``.

@@ -21,8 +21,6 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
 from ayder.supervision import Supervisor
 
-__all__ = ["KINDS", "Problem", "QueueMonitor", "problems_of"]
-
 FULL: Final = "full"
 STUCK: Final = "stuck"
 MISCONFIGURED: Final = "misconfigured"

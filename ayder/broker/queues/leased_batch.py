@@ -141,7 +141,6 @@ class Settlement(OpWaiter, Protocol):
     @property
     def ops(self) -> Sequence[QueueOp]:
         """The acknowledgements as queue operations, one for each lease."""
-        ...
 
 
 class AckAndReceiveWaiter:

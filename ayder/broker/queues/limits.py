@@ -9,8 +9,6 @@ from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.model.commands import QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["Capacity", "prefetchable"]
-
 MAX_WAITING: Final = 4_000_000
 """Number of delayed or blocked records at which a queue stops reading the partitions that hold most of them."""
 

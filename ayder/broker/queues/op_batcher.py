@@ -19,8 +19,6 @@ from ayder.model.commands import QUEUE_OPS
 from ayder.model.errors import AyderError
 from ayder.model.queue_ops import OP_BYTES, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op, set_op_count
 
-__all__ = ["IGNORE_OUTCOME", "OpBatcher", "OpWaiter", "Outcome", "SingleRecordWaiter"]
-
 Outcome = int | tuple[Refused, ...]
 _LEASE: Final = int(QueueOpKind.LEASE)
 _ACK: Final = int(QueueOpKind.ACK)
@@ -31,11 +29,9 @@ class OpWaiter(Protocol):
 
     def applied(self, outcomes: Sequence[Outcome], log_index: int, /) -> None:
         """Called when the operations have been applied, with one outcome for each."""
-        ...
 
     def failed(self, error: AyderError, /) -> None:
         """Called when no operation was applied or the outcome is unknown (the error code says which), or ``applied`` raised."""
-        ...
 
 
 class _Ignored:
@@ -53,15 +49,12 @@ class SingleRecordWaiter(Protocol):
 
     def acknowledged(self, refusal: str, log_index: int) -> None:
         """Called when the acknowledgement has been applied. ``refusal`` is the reason if the receipt was rejected, else empty."""
-        ...
 
     def leased(self, lease: int) -> None:
         """Called with the lease number, or with 0 if a concurrent change made the record unavailable."""
-        ...
 
     def failed(self, error: AyderError) -> None:
         """Called once for each operation that was not applied or whose outcome is unknown. The error code says which."""
-        ...
 
 
 class _MergedOp:

@@ -16,8 +16,6 @@ from ayder.model.commands import ClaimPartitions
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
 
-__all__ = ["Ownership"]
-
 _MIN_ACTIVE_MS: Final = 1_000
 """Minimum time for which a worker counts as active after a receive, however short its leases are."""
 

@@ -8,8 +8,6 @@ from ayder.broker.record_reader import Fetcher, Page, Slice
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.partition import Partition
 
-__all__ = ["CacheMiss", "PageSource"]
-
 
 class CacheMiss(Exception):
     """Raised when the page with these bounds must be read from disk first."""

@@ -18,8 +18,6 @@ from ayder.model.errors import AyderError
 from ayder.model.records import topic_of
 from ayder.supervision import Supervisor
 
-__all__ = ["PREFETCH_TASK", "Prefetcher"]
-
 PREFETCH_TASK: Final = "queue_prefetch"
 _MAX_RECORDS: Final = 4_000
 _MAX_BYTES: Final = 256 << 10

@@ -21,8 +21,6 @@ from ayder.broker.queues.delays import Delivery
 from ayder.broker.state.in_flight import InFlightRecords
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 
-__all__ = ["OtherPartitions", "SharedPartition", "key_hash"]
-
 _SLACK: Final = 1024
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
@@ -41,11 +39,9 @@ class OtherPartitions(Protocol):
 
     def blocks(self, number: int, key: int, offset: int) -> bool:
         """Return whether a record of partition ``number`` must wait for a record with its key in another partition."""
-        ...
 
     def advanced(self, number: int, key: int) -> None:
         """Report that the first record of a key in partition ``number`` is finished."""
-        ...
 
 
 class SharedPartition:

@@ -13,8 +13,6 @@ import weakref
 from collections.abc import Callable
 from typing import Generic, TypeVar
 
-__all__ = ["Capture", "Captures"]
-
 S = TypeVar("S")
 
 

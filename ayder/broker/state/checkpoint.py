@@ -39,11 +39,6 @@ from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.model.records import TopicId, partition_uid
 
-__all__ = [
-    "Snapshot", "StateImage", "catalogue_of", "decode_image", "groups_of", "section_of", "snapshot", "streams_of",
-    "without_membership",
-]  # fmt: skip
-
 _WITHOUT_MEMBERSHIP: Final = 1
 _WITHOUT_STREAMS: Final = 2
 _WITHOUT_SCHEMAS: Final = 3

@@ -13,8 +13,6 @@ from ayder.broker.state.queues import QueueTable
 from ayder.broker.state.topics import TopicCatalogue
 from ayder.model.commands import Condition, EndsAt, LeasesHeld
 
-__all__ = ["Guarded", "evaluate_conditions"]
-
 
 class Guarded(NamedTuple):
     """The result of evaluating a guard's conditions."""

@@ -5,8 +5,6 @@ from __future__ import annotations
 import struct
 from typing import Final, NamedTuple
 
-__all__ = ["ARRAY", "MAP", "binary_head"]
-
 _SHORT: Final = 16
 
 

@@ -15,8 +15,6 @@ from ayder.model.entries import LogEntry
 from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["MAX_ERASURES", "ErasureBegun", "Erasures"]
-
 MAX_ERASURES: Final = 1000
 _MAX_PLACES: Final = 200_000
 """Maximum total number of partitions across all erasures. The newest erasure alone may exceed it."""

@@ -10,8 +10,6 @@ from typing import Final
 
 import msgspec
 
-__all__ = ["IdempotencyWindow", "Seen"]
-
 _KEY_BYTES: Final = 360
 """Typical memory of one key."""
 

@@ -10,8 +10,6 @@ import attrs
 
 from ayder.model.records import topic_of
 
-__all__ = ["AT_START", "ConsumerGroups"]
-
 AT_START = -1
 """The committed offset of a group that was reset to the start of a partition.
 

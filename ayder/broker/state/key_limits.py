@@ -5,8 +5,6 @@ from __future__ import annotations
 from ayder.model.commands import SetIdempotencyPolicy
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["KeyLimits"]
-
 
 class KeyLimits:
     """The current idempotency policy, and each window's *excess*: the memory used by keys beyond its configured size.

@@ -19,8 +19,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.fence import RUNNING, Fence, check_fence
 from ayder.model.records import topic_of
 
-__all__ = ["Stream", "StreamChanged", "StreamStepped", "StreamTable"]
-
 _SOURCE_SHIFT: Final = 48
 _UID_BITS: Final = (1 << _SOURCE_SHIFT) - 1
 

@@ -14,8 +14,6 @@ import msgspec
 
 from ayder.model.commands import CorrectClock
 
-__all__ = ["MAX_STRETCHES", "Stretch", "Timestamps", "TimestampsImage", "correction_at", "log_times_from"]
-
 MAX_STRETCHES = 10_000
 """Maximum number of periods with their own timestamp correction. Beyond it, the oldest is merged into the next."""
 

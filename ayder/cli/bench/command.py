@@ -28,8 +28,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
 
-__all__ = ["ACTIONS"]
-
 _BINARY = "application/octet-stream"
 _FILL_BATCH = 1000
 _WRONG = (

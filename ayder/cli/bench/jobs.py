@@ -14,8 +14,6 @@ from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
 from ayder.cli.bench.request_styles import APP, MINIMAL, app_headers, app_key
 from ayder.cli.requests import path_of
 
-__all__ = ["ConsumeJob", "KvJob", "ProduceJob", "check"]
-
 _FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
 """The fields of a frame header in a binary page that locate the values: length, count, gap and values_start."""
 

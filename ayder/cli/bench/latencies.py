@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Final
 
-__all__ = ["Latencies"]
-
 _PRECISION_BITS: Final = 10
 _BUCKETS: Final = 32 << _PRECISION_BITS
 """Enough buckets for durations of up to an hour."""

@@ -23,8 +23,6 @@ from urllib.parse import SplitResult, urlsplit
 from ayder.cli.bench.latencies import Latencies
 from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 
-__all__ = ["Job", "JobRequest", "Load"]
-
 JobRequest = tuple[bytes, bytes, bytes]
 """A request as its method and target, its extra header lines, and its body."""
 

@@ -8,8 +8,6 @@ from __future__ import annotations
 
 from typing import Final
 
-__all__ = ["MAX_RECORDS", "MIN_SIZE", "NumberedRecords", "RecordTally"]
-
 _REQUEST_DIGITS: Final = 11
 _RECORD_DIGITS: Final = 5
 MIN_SIZE: Final = _REQUEST_DIGITS + _RECORD_DIGITS

@@ -7,8 +7,6 @@ from collections.abc import Callable, Sequence
 from typing import Any, Final
 from xml.sax.saxutils import escape
 
-__all__ = ["svg"]
-
 _WIDTH, _HEIGHT, _LEFT, _TOP, _BOTTOM = 460, 300, 70, 50, 50
 _COLOURS: Final = ("#1b6ac9", "#d9480f")
 _SHARES: Final = {0.0: "0", 0.5: "50 %", 0.9: "90 %", 0.99: "99 %", 0.999: "99.9 %", 0.9999: "99.99 %"}

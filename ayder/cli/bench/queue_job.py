@@ -8,8 +8,6 @@ from typing import Any
 
 from ayder.cli.requests import path_of
 
-__all__ = ["QueueJob"]
-
 
 class QueueJob:
     """Each connection is a worker: it receives records, then acknowledges them."""

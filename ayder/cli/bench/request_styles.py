@@ -5,8 +5,6 @@ from __future__ import annotations
 import random
 from typing import Final
 
-__all__ = ["APP", "MINIMAL", "STYLES", "app_headers", "app_key"]
-
 MINIMAL: Final = "minimal"
 """No optional headers and no record key. This is the best case."""
 APP: Final = "app"

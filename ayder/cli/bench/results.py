@@ -11,8 +11,6 @@ from ayder.cli.output.progress import amount, bytes_text
 from ayder.cli.parsing.files import read_json
 from ayder.cli.remote.listing import table
 
-__all__ = ["comparison", "lines_of", "read_result", "result_of", "save"]
-
 _SHARES: Final = (0.5, 0.9, 0.99, 0.999, 1.0)
 _CURVE: Final = (0.0, 0.25, 0.5, 0.75, 0.9, 0.95, 0.975, 0.99, 0.995, 0.9975, 0.999, 0.9995, 0.9999, 0.99999, 1.0)
 VERSION: Final = 1

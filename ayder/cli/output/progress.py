@@ -9,8 +9,6 @@ from typing import Final
 from ayder.cli.environment import is_terminal
 from ayder.formats.printable import printable
 
-__all__ = ["Progress", "amount", "bytes_text", "records_text", "say"]
-
 _SILENT_S: Final = 1.0
 """Seconds before progress is first shown."""
 _STEP_S: Final = 0.2

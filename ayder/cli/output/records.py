@@ -11,8 +11,6 @@ from typing import Any, Final
 from ayder.cli.parsing.values import rfc3339
 from ayder.client import Record
 
-__all__ = ["PLACEHOLDERS", "Printer", "as_message", "formatter", "values_in_lines"]
-
 PLACEHOLDERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
 _PARTS: Final = re.compile(r"%(.)|\\(.)|([^%\\]+)|(.)", re.DOTALL)
 _ESCAPES: Final = {"n": b"\n", "t": b"\t", "r": b"\r", "0": b"\0", "\\": b"\\"}

@@ -10,8 +10,6 @@ from typing import TextIO
 
 from ayder.formats.printable import printable
 
-__all__ = ["discard_output", "flush_or_discard", "is_output_closed", "prepare_streams", "write_bytes", "write_row"]
-
 
 def prepare_streams() -> None:
     """Make the standard streams safe to use.

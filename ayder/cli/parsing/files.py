@@ -13,8 +13,6 @@ from typing import Any
 
 from ayder.cli.exit_codes import UsageError
 
-__all__ = ["read_bytes", "read_json", "read_request", "read_text"]
-
 
 def read_bytes(path: str) -> bytes:
     """Return the contents of a file."""

@@ -17,8 +17,6 @@ from typing import Final
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
 
-__all__ = ["BrokenDocument", "begins_document", "has_input", "read_ahead", "read_document", "records_of"]
-
 BrokenDocument = InvalidFile
 
 _READ_BYTES: Final = 1 << 18

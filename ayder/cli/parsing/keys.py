@@ -9,8 +9,6 @@ from typing import Any
 from ayder.cli.exit_codes import UsageError
 from ayder.cli.requests import path_of
 
-__all__ = ["key_path", "key_text", "split_key"]
-
 
 def split_key(text: str) -> tuple[str, str]:
     """Split ``NAMESPACE/KEY`` into the namespace and the key, which may be empty."""

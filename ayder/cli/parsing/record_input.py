@@ -25,19 +25,6 @@ from ayder.formats.record_keys import key_from_field
 if TYPE_CHECKING:
     from ayder.formats.csv_numbers import Decimals
 
-__all__ = [
-    "CONSUMED",
-    "Batch",
-    "InvalidCsv",
-    "MissingKey",
-    "RecordForm",
-    "batches",
-    "csv_batches",
-    "encode",
-    "has_consumed_records",
-    "input_batches",
-]
-
 MAX_BATCH_BYTES: Final = 4 << 20
 """Maximum batch size: half of the default body limit, because base64 and JSON escaping enlarge some records."""
 _READ_BYTES: Final = 1 << 18

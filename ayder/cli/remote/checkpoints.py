@@ -11,8 +11,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.client import Conflict, NotFound
 
-__all__ = ["Checkpoint"]
-
 
 class Checkpoint:
     """A JSON object that describes what has been written to a topic.

@@ -12,8 +12,6 @@ from collections.abc import Iterator
 from typing import Final
 from urllib.parse import urlsplit
 
-__all__ = ["NoResponse", "get", "iter_chunks"]
-
 _CHUNK_BYTES: Final = 1 << 18
 
 

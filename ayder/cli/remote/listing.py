@@ -12,8 +12,6 @@ from ayder.cli.requests import Call
 from ayder.cli.runner import Options
 from ayder.formats.printable import printable
 
-__all__ = ["paginate", "print_json", "print_table", "report_result", "table"]
-
 _PAGE: Final = 1000
 
 

@@ -7,8 +7,6 @@ from ayder.cli.parsing.values import Position
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 
-__all__ = ["Offsets", "offsets_at"]
-
 Offsets = dict[int, int]
 """Maps each partition to an offset."""
 

@@ -21,8 +21,6 @@ from ayder.cli.requests import Call, as_curl
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
 
-__all__ = ["Node"]
-
 
 class Node:
     """The node or cluster that a command talks to."""

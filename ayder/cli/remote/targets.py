@@ -14,8 +14,6 @@ from urllib.parse import urlsplit
 from ayder.cli.environment import settings_path, variable
 from ayder.cli.exit_codes import UsageError
 
-__all__ = ["DEFAULT_URL", "DEV_TOKEN", "Context", "Contexts", "Target", "find_target", "read_token", "server_urls"]
-
 DEFAULT_URL: Final = "http://127.0.0.1:1109"
 DEV_TOKEN: Final = "dev"
 """The token that a node on loopback accepts from local clients when no tokens are configured."""

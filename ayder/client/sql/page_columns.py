@@ -10,8 +10,6 @@ from typing import Final
 import pyarrow as pa
 import pyarrow.compute as pc
 
-__all__ = ["PageColumns"]
-
 _FRAME: Final = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
 _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"

@@ -8,8 +8,6 @@ from typing import Final, TypeVar
 
 from ayder.client.plans import Pause, Plan
 
-__all__ = ["Worker"]
-
 T = TypeVar("T")
 _FIRST_POLL_S: Final = 0.0005
 _MAX_POLL_S: Final = 0.02

@@ -26,8 +26,6 @@ from ayder.http.parsing.params import decode_segment
 from ayder.http.router import Match, Router, split_path
 from ayder.model.errors import AyderError
 
-__all__ = ["AccessCache"]
-
 MAX_PATHS: Final = 16_384
 """Maximum number of cached paths per HTTP method."""
 MAX_TOKENS: Final = 16_384

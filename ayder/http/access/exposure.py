@@ -14,8 +14,6 @@ from urllib.parse import unquote
 
 from ayder.http.router import Route
 
-__all__ = ["exposed_routes", "prefix_warnings"]
-
 _NUMBERS: Final = ("partition", "version", "id")
 """Path parameters that only accept digits."""
 _NOUNS: Final = {"ns": "namespace"}

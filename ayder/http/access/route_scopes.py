@@ -19,8 +19,6 @@ from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Match
 from ayder.model.errors import AyderError
 
-__all__ = ["authorized", "require_scope", "required_scope"]
-
 _NAMED_IN_BODY: Final = ("consume", "read", "produce", "transact")
 """Actions whose routes name a topic or namespace in the body if they name none in the path."""
 _OPERATIONS: Final = {"produce": "produce", "put": "kv", "delete": "kv", "commit": "consume", "ack": "consume", "nack": "consume"}

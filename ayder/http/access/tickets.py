@@ -30,8 +30,6 @@ from ayder.kv.commands import encode_put, namespace_prefix
 from ayder.model.commands import KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["create_signing_key", "has_ticket", "issue_ticket", "redeem_ticket", "signing_key"]
-
 _KV_KEY: Final = namespace_prefix("_tickets") + b"key"
 _FIELDS: Final = struct.Struct(">Q8s")
 _SIGNATURE_BYTES: Final = 20

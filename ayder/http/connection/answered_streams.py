@@ -15,8 +15,6 @@ from typing import Any, Final
 
 import trio
 
-__all__ = ["MAX_DISCARDED_BYTES", "AnsweredStreams"]
-
 MAX_DISCARDED_BYTES: Final = 32 << 20
 """Maximum number of bytes discarded before the stream is reset. HTTP/1.1 connections use the same limit."""
 

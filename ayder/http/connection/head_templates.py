@@ -17,8 +17,6 @@ from ayder.http.bounded_cache import BoundedCache
 from ayder.http.connection.undeclared_body import BODY_METHODS
 from ayder.http.messages import KEY_HEADERS, HeadMemo, Request
 
-__all__ = ["HeadTemplate", "HeadTemplates", "Signature", "signature_of"]
-
 Signature = tuple[bytes, ...]
 """The literal parts of a request head, which identify the only template that can match that head."""
 

@@ -10,8 +10,6 @@ import trio
 
 from ayder.http.messages import Deferred, Request, Response, Work
 
-__all__ = ["Slot"]
-
 _HALF_CLOSE_SECONDS = 0.25
 
 

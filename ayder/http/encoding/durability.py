@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import msgspec
 
-__all__ = ["DurabilityClaims"]
-
 
 class DurabilityClaims:
     """The durability fields of a node's write acknowledgements, as JSON without the enclosing braces.

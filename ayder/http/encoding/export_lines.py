@@ -15,8 +15,6 @@ from ayder.schemas.decoding import MAX_VALUE_BYTES
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.topic_values import TopicValues, is_single_line_json
 
-__all__ = ["decoded_lines", "stored_lines"]
-
 _MAX_REASON_CHARACTERS: Final = 500
 _encoder = msgspec.json.Encoder()
 

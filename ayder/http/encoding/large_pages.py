@@ -24,8 +24,6 @@ from ayder.http.threads import Threads, parse_in_thread
 from ayder.model.runs import KEYS
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["cost_us", "is_slow", "join_messages", "render_in_thread"]
-
 # Encoding each of these amounts takes about 15 ms.
 _MANY_HEADER_BYTES: Final = 128 << 10
 _MANY_RECORD_BYTES: Final = 2 << 20

@@ -29,11 +29,6 @@ from ayder.http.messages import JSON
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS, KEYS, TIMESTAMPS, decode_headers
 
-__all__ = [
-    "BINARY", "NDJSON", "binary_parts", "encode_messages", "open_message_with", "open_messages", "page_fields",
-    "record_headers", "render", "render_binary", "render_json", "render_ndjson", "timestamps_of",
-]  # fmt: skip
-
 NDJSON = b"application/x-ndjson"
 BINARY = b"application/octet-stream"
 

@@ -21,8 +21,6 @@ from ayder.http.fan_out.pacing import HEARTBEAT_S, BatchCache, Pacer
 from ayder.kv.api import KvApi, KvChange
 from ayder.kv.watches import Watch
 
-__all__ = ["EventBatch", "Hub", "Watchers", "change_json", "entity_text"]
-
 MAX_BATCH_CHANGES: Final = 1000
 MAX_BATCH_BYTES: Final = 64 << 10
 """Maximum size of a batch. A larger change is sent in a batch of its own."""

@@ -10,8 +10,6 @@ from __future__ import annotations
 
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["StreamLimiter", "StreamSlot"]
-
 
 class StreamLimiter:
     """Counts open event streams and rejects those over the limit."""

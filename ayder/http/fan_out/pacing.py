@@ -18,8 +18,6 @@ from typing import Any, Final, Generic, Protocol, TypeVar
 
 import trio
 
-__all__ = ["CACHE_BYTES", "HEARTBEAT_S", "POLL_S", "BatchCache", "Encoded", "Pacer"]
-
 HEARTBEAT_S: Final = 10.0
 POLL_S: Final = 1.0
 """Maximum time, in seconds, before an idle stream notices that it must end."""

@@ -22,8 +22,6 @@ from ayder.http.encoding.large_pages import is_slow, join_messages
 from ayder.http.encoding.pages import encode_messages
 from ayder.http.fan_out.pacing import BatchCache, Pacer, T
 
-__all__ = ["MAX_BATCH_RECORDS", "EventBatch", "FanOut", "Hub", "PartitionHub", "Skip", "Unencoded"]
-
 MAX_BATCH_RECORDS: Final = 1000
 
 S = TypeVar("S", bound=Hashable)

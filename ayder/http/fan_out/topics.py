@@ -11,8 +11,6 @@ from ayder.http.fan_out.records import MAX_BATCH_RECORDS, Hub, Skip, Unencoded
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
-__all__ = ["TopicHub"]
-
 _MAX_ID_BYTES: Final = 256 << 10
 """Maximum total size of the event ids in a batch. With 1,000 partitions, a cursor is longer than most records."""
 

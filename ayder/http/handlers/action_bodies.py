@@ -16,8 +16,6 @@ from ayder.http.parsing.params import decode_json
 from ayder.http.threads import parse_in_thread
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["MAX_INLINE_BYTES", "decode_in_thread", "with_large_bodies"]
-
 MAX_INLINE_BYTES: Final = 256 << 10
 """Maximum size of a JSON body that is decoded on the event loop, which takes at most about 20 ms."""
 _MAX_INLINE_QUEUE_BYTES: Final = 384 << 10

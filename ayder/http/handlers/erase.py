@@ -29,8 +29,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import topic_of
 from ayder.streams.continuous.outputs import keys_of_rows, output_topics
 
-__all__ = ["ROUTES", "EraseBody"]
-
 _MAX_KEYS: Final = 100
 _EXPIRY_POLL_S, _EXPIRY_POLLS = 0.05, 100
 _ARCHIVE_HOURS: Final = 24

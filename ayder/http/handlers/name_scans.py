@@ -8,8 +8,6 @@ from collections.abc import Awaitable, Callable, Iterable
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.handlers.pagination import NamePage
 
-__all__ = ["scan_names"]
-
 
 async def scan_names(
     page: NamePage, names: Iterable[str], is_listed: Callable[[str], bool | Awaitable[bool]]

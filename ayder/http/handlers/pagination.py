@@ -10,8 +10,6 @@ import attrs
 
 from ayder.http.parsing.params import Query
 
-__all__ = ["NamePage", "name_page"]
-
 DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 

@@ -22,8 +22,6 @@ from ayder.model.records import check_name
 from ayder.schemas.compatibility import Compatibility
 from ayder.schemas.subjects import Registered, Subject
 
-__all__ = ["ROUTES", "SchemaBody"]
-
 MAX_ID: Final = (1 << 32) - 1
 
 

@@ -18,8 +18,6 @@ from ayder.http.router import Audit, Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
-__all__ = ["ROUTES", "TicketBody"]
-
 _STREAMS: Final = Router(route for route in (*partition.ROUTES, *topic.ROUTES, *kv.ROUTES) if route.method == "GET")
 _URL_PUNCTUATION: Final = "%/?&=:@!$()*+,;"
 """The characters that browsers leave as they are. Others are escaped, so that the signed path is the one that they send."""

@@ -43,8 +43,6 @@ from ayder.model.commands import (
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name, partition_of
 
-__all__ = ["ROUTES", "ChangeTopicBody", "CreateTopicBody", "DeleteBeforeBody", "RetentionBody", "TopicSchemaBody"]
-
 INT64_MAX: Final = (1 << 63) - 1
 _KEY_ORDER_WARNING: Final = (
     "records with a key may now go to a different partition; per-key order holds among records sent from now on, but "

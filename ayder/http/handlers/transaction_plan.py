@@ -43,8 +43,6 @@ from ayder.model.queue_ops import BACKOFF_MS, QueueOpKind
 from ayder.model.records import Record, check_name, partition_uid
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 
-__all__ = ["OperationBody", "Plan", "TransactionBody", "begin"]
-
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
 _OffsetOrNone = Annotated[int, msgspec.Meta(ge=-1, le=INT64_MAX)]
 

@@ -18,8 +18,6 @@ from ayder.http.messages import Deferred, Response
 from ayder.http.parsing.params import Query
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["LEVELS", "AckOptions", "WriteAck", "ack_options"]
-
 LEVELS: Final = {"async": "leader", "sync-majority": "majority", "sync-all": "all"}
 """The ack level of each write mode, for requests without ``ack``."""
 _MAX_TIMEOUT_MS: Final = 3_600_000

@@ -22,8 +22,6 @@ from ayder.http.router import Body, Match, Route
 from ayder.http.threads import Threads, parse_in_thread
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["BodyFormats", "needs_inspection"]
-
 _CODING: Final = b"content-encoding"
 _FORM: Final = b"multipart/form-data"
 

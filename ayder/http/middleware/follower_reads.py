@@ -23,8 +23,6 @@ from ayder.http.middleware.forwarding import Forwarder
 from ayder.model.errors import AyderError
 from ayder.runtime import clocks
 
-__all__ = ["FollowerReads"]
-
 logger = logging.getLogger("ayder.groups")
 
 _MAX_INTERVAL_MS: Final = 30_000

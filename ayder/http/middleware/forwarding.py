@@ -40,8 +40,6 @@ from ayder.http.upstream.trust import client_context
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime.poller import Poller
 
-__all__ = ["MAX_FORWARDED_REQUESTS", "MAX_RESPONSE_BYTES", "Forwarder", "client_host", "is_forwarded", "time_limit_s"]
-
 MAX_FORWARDED_REQUESTS: Final = 256
 """The limit on requests in progress if ``http.max_connections`` is lower. Long polls and streams are counted separately."""
 MAX_RESPONSE_BYTES: Final = 4 << 20

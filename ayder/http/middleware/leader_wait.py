@@ -24,8 +24,6 @@ from ayder.http.middleware.forwarding import time_limit_s
 from ayder.http.middleware.repeats import ResponseLost
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["MAX_REQUESTS", "LeaderWait"]
-
 MAX_REQUESTS: Final = 1_000
 
 

@@ -13,8 +13,6 @@ from typing import NoReturn, Protocol
 from ayder.http.messages import Headers, split_header_lines
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["Limits", "RateLimiter", "Usage", "rate_headers"]
-
 _DAY_S = 86_400
 _HEADER_LINES = b"x-ratelimit-limit: %d\r\nx-ratelimit-remaining: %%d\r\nx-ratelimit-reset: %d\r\n"
 
@@ -25,22 +23,18 @@ class Limits(Protocol):
     @property
     def name(self) -> str:
         """The token's name, unique among tokens."""
-        ...
 
     @property
     def requests_per_second(self) -> int | None:
         """The bucket's refill rate, or ``None`` for no rate limit."""
-        ...
 
     @property
     def burst(self) -> int | None:
         """The bucket's capacity, or ``None`` to use ``requests_per_second``."""
-        ...
 
     @property
     def daily(self) -> int | None:
         """The maximum number of requests per UTC day, or ``None`` for no quota."""
-        ...
 
 
 class Usage:

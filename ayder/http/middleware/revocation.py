@@ -15,8 +15,6 @@ import trio
 from ayder.http.auth import TokenValidity
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["Revoked", "until_revoked"]
-
 
 class Revoked(AyderError):
     """A wait was interrupted because its principal lost rights."""

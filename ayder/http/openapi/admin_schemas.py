@@ -15,8 +15,6 @@ from ayder.http.openapi.json_schema import (
     text,
 )
 
-__all__ = ["ADMIN_RESPONSES"]
-
 _FREED: Final = {"freed_bytes": integer("Disk space freed, in bytes", minimum=0)}
 _NEEDED: Final = fields({
     "limit": nullable(integer("Null means unlimited")), "wanted": integer("Peak amount that the current settings may require"),

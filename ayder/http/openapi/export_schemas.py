@@ -6,8 +6,6 @@ from typing import Final
 
 from ayder.http.openapi.json_schema import integer, query, text
 
-__all__ = ["EXPORT_QUERY", "KEY_FILTER"]
-
 _TIME: Final = "an RFC 3339 time, a date (UTC) or milliseconds since the Unix epoch"
 KEY_FILTER: Final = query("key", text("Return only the records with this key. Not supported for event streams"))
 EXPORT_QUERY: Final = (

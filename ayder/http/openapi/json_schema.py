@@ -4,22 +4,6 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-__all__ = [
-    "INT64_MAX",
-    "OK",
-    "Schema",
-    "array",
-    "boolean",
-    "described",
-    "fields",
-    "header",
-    "integer",
-    "nullable",
-    "query",
-    "reference",
-    "text",
-]
-
 Schema = dict[str, Any]
 INT64_MAX: Final = (1 << 63) - 1
 

@@ -20,8 +20,6 @@ from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
 from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
 
-__all__ = ["OPERATIONS", "OperationSpec"]
-
 _E = ErrorCode
 _WRITE_ERRORS: Final = (_E.NO_QUORUM, _E.STORAGE_FULL, _E.SHUTTING_DOWN, _E.COMMIT_TIMEOUT)
 _JSON_ERRORS: Final = (_E.INVALID_JSON, _E.MISSING_FIELDS)

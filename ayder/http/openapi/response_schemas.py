@@ -22,8 +22,6 @@ from ayder.http.openapi.json_schema import (
 )
 from ayder.model.errors import ErrorCode
 
-__all__ = ["RESPONSES"]
-
 _OFFSET: Final = integer("Position of a record in its partition", minimum=0)
 _LOG_START: Final = integer("Oldest retained offset", minimum=0)
 _HIGH_WATERMARK: Final = integer("Offset that the next record will get", minimum=0)

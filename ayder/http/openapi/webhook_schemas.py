@@ -7,9 +7,6 @@ from typing import Final
 from ayder.config.webhook_settings import SCHEME_NAMES
 from ayder.http.openapi.json_schema import fields, integer, nullable, text
 
-__all__ = ["WEBHOOK_RESPONSES"]
-
-
 _DELIVERY: Final = {
     "state": text(
         "State of the delivery. `standby` means that this node is not the leader",

@@ -18,8 +18,6 @@ from typing import Any, Final
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = ["CODINGS", "MAX_SMALL_BYTES", "coding_of", "decompress", "decompress_small"]
-
 CODINGS: Final = ("gzip", "deflate")
 MAX_SMALL_BYTES: Final = 32 << 10
 """Maximum input and output size of ``decompress_small``, which then takes about 0.1 ms."""

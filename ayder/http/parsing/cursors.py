@@ -27,8 +27,6 @@ from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition
 
-__all__ = ["TopicCursors"]
-
 _VERSION: Final = b"\1"
 _ID_BYTES: Final = 8
 _TEXT: Final = re.compile(rb"[A-Za-z0-9_-]+")

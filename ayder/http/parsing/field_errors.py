@@ -7,8 +7,6 @@ from typing import Any, Final
 
 import msgspec
 
-__all__ = ["describe_field_error"]
-
 _TYPES: Final = {
     "int": "an integer", "float": "a number", "str": "a string", "bool": "true or false", "array": "an array",
     "object": "an object", "null": "null",

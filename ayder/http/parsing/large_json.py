@@ -18,8 +18,6 @@ from ayder.formats.json_documents import array_elements
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["decode_in_steps", "too_many_operations"]
-
 _MAX_VALUES_PER_CALL: Final = 50_000
 """Maximum number of values decoded in one call (about 10 ms). Valid receipt lists and header objects are far smaller."""
 _AT: Final = " - at `$"

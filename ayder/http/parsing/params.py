@@ -26,11 +26,6 @@ from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo, s
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION
 
-__all__ = [
-    "Query", "accepted", "decode_json", "decode_segment", "decode_value", "invalid", "parse_query", "refused_field",
-    "wants_stream",
-]  # fmt: skip
-
 _PERCENT = ord("%")
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _TO_QUOTED_PRINTABLE = bytes.maketrans(b"%+", b"= ")

@@ -10,8 +10,6 @@ from ayder.http.auth import DESCRIBE, Principal
 from ayder.http.parsing.suggestions import is_typo
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["with_topic_suggestion"]
-
 _MAX_COMPARED: Final = 300
 """Maximum number of topics to compare. Clients poll for topics that do not exist yet, so the search must be cheap."""
 _MIN_LETTERS: Final = 3

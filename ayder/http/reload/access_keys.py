@@ -9,8 +9,6 @@ from ayder.config.settings import Config
 from ayder.http.auth import Authenticator
 from ayder.http.reload.credentials import Credential
 
-__all__ = ["AccessKeys"]
-
 
 class AccessKeys(Credential):
     """The access keys in ``sqs.credentials``. The constructor loads them, and raises ``ConfigError`` if it cannot."""

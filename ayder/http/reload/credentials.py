@@ -27,8 +27,6 @@ from ayder.raft.peers.network import PeerNetwork
 from ayder.runtime.clocks import wall_clock_ms
 from ayder.supervision import Supervisor
 
-__all__ = ["ClientCertificate", "Credential", "CredentialReloader", "PeerCertificate", "Tokens"]
-
 logger = logging.getLogger("ayder.renewal")
 
 POLL_INTERVAL_S: Final = 5.0

@@ -13,8 +13,6 @@ from contextlib import contextmanager
 
 import trio
 
-__all__ = ["handle_sighup", "has_terminal", "sighup_receiver"]
-
 logger = logging.getLogger("ayder.node")
 
 

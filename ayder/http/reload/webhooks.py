@@ -9,8 +9,6 @@ from ayder.http.reload.credentials import Credential
 from ayder.http.webhooks.registry import Webhooks
 from ayder.http.webhooks.secret_files import read_hooks, secret_paths
 
-__all__ = ["WebhookSecrets"]
-
 
 class WebhookSecrets(Credential):
     """The secrets of all webhooks. New settings take effect together with their secrets, once all files are valid."""

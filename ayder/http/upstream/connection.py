@@ -17,8 +17,6 @@ import trio
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsSocket
 
-__all__ = ["Connection", "Exchange", "UpstreamError"]
-
 _READ_BYTES: Final = 64 << 10
 _MAX_HEAD_BYTES: Final = 256 << 10
 

@@ -7,8 +7,6 @@ import ssl
 from contextlib import suppress
 from functools import lru_cache
 
-__all__ = ["client_context"]
-
 
 def client_context(*ca_files: str | None) -> ssl.SSLContext:
     """Return a context that trusts the system's CAs and the certificates in these files. It is rebuilt when a file changes."""

@@ -18,8 +18,6 @@ from ayder.kv.lmdb.pages import PageReader
 from ayder.runtime import platform
 from ayder.storage.files import NO_SPACE, REAL_FILES, remove_if_exists
 
-__all__ = ["CONDEMNED", "CrashTrace", "condemn", "count_start", "forget_starts", "require_intact", "uncount_start"]
-
 logger = logging.getLogger("ayder.kv_recovery")
 
 CONDEMNED: Final = "condemned"

@@ -15,8 +15,6 @@ from ayder.kv.lmdb.preallocation import is_out_of_space
 from ayder.storage.files import NO_SPACE
 from ayder.storage.interface import StorageFull
 
-__all__ = ["is_ambiguous", "storage_full_error", "translate_error", "translate_open_error"]
-
 _DAMAGE: Final = frozenset(
     (
         "BadDbiError", "BadTxnError", "CorruptedError", "CursorFullError", "IncompatibleError", "InvalidError", "PageFullError",

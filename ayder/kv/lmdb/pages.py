@@ -25,8 +25,6 @@ from typing import Final, NamedTuple
 
 from ayder.kv.backend import KvDamaged
 
-__all__ = ["Meta", "PageReader", "Steps"]
-
 _META: Final = struct.Struct("<16xII16xI36xQ40xQQQ")
 """Meta page fields: magic, version, page size, free-list root, main root, last page and transaction ID."""
 _MAGIC: Final = 0xBEEFC0DE

@@ -24,8 +24,6 @@ from typing import Final
 from ayder.runtime import platform
 from ayder.storage.files import NO_SPACE, Files
 
-__all__ = ["DataFile", "allocate_lock", "fill_reserve", "is_out_of_space", "use_reserve"]
-
 _AHEAD_BYTES: Final = 256 << 10
 _RESERVE: Final = "reserve"
 _RESERVE_BYTES: Final = 128 << 10

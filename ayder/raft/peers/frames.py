@@ -17,8 +17,6 @@ from typing import TypeVar
 
 from crc32c import crc32c
 
-__all__ = ["FRAME_HEADER_BYTES", "Body", "FrameType", "Frames", "ProtocolError", "encode_text", "frame"]
-
 _VERSION = 1
 _HEADER = struct.Struct("<IIBB")
 _COVERED = struct.Struct("<IBB")

@@ -17,19 +17,6 @@ import attrs
 from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import Body, Frames, FrameType, ProtocolError, encode_text, frame
 
-__all__ = [
-    "CLUSTER_ID_BYTES",
-    "FIRST_WITH_REPORTS",
-    "HANDSHAKE_BYTES",
-    "NEWEST_VERSION",
-    "OLDEST_VERSION",
-    "HandshakeReader",
-    "Hello",
-    "Refusal",
-    "encode_hello",
-    "encode_refusal",
-]
-
 CLUSTER_ID_BYTES = 16
 HANDSHAKE_BYTES = 512
 """Maximum frame size until the handshake is complete."""

@@ -41,8 +41,6 @@ from ayder.raft.peers.wire import FrameReader
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsStream
 
-__all__ = ["InboundPeers"]
-
 _REFUSALS_LOGGED_EVERY_S = 1.0
 _MIN_GROWTH_BYTES = 64 << 10
 """Minimum number of bytes by which an incomplete frame must grow within the silence timeout. Pings add far less."""

@@ -19,20 +19,6 @@ from ayder.raft.peers.handshake import HANDSHAKE_BYTES, HandshakeReader, Hello, 
 from ayder.raft.peers.wire import MAX_FRAME_BYTES
 from ayder.runtime.tls import TlsStream
 
-__all__ = [
-    "READ_BYTES",
-    "LinkLost",
-    "NonBlockingIO",
-    "PeerCounters",
-    "PeerLimits",
-    "Refused",
-    "deadline",
-    "non_blocking_io",
-    "read_hello",
-    "read_some",
-    "write",
-]
-
 READ_BYTES = 256 << 10
 _WRITE_BYTES = 256 << 10
 """Size of one write, which has its own timeout. Larger buffers are split, and smaller ones are joined up to this size."""

@@ -47,8 +47,6 @@ from ayder.raft.peers.link import (
 )
 from ayder.raft.peers.wire import PING, encode, first_version, for_version
 
-__all__ = ["OutboundPeer"]
-
 _SEND_BYTES = 256 << 10
 """Queued messages are combined into one write until they reach this size."""
 logger = logging.getLogger("ayder.raft.peer_outbound")

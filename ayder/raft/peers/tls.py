@@ -20,8 +20,6 @@ from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import ProtocolError
 from ayder.runtime.tls import TlsStream
 
-__all__ = ["PeerContexts", "PeerTls", "is_loopback", "require_certificate_name", "require_loopback", "require_peer_name"]
-
 _FLIGHTS: Final = 3
 """The number of round trips that is enough to complete an in-memory TLS 1.3 handshake."""
 

@@ -30,8 +30,6 @@ from ayder.schemas.confluent import without_header
 from ayder.schemas.decoding import STRICT, Encoding, Framing, ReadOptions
 from ayder.schemas.errors import SchemaRefused, Undecodable, describe_binary_error, json_of
 
-__all__ = ["AvroCodec"]
-
 
 class AvroCodec:
     """Decodes payloads of one schema. ``decode`` is synchronous and keeps no state between calls."""

@@ -14,8 +14,6 @@ from typing import Any, Final
 from ayder.schemas.avro.names import branch_name, unqualified
 from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable
 
-__all__ = ["JsonReader"]
-
 Path = str | tuple["Path", str | int]
 """The location of a JSON value: a root name, or a parent path with a field name or index.
 

@@ -20,8 +20,6 @@ import attrs
 
 from ayder.schemas.single_precision import shortest_decimal
 
-__all__ = ["Converter", "LogicalType", "converter_for", "logical_type"]
-
 Converter = Callable[[Any], Any]
 """A function that converts a value returned by fastavro to a plain (JSON-like) value."""
 _MAX_SCALE: Final = 1_000

@@ -10,11 +10,6 @@ from __future__ import annotations
 from collections.abc import Container, Iterator, Mapping
 from typing import Any, Final
 
-__all__ = [
-    "PRIMITIVES", "PROMOTIONS", "Definitions", "branch_name", "definitions", "full_name", "is_named", "kind_of",
-    "referenced", "resolved", "source_field", "unqualified", "with_full_names",
-]  # fmt: skip
-
 PRIMITIVES: Final = frozenset({"null", "boolean", "int", "long", "float", "double", "bytes", "string"})
 PROMOTIONS: Final = {
     "int": {"long", "float", "double"},

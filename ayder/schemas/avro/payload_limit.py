@@ -11,8 +11,6 @@ from typing import Any, Final
 
 from ayder.schemas.errors import Undecodable
 
-__all__ = ["LimitedReader", "max_reads"]
-
 _MAX_VALUES: Final = 50_000
 """Maximum number of values per payload."""
 _CONTAINER_VALUES: Final = 3

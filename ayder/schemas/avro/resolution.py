@@ -29,8 +29,6 @@ from ayder.schemas.avro.unions import ReaderUnions
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 from ayder.schemas.single_precision import nearest_single
 
-__all__ = ["Layout", "Resolution"]
-
 _MAX_PAIRS: Final = 3 * MAX_NODES
 """Maximum number of (reader's type, writer's type) pairs to resolve."""
 _MAX_ITEMS: Final = 50_000

@@ -11,8 +11,6 @@ from typing import Any
 
 from ayder.schemas.avro.names import PROMOTIONS, Definitions, is_named, kind_of, resolved, unqualified
 
-__all__ = ["ReaderUnions"]
-
 
 class ReaderUnions:
     """An index of the unions and named types in a reader's schema. Names are indexed once, as many unions can share a type."""

@@ -18,8 +18,6 @@ import attrs
 from ayder.schemas.avro.names import PRIMITIVES, full_name, is_named, referenced, with_full_names
 from ayder.schemas.errors import MAX_DEPTH, MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable, json_of
 
-__all__ = ["checked_schema"]
-
 _NAME: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]*\Z")
 _MAX_FIXED_BYTES: Final = 64 << 10
 _MAX_HEIGHT: Final = 64

@@ -19,9 +19,6 @@ from crc32c import crc32c
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 
-__all__ = ["FRAME_HEADER_BYTES", "HARD_STATE", "Frame", "decode_entry", "decode_hard_state", "encode_hard_state",
-           "encode_header", "frame_fields", "scan_frames"]  # fmt: skip
-
 FRAME_MAGIC = int.from_bytes(b"AYFR", "little")
 FRAME_VERSION = 1
 HARD_STATE = 128

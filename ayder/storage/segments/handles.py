@@ -15,8 +15,6 @@ import attrs
 
 from ayder.storage.files import Files
 
-__all__ = ["FileHandles", "PageCache"]
-
 
 @attrs.define(slots=True, eq=False)
 class _Handle:

@@ -28,8 +28,6 @@ from ayder.storage.segments.run_index import LENGTH, RUN_ENTRY_WORDS, first_reta
 from ayder.storage.segments.sealed import PagedRuns, PartitionEnd, SealedSegment
 from ayder.storage.segments.segment import PAUSE_PARTITIONS, PAUSE_S
 
-__all__ = ["Retained", "RetainedCounts", "count_retained"]
-
 
 @attrs.define(slots=True)
 class Retained:

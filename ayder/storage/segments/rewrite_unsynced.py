@@ -18,8 +18,6 @@ from ayder.storage.meta import Watermark
 from ayder.storage.segments.frame import scan_frames
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
 
-__all__ = ["rewrite_in_place", "rewrite_unsynced_tail"]
-
 _CHUNK_BYTES = 1 << 20
 
 

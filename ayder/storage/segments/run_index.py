@@ -12,17 +12,6 @@ from typing import Protocol
 
 from ayder.storage.interface import RunEntry
 
-__all__ = [
-    "RUN_ENTRY_BYTES",
-    "PackedRuns",
-    "RunTable",
-    "first_after",
-    "first_at_time",
-    "first_retained",
-    "last_at_bytes",
-    "pack_entry",
-]
-
 _ENTRY = struct.Struct("<6q")
 _WORD = struct.Struct("<q")
 RUN_ENTRY_BYTES = _ENTRY.size
@@ -44,15 +33,12 @@ class RunTable(Protocol):
     @property
     def count(self) -> int:
         """The number of entries."""
-        ...
 
     def word(self, i: int, field: int) -> int:
         """Return one field of entry ``i``."""
-        ...
 
     def entry(self, i: int) -> RunEntry:
         """Return entry ``i``."""
-        ...
 
 
 class PackedRuns:

@@ -38,12 +38,10 @@ class StoredSegment(Protocol):
     @property
     def name(self) -> str:
         """The file's name."""
-        ...
 
     @property
     def generation(self) -> int:
         """A number that distinguishes successive files with the same name (``handles.py``)."""
-        ...
 
 
 @attrs.frozen(slots=True)

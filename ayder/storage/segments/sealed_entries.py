@@ -15,8 +15,6 @@ from ayder.storage.segments.frame import decode_entry
 from ayder.storage.segments.handles import FileHandles, PageCache
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 
-__all__ = ["sealed_entries"]
-
 
 def sealed_entries(directory: str, names: Sequence[str], after: LogIndex, files: Files = REAL_FILES) -> Iterator[LogEntry]:
     """Yield the verified log entries after index ``after`` from the segment files ``names``, given oldest first.

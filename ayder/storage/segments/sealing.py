@@ -17,8 +17,6 @@ from ayder.storage.segments.run_index import PackedRuns
 from ayder.storage.segments.sealed import PartitionEnd
 from ayder.storage.segments.segment import UnsealedSegment
 
-__all__ = ["seal_file"]
-
 _NEVER = (-1, -1)
 """The ``last_bytes_before`` and ``last_time_ms`` of a partition that has never had any records."""
 _BLOCKS_PER_CHUNK = 4096

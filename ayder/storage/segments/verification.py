@@ -22,8 +22,6 @@ from ayder.storage.segments.frame import scan_frames
 from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, SegmentHeader
 
-__all__ = ["scrub_segment", "verify_sealed", "verify_unsealed"]
-
 
 def verify_sealed(segment: SealedSegment) -> list[str]:
     """Read a whole sealed segment and return a description of each problem found."""

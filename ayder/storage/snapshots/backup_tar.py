@@ -29,8 +29,6 @@ from ayder.storage.files import REAL_FILES, Files
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.snapshots.snapshot_set import Manifest, Part
 
-__all__ = ["FORMAT_VERSION", "Archive", "ArchiveFiles", "BackupManifest", "BackupPart", "archive_pieces", "make_backup_manifest"]
-
 FORMAT_VERSION: Final = 1
 MANIFEST: Final = "ayder-backup.json"
 COMPLETE: Final = "ayder-backup.complete"

@@ -22,15 +22,6 @@ from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksu
 from ayder.storage.files import NO_SPACE, REAL_FILES, TEMPORARY_SUFFIX, Files, FreshReads, Poison, pread_readable, replace_file
 from ayder.storage.interface import Scrub, StorageFull
 
-__all__ = [
-    "FileCheckpointStore",
-    "MemoryCheckpointStore",
-    "checkpoint_name",
-    "read_checkpoint",
-    "read_keys_mark",
-    "write_checkpoint",
-]  # fmt: skip
-
 FORMAT_VERSION = 1
 KEPT = 2
 """Number of checkpoints to keep."""

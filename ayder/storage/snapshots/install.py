@@ -50,8 +50,6 @@ from ayder.storage.segments.rewrite_unsynced import rewrite_in_place
 from ayder.storage.segments.segment import SegmentHeader, segment_id_of, segment_name
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, crc_of_file
 
-__all__ = ["IncomingSet", "continuation", "finish_switch", "is_installing", "prepare_switch"]
-
 INCOMING = "incoming"
 _MANIFEST, _INSTALL = "manifest", "install"
 _INCOMPLETE = ".part"

@@ -31,8 +31,6 @@ from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark,
 from ayder.storage.snapshots.install import continuation
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
 
-__all__ = ["RESTORING", "NotEmpty", "RestorableSet", "refuse_unfinished", "restore_archive", "write_directory"]
-
 RESTORING = "restoring"
 """The marker file that exists while a restore is unfinished."""
 _ALLOWED = {"lost+found"}
@@ -48,15 +46,12 @@ class RestorableSet(Protocol):
 
     def size_of(self, name: str) -> int:
         """Return the size in bytes of the snapshot file ``name``."""
-        ...
 
     def pieces(self, name: str) -> Iterator[bytes]:
         """Yield the contents of the snapshot file ``name`` in chunks. Raises ``CorruptLog`` or ``OSError``."""
-        ...
 
     def read(self, name: str, length: int, position: int) -> bytes:
         """Read a range of bytes from the snapshot file ``name``. Raises ``CorruptLog`` or ``OSError``."""
-        ...
 
 
 def _nothing() -> None:

@@ -27,8 +27,6 @@ from ayder.storage.segments.sealed import SegmentReader
 from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.snapshots.snapshot_set import LOG, Manifest
 
-__all__ = ["DirectorySet", "StoppedLog", "locked_for_reading", "open_stopped_log"]
-
 _ENTRY_BATCH_BYTES: Final = 16 << 20
 _READ_BYTES: Final = 1 << 20
 

@@ -39,8 +39,6 @@ from ayder.streams.json_rows import stored_text_of, text_of
 from ayder.streams.scheduler import SLICE_S
 from ayder.streams.state_codec import pack, unpack
 
-__all__ = ["StateEraser", "StepRejected", "state_pages"]
-
 _STEP_TIMEOUT_MS: Final = 10_000
 _ITEMS_AT_ONCE: Final = 200
 _BYTES_AT_ONCE: Final = 256 << 10

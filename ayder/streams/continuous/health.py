@@ -12,8 +12,6 @@ from ayder.model.fence import FAILED
 from ayder.streams.continuous.steps import Counters
 from ayder.streams.state_codec import unpack
 
-__all__ = ["DROP_WARNING_MS", "Progress", "StreamHealth", "progress_of"]
-
 DROP_WARNING_MS: Final = 10 * 60_000
 """How long a query is reported after it last dropped a record."""
 

@@ -16,8 +16,6 @@ from ayder.model.fence import RUNNING
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.plan import Input, stored_inputs
 
-__all__ = ["SKIP_LOST", "SKIP_LOST_ADVICE", "count_lost", "resume_skipping_lost"]
-
 SKIP_LOST: Final = "records that retention took are skipped"
 """The ``reason`` of a running query that may skip records deleted by retention. It is stored and compared: never reword it."""
 SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --skip-lost (skip_lost=1)"

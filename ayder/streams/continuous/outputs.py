@@ -11,8 +11,6 @@ from ayder.streams.continuous.spec import StreamJoin, StreamQuery, sources_of
 from ayder.streams.continuous.steps import MAX_RECORD_KEY_BYTES, truncate_key
 from ayder.streams.field_names import field_names
 
-__all__ = ["keys_of_rows", "output_topics"]
-
 
 def output_topics(state: StateMachine) -> Iterator[tuple[int, str]]:
     """Yield ``(input topic id, output topic name)`` for every continuous query that writes to a topic."""

@@ -27,8 +27,6 @@ from ayder.streams.rules import FIRST, FOURTH
 from ayder.streams.spec import DEFAULT_DECODE, Source
 from ayder.streams.topic_schemas import schemaless_codec, source_codec
 
-__all__ = ["Input", "build_machine", "decode_spec", "inputs_of", "output_of", "stored_inputs"]
-
 _decode: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 _CACHED_SPECS: Final = 128
 """Size of the cache of decoded specifications: twice the maximum number of queries.

@@ -22,8 +22,6 @@ from ayder.schemas.value_check import SchemaCheck
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, is_grouped
 from ayder.streams.field_names import field_names, measure_names
 
-__all__ = ["RowCheck"]
-
 _EXAMPLE_VALUES: Final[tuple[Any, ...]] = (None, "x", 1, 1.5, True)
 _NEVER_KNOWN: Final = ("$.key", "$.key_parts", "$.group", "$.left", "$.right")
 """Paths in group and join rows whose values always depend on the input records."""

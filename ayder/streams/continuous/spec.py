@@ -27,8 +27,6 @@ from ayder.streams.spec import (
     typed,
 )
 
-__all__ = ["Into", "IntoKv", "StreamJoin", "StreamQuery", "is_grouped", "key_paths", "read_stream", "sources_of", "table_of"]
-
 _JOIN_FIELDS = frozenset(("left", "right", "on", "join", "emit", "dedupe_once", "dedupe"))
 DEFAULT_IDLE_MS = 10_000
 

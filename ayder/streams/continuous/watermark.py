@@ -22,8 +22,6 @@ import msgspec
 from ayder.streams.event_time import Watermark
 from ayder.streams.rules import THIRD, Rules
 
-__all__ = ["CombinedWatermark", "InputWatermark", "PartitionRead", "PartitionWatermarks", "SourcePartition", "input_watermark"]
-
 _SAMPLES_PER_TIMEOUT: Final = 32
 _SILENT_AFTER_MS: Final = 10_000
 """Time without an event after which a partition that holds back the watermark is reported."""

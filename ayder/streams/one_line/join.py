@@ -16,8 +16,6 @@ from typing import Any, Final
 from ayder.formats.durations import duration_ms
 from ayder.streams.one_line.query import USE_SQL, ParsedQuery
 
-__all__ = ["ANY_TIME_MS", "is_join", "parse_join"]
-
 _JOIN: Final = re.compile(
     r"""(?:select\s+(?P<first>.+?)\s+from\s+)?
     (?P<left>\S+)\s+(?:(?P<kind>inner|left|right|full)\s+(?:outer\s+)?)?join\s+(?P<right>\S+)

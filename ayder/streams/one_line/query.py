@@ -23,8 +23,6 @@ from typing import Any, Final, NamedTuple, get_args
 from ayder.formats.durations import duration_ms
 from ayder.streams.spec import COMPARISONS, MeasureOp
 
-__all__ = ["NUMBER", "OPERATOR", "USE_SQL", "Order", "ParsedQuery", "Word", "parse_query", "parse_with_words"]
-
 _TOKEN: Final = re.compile(
     r"""\s*(?:(?P<text>'(?:[^'\\]|\\.|'')*'|"(?:[^"\\]|\\.|"{2})*")|(?P<field>`[^`]+`)|(?P<sign><=|>=|!=|<>|==|[=<>(),])"""
     r"""|(?P<word>[^\s=<>!(),'"]+)|(?P<bad>\S))"""

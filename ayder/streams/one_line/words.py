@@ -17,8 +17,6 @@ from ayder.streams.one_line.query import NUMBER, OPERATOR, USE_SQL, Word
 from ayder.streams.spec import COMPARISONS
 from ayder.streams.unseen_fields import UnseenFields
 
-__all__ = ["WordResolver"]
-
 _MAX_WORDS: Final = 256
 """Maximum number of words to examine. Only long ``in`` lists have more, and their words are never fields."""
 _MAX_OPERANDS: Final = 8

@@ -20,8 +20,6 @@ from ayder.cli.requests import JSON, Call
 from ayder.cli.runner import Options
 from ayder.client import AyderError
 
-__all__ = ["add_arguments", "run"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``ayder api``."""

@@ -15,8 +15,6 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.runtime import platform
 
-__all__ = ["add_arguments", "run"]
-
 _READ_TIMEOUT_S: Final = 60.0
 """Read timeout, in seconds. It is long because the node takes a snapshot before it sends the first byte."""
 

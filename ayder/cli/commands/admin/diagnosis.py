@@ -12,9 +12,8 @@ from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from ayder.cli.output.progress import bytes_text
-from ayder.cli.parsing.values import UNIT_MS, duration_text
-
-__all__ = ["OK", "PROBLEM", "WARNING", "Finding", "below_level_3", "findings"]
+from ayder.cli.parsing.values import duration_text
+from ayder.formats.durations import UNIT_MS
 
 OK: Final = "ok"
 WARNING: Final = "warning"

@@ -24,8 +24,6 @@ from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.targets import find_target
 from ayder.cli.runner import Options
 
-__all__ = ["add_arguments", "run"]
-
 _ENDPOINTS: Final = {
     "checkup": "/admin/checkup",
     "nodes": "/ha/nodes?forward=1",

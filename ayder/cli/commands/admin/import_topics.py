@@ -33,8 +33,6 @@ from ayder.cli.requests import RECORDS, Call, json_call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Invalid, NotFound
 
-__all__ = ["add_arguments", "run"]
-
 _NAMESPACE: Final = "ayder-import"
 _BATCH: Final = 1000
 _BATCH_CHARACTERS: Final = 4 << 20

@@ -17,8 +17,6 @@ from urllib.parse import urlsplit
 
 from ayder.cli.exit_codes import REFUSED, UNAVAILABLE, CommandExit
 
-__all__ = ["MAX_PARTITIONS", "LegacyReader", "Message", "Unreadable"]
-
 MAX_PARTITIONS: Final = 256
 _LIMIT: Final = 1000
 _TIMEOUT_S: Final = 10.0

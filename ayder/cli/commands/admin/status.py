@@ -17,8 +17,6 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Refused
 
-__all__ = ["add_arguments", "members", "run"]
-
 _TIMEOUT_S: Final = 2.0
 _NEWEST_LEVEL: Final = 3
 

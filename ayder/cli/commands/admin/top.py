@@ -22,8 +22,6 @@ from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.client import AyderError
 
-__all__ = ["add_arguments", "run"]
-
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
 _TIMEOUT_S: Final = 5.0

@@ -33,8 +33,6 @@ from ayder.cli.runner import Options, value_of
 from ayder.cli.subprocesses import handle_signals
 from ayder.client import OutcomeUnknown, Record, Refused, Unavailable
 
-__all__ = ["add_arguments", "add_reading_arguments", "run"]
-
 _COMMIT_S: Final = 1.0
 """Interval, in seconds, between offset commits while reading without ``--follow``."""
 

@@ -21,8 +21,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options
 
-__all__ = ["add_arguments", "run"]
-
 _POLL_S: Final = 0.5
 _ERASE: Final = path_of("broker", "erase")
 

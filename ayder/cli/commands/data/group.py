@@ -15,8 +15,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
 
-__all__ = ["ACTIONS"]
-
 _GROUPS = path_of("broker", "groups")
 _BEHIND_S = 60
 """The lag from which a list shows the time by which groups are behind."""

@@ -20,8 +20,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import STANDARD_INPUT, Call, path_of
 from ayder.cli.runner import Action, Options, value_of
 
-__all__ = ["ACTIONS"]
-
 
 def _get(options: Options) -> int:
     node = Node(options)

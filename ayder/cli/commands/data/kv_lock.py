@@ -18,8 +18,6 @@ from ayder.cli.subprocesses import Supervisor, add_grace_argument
 from ayder.client import Conflict
 from ayder.client.locks import LockLost
 
-__all__ = ["add_arguments", "run"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``ayder kv lock``."""

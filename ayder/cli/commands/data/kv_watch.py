@@ -23,8 +23,6 @@ from ayder.cli.runner import Options
 from ayder.cli.subprocesses import start, wait
 from ayder.client import Unavailable
 
-__all__ = ["add_arguments", "changes", "run"]
-
 _LONG_POLL_S: Final = 8.0
 _RETRY_INTERVAL_S: Final = 1.0
 

@@ -44,8 +44,6 @@ from ayder.cli.runner import Options, value_of
 from ayder.client import AyderError, Forbidden, NotFound, Refused
 from ayder.formats.record_files import InvalidFile
 
-__all__ = ["add_arguments", "run"]
-
 _MAX_BODY_BYTES: Final = 8 << 20
 """The default of ``http.max_produce_body_bytes``."""
 _LINGER_MS: Final = 5

@@ -14,8 +14,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.client import AyderError
 
-__all__ = ["KeyCheck", "without_redriven"]
-
 _ONLY_FOR: Final = b"ayder-only-for"
 """The header that marks a redriven copy. It is not imported, because the server's modules are slow to load."""
 _KEY: Final = re.compile(rb'"key":("(?:[^"\\]|\\.)+")|"key_b64":"([^"]+)"')

@@ -19,8 +19,6 @@ from ayder.cli.remote.checkpoints import Checkpoint
 from ayder.cli.remote.session import Node
 from ayder.formats.json_documents import is_unfinished
 
-__all__ = ["NAMESPACE", "Journal", "RequestId", "changed_input", "complete_records"]
-
 NAMESPACE: Final = "ayder-once"
 _TTL_MS: Final = 7 * 86_400_000
 """The default of ``topics.idempotency_window_ms``, so that a name is forgotten together with its idempotency keys."""

@@ -36,8 +36,6 @@ from ayder.streams.one_line.query import ParsedQuery, parse_with_words
 from ayder.streams.ordering import sort_key
 from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS, MAX_SCAN_MS
 
-__all__ = ["add_arguments", "run", "translate"]
-
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 _encode = msgspec.json.Encoder(decimal_format="number").encode

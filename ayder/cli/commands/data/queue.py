@@ -19,8 +19,6 @@ from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
 from ayder.model.job_refusals import explain_refusal
 
-__all__ = ["ACTIONS"]
-
 _MAX_REDRIVE_LIMIT: Final = 10_000
 _MAX_JOBS: Final = 1000
 _SHOWN_WORKERS: Final = 10

@@ -14,8 +14,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options
 
-__all__ = ["ACTIONS"]
-
 _TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "proto"}
 
 

@@ -17,8 +17,6 @@ from ayder.cli.runner import Action, Options
 from ayder.formats.printable import printable
 from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 
-__all__ = ["ACTIONS"]
-
 _DROPPED = {"late": "late", "undecodable": "undecodable", "without_time": "without a time", "without_key": "without a key"}
 
 

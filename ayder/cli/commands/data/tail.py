@@ -8,8 +8,6 @@ from ayder.cli.commands.data import consume
 from ayder.cli.parsing.values import Position
 from ayder.cli.runner import Options
 
-__all__ = ["add_arguments", "run"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``ayder tail``."""

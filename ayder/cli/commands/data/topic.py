@@ -17,8 +17,6 @@ from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options, value_of
 from ayder.client import Forbidden
 
-__all__ = ["ACTIONS"]
-
 _TOPICS = path_of("broker", "topics")
 _ACK = {"leader": "async", "majority": "sync-majority", "all": "sync-all"}
 

@@ -11,8 +11,6 @@ from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Action, Options
 
-__all__ = ["ACTIONS"]
-
 
 def _list(options: Options) -> int:
     response = Node(options).json(Call("GET", path_of("broker", "webhooks")))

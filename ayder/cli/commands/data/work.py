@@ -37,8 +37,6 @@ from ayder.cli.subprocesses import Supervisor, add_grace_argument
 from ayder.client import AyderError, Conflict, NotFound, OutcomeUnknown, Unavailable
 from ayder.client.renewal import Renewal
 
-__all__ = ["add_arguments", "run"]
-
 _DRAINED_MS: Final = 500
 """With ``--drain``, the time in milliseconds to wait for a record before exiting."""
 _POLL_S: Final = 0.5

@@ -21,8 +21,6 @@ from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.targets import Contexts, find_target
 from ayder.cli.runner import Action, Options, flags_of
 
-__all__ = ["IS_LOCAL", "add_arguments", "complete", "run"]
-
 IS_LOCAL = True
 _TIMEOUT_S: Final = 0.3
 _SAFE: Final = re.compile(r"[\w.:/@%+=,-]+")

@@ -11,8 +11,6 @@ from ayder.cli.output.progress import say
 from ayder.cli.remote.targets import Context, Contexts, read_token, server_urls
 from ayder.cli.runner import Action, Options
 
-__all__ = ["ACTIONS", "IS_LOCAL"]
-
 IS_LOCAL = True
 
 

@@ -20,8 +20,6 @@ from ayder.cli.environment import is_terminal
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.runner import Options
 
-__all__ = ["IS_LOCAL", "add_arguments", "run"]
-
 IS_LOCAL = True
 
 _MAX_MATCHES: Final = 10

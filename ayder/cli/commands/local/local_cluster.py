@@ -24,8 +24,6 @@ import trio
 from ayder.config.launch import module_command
 from ayder.config.settings import MemberConfig
 
-__all__ = ["LocalCluster", "LocalNode", "local_members", "local_nodes", "members_for_clients", "serve_flags"]
-
 HOST = "127.0.0.1"
 STOP_WITH_STDIN = "--stop-with-stdin"
 """The ``ayder serve`` flag that stops the node when its standard input closes."""

@@ -12,8 +12,6 @@ from typing import Final
 import ayder
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 
-__all__ = ["directory", "files", "find_file"]
-
 _PACKAGE: Final = Path(ayder.__file__).parent
 _FOLDERS: Final = ("docs", "deploy", "examples")
 _MAX_SUGGESTIONS: Final = 3

@@ -9,8 +9,6 @@ from typing import Final, NamedTuple
 
 from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 
-__all__ = ["Match", "search"]
-
 _SCHEMA: Final = "CREATE VIRTUAL TABLE sections USING fts5(page UNINDEXED, title, heading, body, tokenize='porter unicode61')"
 # bm25() is negative, and lower is better. Its arguments weight the columns. Pages for contributors rank below those for users.
 _QUERY: Final = """

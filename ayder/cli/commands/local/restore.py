@@ -13,8 +13,6 @@ from ayder.config.loading import ConfigError
 from ayder.config.settings import Config
 from ayder.formats.rfc3339 import parse_time
 
-__all__ = ["add_arguments", "restore"]
-
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     """Add the arguments of ``ayder restore``, other than the settings flags."""

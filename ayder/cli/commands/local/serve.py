@@ -26,8 +26,6 @@ from ayder.config.settings import MAX_WORKERS, Config
 from ayder.formats.printable import printable
 from ayder.runtime import process, stdin_watch
 
-__all__ = ["cluster_greeting", "flags_of", "greeting", "main"]
-
 EXIT_FAILED = 1
 EXIT_MISCONFIGURED = 2
 EXIT_INTERRUPTED = 130

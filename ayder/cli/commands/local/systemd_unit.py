@@ -22,8 +22,6 @@ from ayder.cli.exit_codes import DONE
 from ayder.cli.runner import Options
 from ayder.formats.text_encoding import decode_text
 
-__all__ = ["IS_LOCAL", "add_arguments", "run"]
-
 IS_LOCAL = True
 _STATE: Final = "/var/lib/"
 _HOMES: Final = ("/home/", "/root/", "/run/user/")

@@ -17,8 +17,6 @@ from ayder.cli.exit_codes import DONE, UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.runner import Options
 
-__all__ = ["IS_LOCAL", "add_arguments", "run"]
-
 IS_LOCAL = True
 
 

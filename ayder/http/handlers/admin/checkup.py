@@ -20,8 +20,6 @@ from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerClocks, PeerStatus
 from ayder.runtime import clocks as system_clocks
 
-__all__ = ["ROUTES"]
-
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 

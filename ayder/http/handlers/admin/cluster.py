@@ -21,8 +21,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Role
 from ayder.raft.progress import ProgressState
 
-__all__ = ["ROUTES", "TransferBody", "format_address", "known_nodes", "require_leader"]
-
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 

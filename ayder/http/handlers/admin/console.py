@@ -20,8 +20,6 @@ from ayder.http.messages import Answer, Headers, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["FILES", "ROUTES", "browser_redirect"]
-
 _FOLDER: Final = Path(__file__).parents[2] / "console"
 _TYPES: Final = {
     ".css": b"text/css; charset=utf-8",

@@ -35,8 +35,6 @@ from ayder.raft.consensus import Consensus
 from ayder.raft.membership import MemberAddress
 from ayder.raft.membership_change import confirm, settle
 
-__all__ = ["ROUTES", "MemberBody", "ThisNode"]
-
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NO_TIME_MS: Final = 0
 """Log time proposed for membership changes. Zero is enough, because an entry gets at least its predecessor's log time."""

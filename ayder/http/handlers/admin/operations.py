@@ -30,8 +30,6 @@ from ayder.raft.consensus import Consensus, Role
 from ayder.raft.snapshot_stream import TransferCounts
 from ayder.runtime.clocks import wall_clock_ms
 
-__all__ = ["ROUTES", "CollectBody"]
-
 INT64_MAX: Final = (1 << 63) - 1
 _ROLES: Final = {Role.LEADER: 0, Role.FOLLOWER: 1, Role.CANDIDATE: 2}
 _LEARNER: Final = 3

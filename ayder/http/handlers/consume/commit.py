@@ -43,18 +43,6 @@ from ayder.model.commands import GROUPS_LEVEL, CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, check_name, partition_of
 
-__all__ = [
-    "ROUTES",
-    "CommitBody",
-    "cursor_commits",
-    "enable_start_commits",
-    "group_evictions",
-    "last_processed",
-    "max_expanded",
-    "position_of",
-    "require_topic_id",
-]
-
 logger = logging.getLogger("ayder.groups")
 
 INT64_MAX: Final = (1 << 63) - 1

@@ -43,8 +43,6 @@ from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.field_types import type_of
 from ayder.schemas.topic_values import TopicValues, registered_for
 
-__all__ = ["ROUTES"]
-
 _PAGE_RECORDS: Final = 2000
 _PAGE_BYTES: Final = 256 << 10
 _MAX_CURSOR_BYTES: Final = 1 << 20

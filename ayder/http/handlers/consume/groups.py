@@ -34,8 +34,6 @@ from ayder.model.commands import CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_of
 
-__all__ = ["ROUTES", "ResetBody"]
-
 _MAX_PARTITION: Final = (1 << 31) - 1
 
 

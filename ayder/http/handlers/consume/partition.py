@@ -38,11 +38,6 @@ from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition, check_name
 
-__all__ = [
-    "ROUTES", "ReadOptions", "key_parameter", "long_poll", "page_response", "page_type", "position_of", "read_options",
-    "require_retained", "search_topic",
-]  # fmt: skip
-
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
 DEFAULT_PAGE_BYTES = 1 << 20

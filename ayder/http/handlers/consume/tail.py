@@ -22,8 +22,6 @@ from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError
 from ayder.model.records import topic_of
 
-__all__ = ["resume_offset", "tail_response"]
-
 MAX_PIECE_BYTES: Final = 64 << 10
 _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 

@@ -43,8 +43,6 @@ from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import TopicPosition, check_name
 
-__all__ = ["ROUTES"]
-
 _CURSOR_HEADER = "Last-Event-ID"
 _MAX_CURSOR_BYTES = 1 << 20
 """Upper bound on a cursor's size. In practice the lower limits on the request line and headers apply first."""

@@ -6,8 +6,6 @@ from ayder.broker.state.machine import Result
 from ayder.http.handlers.write_acks import WriteAck
 from ayder.kv.commands import KvDeleted, KvRepeated, KvStored
 
-__all__ = ["KvWriteAck"]
-
 
 class KvWriteAck(WriteAck):
     """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""

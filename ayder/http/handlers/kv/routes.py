@@ -36,8 +36,6 @@ from ayder.http.router import Audit, Body, Route, Scope
 from ayder.kv.api import MAX_TTL_MS, KvFound
 from ayder.model.errors import AyderError, ErrorCode
 
-__all__ = ["ROUTES"]
-
 META: Final = b"/meta"
 """The path suffix that selects the metadata of a key."""
 _WRITE_HEADERS: Final = frozenset((b"idempotency-key", b"if-match", b"if-none-match"))

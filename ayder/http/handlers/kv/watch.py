@@ -25,8 +25,6 @@ from ayder.http.messages import Request, Response, Work
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.kv.api import KvChanges
 
-__all__ = ["watch"]
-
 DEFAULT_LIMIT: Final = 100
 MAX_LIMIT: Final = 1000
 MAX_POLL_BYTES: Final = 1 << 20

@@ -13,8 +13,6 @@ from ayder.http.handlers.produce.options import ProduceHead
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import HEADERS, KEYS, decode_headers, encode_headers, encode_run
 
-__all__ = ["encode_lines", "require_repeatable", "with_defaults"]
-
 
 def require_repeatable(config: Config, head: ProduceHead, count: int) -> None:
     """Raise ``AyderError`` (payload_too_large) if ``count`` copies of the key and headers exceed the limit on a body."""

@@ -17,8 +17,6 @@ from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX, is_delay_name
 from ayder.model.records import Record
 from ayder.model.runs import decode_headers
 
-__all__ = ["delay_warning", "first_delay_warning", "with_warning"]
-
 
 def delay_warning(broker: Broker, topic: Topic, partition: int, headers: bytes) -> str:
     """Return a warning about the delay of a record with these encoded headers, or else an empty string."""

@@ -33,18 +33,6 @@ from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import encode_headers
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
-__all__ = [
-    "JsonKeyValue",
-    "JsonRecord",
-    "Lines",
-    "TypedRecord",
-    "csv_lines",
-    "keyed_records",
-    "parse_records",
-    "split_lines",
-    "typed_record",
-]
-
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
 """Maximum size of a body that is split without first counting its lines. So small a body cannot have millions of lines."""
 _BLOCK_BYTES = 16 << 10

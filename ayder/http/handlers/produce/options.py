@@ -22,22 +22,6 @@ from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX, is_delay_name
 from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import DIGEST_BYTES, encode_headers
 
-__all__ = [
-    "CLOUDEVENTS_BATCH",
-    "ProduceHead",
-    "ProduceOptions",
-    "by_partition",
-    "idempotency_key_of",
-    "is_unset",
-    "most_extreme_partition",
-    "produce_head",
-    "produce_options",
-    "producer_section",
-    "record_head",
-    "record_headers",
-    "with_trace_context",
-]
-
 CLOUDEVENTS_BATCH = b"application/cloudevents-batch+json"
 _UNSET = frozenset({b'""', b"undefined", b"null", b"None"})
 """Strings that clients send for an unset variable. As idempotency keys, they would make distinct requests look like retries."""

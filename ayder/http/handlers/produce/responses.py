@@ -8,9 +8,6 @@ from ayder.http.errors import error_response
 from ayder.http.handlers.write_acks import WriteAck
 from ayder.model.errors import AyderError
 
-__all__ = ["LinesAck", "RecordAck", "RunResult", "TypedBatchAck", "TypedRunWaiter"]
-
-
 _RECORD = b'{"ok":true,"offset":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
 _LINES = b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b}'
 

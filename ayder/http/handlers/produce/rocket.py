@@ -30,8 +30,6 @@ from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_one, encode_records
 
-__all__ = ["store_lines", "store_one", "store_records"]
-
 _ONE: Final = Match(Route("", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
 _BATCH: Final = Match(Route("", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
 

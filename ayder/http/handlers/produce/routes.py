@@ -47,8 +47,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_records
 from ayder.model.work_meter import WorkMeter
 
-__all__ = ["ROUTES"]
-
 _TYPED_RECORDS = b"application/vnd.ayder.records+ndjson"
 _LARGE_TYPED_BYTES = 256 << 10
 _LARGE_LINES_BYTES = 1 << 20

@@ -15,8 +15,6 @@ from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 
-__all__ = ["Submission", "choose_partition", "require_no_epoch"]
-
 _VALUE_OVERHEAD_BYTES = 64
 """Approximate memory of a ``bytes`` object in a list, apart from its content."""
 

@@ -18,8 +18,6 @@ from ayder.http.encoding.pages import open_messages
 from ayder.model.queue_ops import LEASE_BITS
 from ayder.model.records import partition_of
 
-__all__ = ["next_message", "with_receipts"]
-
 _AHEAD_RECORDS: Final = 100
 _AHEAD_BYTES: Final = 1024
 """Maximum average record size, in bytes, at which the records after a requested one are encoded in advance."""

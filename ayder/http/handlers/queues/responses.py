@@ -26,20 +26,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced, read_receipts, write_receipts
 from ayder.model.records import partition_of
 
-__all__ = [
-    "INCOMPLETE",
-    "InlineAck",
-    "Ranges",
-    "ReceiveResponse",
-    "SettleResponse",
-    "encoded_page",
-    "lease_lost_error",
-    "page_of",
-    "ranges_of",
-    "received",
-    "refusal",
-]
-
 Ranges = Sequence[tuple[int, int, int, int]]
 """Decoded receipts. Each range holds consecutive records of one lease as (partition, first offset, count, lease)."""
 INCOMPLETE: Final = b',"incomplete":true'

@@ -41,11 +41,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QueueOp, QueueOpKind
 from ayder.model.records import check_name
 
-__all__ = [
-    "MAX_DURATION_MS", "MAX_REASON_LENGTH", "ROUTES", "AckBody", "ExtendBody", "Milliseconds", "NackBody",
-    "ReceiveBody", "ReleaseBody", "existing", "target",
-]  # fmt: skip
-
 MAX_RECORDS: Final = 10_000
 MAX_DURATION_MS: Final = 366 * 86_400_000
 _DEFAULT_LIMIT: Final = 10

@@ -42,8 +42,6 @@ from ayder.streams.scheduler import node_scheduler
 from ayder.streams.spec import Source
 from ayder.streams.topic_schemas import implied_decode
 
-__all__ = ["ROUTES"]
-
 MAX_STREAMS: Final = 64
 DRY_RECORDS: Final = 10_000
 _SAMPLE_RECORDS: Final = 1_000

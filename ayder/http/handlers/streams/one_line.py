@@ -21,8 +21,6 @@ from ayder.streams.read_options import read_options
 from ayder.streams.scheduler import execute, node_scheduler
 from ayder.streams.spec import MAX_PAGE_MS, MAX_ROWS, JoinRequest, QueryRequest, TextRequest, read_join, read_query
 
-__all__ = ["OneLineQuery"]
-
 
 @contextmanager
 def _syntax_errors() -> Iterator[None]:

@@ -53,8 +53,6 @@ from ayder.streams.spec import (
 from ayder.streams.topic_schemas import implied_decode, schemaless_codec, source_codec
 from ayder.streams.windowed_join import LEFT, RIGHT
 
-__all__ = ["ROUTES"]
-
 DEFAULT_QUERY_RECORDS: Final = 200
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _ALL_RECORDS: Final = 1 << 63

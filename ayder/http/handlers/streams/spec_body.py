@@ -20,8 +20,6 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Decode
 from ayder.schemas.errors import Mistake, SpecRefused
 
-__all__ = ["decode_body", "read_spec", "require_schema_access", "spec_errors"]
-
 _decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
