@@ -10,6 +10,7 @@ import re
 import sys
 import urllib.parse
 from collections.abc import Sequence
+from xml.etree import ElementTree
 
 import msgspec
 import pytest
@@ -146,7 +147,10 @@ async def ask(client: Client, request: tuple[str, str, bytes, dict[bytes, bytes]
     with trio.fail_after(20):
         response = await client.ask(method, target, body, headers)
     # 308 redirects to the console's path with a trailing slash
-    if response.status >= 300 and response.status not in (304, 308) and method != "HEAD":
+    is_error = response.status >= 300 and response.status not in (304, 308) and method != "HEAD"
+    if is_error and target.startswith("/123456789012/") and response.body.startswith(b"<"):  # the SQS Query protocol
+        assert ElementTree.fromstring(response.body).findtext("{*}Error/{*}Code"), (request, response.body)
+    elif is_error:
         said = msgspec.json.decode(response.body)
         assert said["ok"] is False and said["error"] and said["message"], (request, said)
         assert said["outcome"] == ("unknown" if response.status in (500, 504) else "not_applied"), (request, said)
