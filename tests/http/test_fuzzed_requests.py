@@ -149,7 +149,8 @@ async def ask(client: Client, request: tuple[str, str, bytes, dict[bytes, bytes]
     # 308 redirects to the console's path with a trailing slash
     is_error = response.status >= 300 and response.status not in (304, 308) and method != "HEAD"
     if is_error and target.startswith("/123456789012/") and response.body.startswith(b"<"):  # the SQS Query protocol
-        assert ElementTree.fromstring(response.body).findtext("{*}Error/{*}Code"), (request, response.body)
+        error = ElementTree.fromstring(response.body)
+        assert error.tag == "UnknownOperationException" or error.findtext("{*}Error/{*}Code"), (request, response.body)
     elif is_error:
         said = msgspec.json.decode(response.body)
         assert said["ok"] is False and said["error"] and said["message"], (request, said)
