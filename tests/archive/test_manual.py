@@ -50,7 +50,7 @@ for name, url in (("cryptography", "file:///x"), ("obstore", "s3://x/y")):
 """
     done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, capture_output=True, text=True, timeout=60, check=True)
     lines = done.stdout.splitlines()
-    assert len(lines) == 2 and all("pip install backports-zstd cryptography obstore" in line for line in lines), done.stdout
+    assert len(lines) == 2 and all("pip install cryptography obstore" in line for line in lines), done.stdout
 
 
 def wait_archived(client: Blocking, archive: Path) -> None:

@@ -104,8 +104,9 @@ async def test_writes_resume_before_the_next_reclamation_once_the_disk_has_space
         monkeypatch.setattr(follower.driver, "space_recovered", lambda: turns.append("room"))
         refuses = property(lambda driver: 1, lambda driver, until_ns: None)  # regardless of concurrent writes
         monkeypatch.setattr(type(follower.driver), "refuse_until_ns", refuses, raising=False)
-        await until(lambda: len(turns) >= 3)
-        assert turns[:3] == ["room", "room", "reclaim"], "the writer has a turn in between"
+        await until(lambda: len(turns) >= 4)
+        first = turns.index("room")  # a pass that was already under way may have reclaimed before it
+        assert turns[first : first + 3] == ["room", "room", "reclaim"], "the writer has a turn in between"
 
 
 async def test_a_follower_waiting_to_reclaim_space_soon_accepts_entries_again(
