@@ -327,6 +327,8 @@ class LogCleaner:
 
     async def _merge_eligible(self) -> int:
         """Merge until nothing changes, because a packed result may be small enough for another merge."""
+        if self.packer.awaits_level:
+            return 0  # an unpacked result would soon be rewritten again
         freed, previous = 0, None
         while (groups := await self._groups(self._max_merged_bytes())) and groups != previous:
             previous = groups

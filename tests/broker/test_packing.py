@@ -260,6 +260,17 @@ async def test_nothing_is_packed_until_both_checkpoints_are_at_level_3(tmp_path)
         assert packed(client)
 
 
+async def test_no_segments_are_merged_unpacked_while_level_3_becomes_durable(tmp_path):
+    async with living(tmp_path, **BELOW_LEVEL_3) as client:
+        await write(client, 40)
+        await cover(client)
+        await client.post("/admin/feature-level/raise")
+        cleaner = client.node.cleaner
+        mergeable = await cleaner._groups(cleaner._max_merged_bytes())
+        await cleaner._merge_eligible()
+        assert mergeable and await cleaner._groups(cleaner._max_merged_bytes()) == mergeable
+
+
 async def test_packed_segments_stay_usable_after_packing_is_turned_off(tmp_path, clocks):
     async with living(tmp_path) as client:
         await write(client, 20)

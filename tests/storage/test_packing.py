@@ -390,3 +390,11 @@ def test_a_chunk_of_a_later_release_is_refused_by_name(monkeypatch):
         later.setattr(chunk, "CHUNK_VERSION", 77)
         log = partly_packed()
     assert "version 77" in log.store.verify()[0]
+
+
+@pytest.mark.parametrize("is_on", [False, True])
+def test_a_merge_pauses_for_writes_in_either_format(is_on):
+    log, pauses = Log().fill(random.Random(1), 2), []
+    log.store.set_packing(Packing(is_on, pause=lambda: pauses.append(1)))
+    log.store.join_segments(log.sealed, log.starts)
+    assert len(pauses) >= 6 and len(log.sealed) == 1

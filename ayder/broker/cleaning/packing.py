@@ -145,6 +145,11 @@ class Packer:
     def _is_wanted(self) -> bool:
         return self._store is not None and self._broker.config.storage.pack and self._broker.state.level >= PACKING_LEVEL
 
+    @property
+    def awaits_level(self) -> bool:
+        """Whether packing will be on as soon as the feature level is durable."""
+        return self._is_wanted and not self.is_on
+
     async def check_level(self) -> None:
         """Turn packing on if the feature level has become durable."""
         index = self._sealer.collectable_index

@@ -278,7 +278,8 @@ def rewrite_into(
             pack_records(packed, segments, [end.uid for end in ends], log_starts, {mask, packing.mask}, packing.pause)
             body = _Body(packed.position, packed.chain, lambda uid: bytes(packed.entries.get(uid, b"")))
         else:
-            body = _copy_frames(write, header.seed, [_LiveRuns.of(segment, log_starts, mask) for segment in segments])
+            sources = [_LiveRuns.of(segment, log_starts, mask) for segment in segments]
+            body = _copy_frames(write, header.seed, sources, packing.pause)
         footer = _write_indexes(write, body, ends)
         trailer = attrs.evolve(
             _span([segment.trailer for segment in segments]),
@@ -293,11 +294,14 @@ def rewrite_into(
     return trailer, footer.position + TRAILER_BYTES
 
 
-def _copy_frames(write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns]) -> _Body:
+def _copy_frames(
+    write: Callable[[bytes, int], None], seed: int, sources: Sequence[_LiveRuns], pause: Callable[[], None]
+) -> _Body:
     frames = _NewFrames(seed)
     for source in sources:
         for data, position in source.copy_frames(frames):
             write(data, position)
+            pause()
 
     def entries(uid: int) -> bytes:
         return b"".join([source.entries(uid) for source in sources])
