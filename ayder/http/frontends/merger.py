@@ -45,7 +45,6 @@ class Merger:
         self._view_sources: object = None
         self._principals: dict[str, Principal] = {}
 
-    # -- the view -------------------------------------------------------------------------------------------------
     def refresh_view(self) -> None:
         """Send the frontend a new version of its view if anything in it has changed."""
         broker, authenticator, server = self._context.broker, self._context.authenticator, self._server
@@ -80,7 +79,6 @@ class Merger:
         has_grown, schema_id = bool(topic.growths) or topic.topic_id in broker.growing, registered.id if registered else 0
         return wire.TopicFacts(name, topic.topic_id, len(topic.partitions), has_grown, topic.schema, schema_id), registered
 
-    # -- blocks ---------------------------------------------------------------------------------------------------
     def receive(self, block: wire.Block) -> None:
         """Accept or reject a whole block."""
         self.refresh_view()
