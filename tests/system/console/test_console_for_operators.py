@@ -49,6 +49,7 @@ def test_an_unreachable_node_is_reported_on_every_page(browser: Browser, tmp_pat
         browser.until(f"document.querySelector('.node.bad')?.innerText.startsWith('{leader}')")
         cluster.start(leader)
         browser.see("All 3 nodes are healthy")
+        browser.open("about:blank")
         browser.errors.clear()  # requests failed while there was no leader
 
 

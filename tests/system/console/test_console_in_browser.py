@@ -231,6 +231,7 @@ def test_a_followers_console_can_write_and_transfer_leadership(browser: Browser,
         browser.until(f"{row}.innerText.includes('leader')")
         browser.see(f"{follower} · leader")
         assert cluster.wait_leader() == follower
+        browser.open("about:blank")  # or the page would poll a node that has stopped
 
 
 def test_rates_and_quantiles_match_prometheus(browser: Browser, node: Node) -> None:
