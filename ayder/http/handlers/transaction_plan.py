@@ -12,6 +12,7 @@ import msgspec
 from ayder.broker.erased_copies import Copy
 from ayder.broker.group_reader import hidden_from
 from ayder.broker.operations import ANY, NOTHING, Append, Commit, CommitAll, KeyChange, Operation, Settle
+from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
@@ -35,7 +36,7 @@ from ayder.http.handlers.queues.responses import ranges_of
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, AckBody, Milliseconds, existing
 from ayder.http.messages import Request
 from ayder.http.parsing.large_json import too_many_operations
-from ayder.http.parsing.params import invalid
+from ayder.http.parsing.params import Query, invalid
 from ayder.kv.api import MAX_TTL_MS
 from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
@@ -413,5 +414,9 @@ def begin(context: Context, request: Request, body: TransactionBody) -> Plan:
         raise AyderError(ErrorCode.MISSING_FIELDS, "operations: must contain at least one operation", parameter="operations")
     if len(body.operations) > limit:
         raise too_many_operations(limit)
+    if request.query:
+        Query(request.query).refuse_delay(
+            f"a delay belongs to an operation: delay_ms of a nack, or a record's {DELIVER_AFTER_MS} header"
+        )
     idempotency_key = idempotency_key_of(context, body.idempotency_key.encode(), request.headers)
     return Plan(context, request.principal, idempotency_key, request.headers)

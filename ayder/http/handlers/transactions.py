@@ -14,7 +14,6 @@ from typing import Final, NamedTuple
 import msgspec
 
 from ayder.broker.operations import Append, Commit, CommitAll, KeyChange, Operation, Settle
-from ayder.broker.queues.delays import DELIVER_AFTER_MS
 from ayder.broker.state.machine import Result
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.formats.trace_headers import without_trace_headers
@@ -45,7 +44,6 @@ __all__ = ["ROUTES", "TransactionBody"]
 _LOGGED_KEYS: Final = 10
 _OPERATION_BYTES: Final = 64
 """Approximate number of bytes that one operation's headers and columns take in the log."""
-_DELAY_HINT: Final = f"a delay belongs to an operation: delay_ms of a nack, or a record's {DELIVER_AFTER_MS} header"
 _decode = msgspec.json.Decoder(TransactionBody).decode
 _encode = msgspec.json.Encoder().encode
 
@@ -207,8 +205,7 @@ def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
     runs = plan.runs()
     size = plan.key_bytes + sum(len(run) for _, _, run in runs) + _OPERATION_BYTES * (len(plan.operations) + 1)
     summary = _Summary(bool(plan.idempotency_key), plan.operations, plan.ttls_ms)
-    query = Query(request.query)
-    ack = with_warning(with_warning(ack_options(query), plan.warning), query.ignored_delay(_DELAY_HINT))
+    ack = with_warning(ack_options(Query(request.query)), plan.warning)
     acknowledgement = _Acknowledgement.start(context, ack, None, summary)
     context.broker.proposals.transact(Transaction(plan.operations, runs, use, acknowledgement, size, plan.copies))
     context.broker.group_activity.committing(plan.groups, acknowledgement)

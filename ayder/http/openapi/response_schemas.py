@@ -307,8 +307,7 @@ RESPONSES: Final[dict[str, Schema]] = {
     "Acked": fields({**OK, "acked": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "Nacked": fields(
         {**OK, "nacked": integer(minimum=1), **_REFUSED},
-        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0),
-         "warning": text("Present if the query string has a delay, which is ignored")},
+        {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0)},
     ),
     "Extended": fields({**OK, "extended": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
     "QueuePut": fields({**OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),

@@ -127,15 +127,11 @@ class Query:
         if name.encode() in self._values:
             raise invalid(name, message)
 
-    def ignored_delay(self, hint: str) -> str:
-        """Return a warning if the request asks for a delay that the endpoint ignores. An empty delay, or one of 0, is harmless.
-
-        It is not an error, because earlier releases accepted such requests, and an upgrade must not stop a producer.
-        """
+    def refuse_delay(self, message: str) -> None:
+        """Reject a request that asks for a delay which the endpoint would ignore. An empty delay, or one of 0, is harmless."""
         for name, value in self._values.items():
             if name.startswith((b"d", b"D")) and value.strip(b"0.") and is_delay_name(name):
-                return f"the parameter {name.decode('latin-1')} was ignored; {hint}"
-        return ""
+                raise invalid(name.decode("latin-1"), message)
 
     def refuse_partition(self, message: str) -> None:
         """Reject ``partition`` on an endpoint that always reads all partitions. The value -1 counts as absent."""

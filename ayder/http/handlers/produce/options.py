@@ -87,16 +87,13 @@ def _parse_options(context: Context, raw: bytes) -> ProduceOptions:
     query, topics = Query(raw), context.config.topics
     ack = ack_options(query)
     partition = query.integer("partition", NO_PARTITION, least=NO_PARTITION, most=(1 << 31) - 1)
-    delivery = _delivery(query)
-    if not delivery:
-        ack = with_warning(ack, query.ignored_delay("did you mean deliver_after_ms (milliseconds) or deliver_at?"))
     return ProduceOptions(
         partition=None if partition == NO_PARTITION else partition,
         key=query.raw("key", max_bytes=topics.max_key_bytes),
         idempotency_key=query.raw("idempotency_key", max_bytes=topics.max_idempotency_key_bytes),
         ack=ack,
         epoch=query.text("epoch"),
-        delivery=delivery,
+        delivery=_delivery(query),
     )
 
 
@@ -107,6 +104,7 @@ def _delivery(query: Query) -> tuple[tuple[str, bytes], ...]:
     if after_ms is not None:
         return ((DELIVER_AFTER_MS, b"%d" % after_ms),)
     if not at:
+        query.refuse_delay("there is no such parameter; did you mean deliver_after_ms (milliseconds) or deliver_at?")
         return ()
     try:
         parse_time(at)

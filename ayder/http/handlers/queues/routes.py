@@ -272,19 +272,8 @@ def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> A
     """Handle ``POST /broker/queue/{topic}/{group}/nack``."""
     require_ready(context)
     body: NackBody = decode_json(_decode_nack, request.body)
-    warning = ""
     if request.query and body.delay_ms is None:
-        warning = Query(request.query).ignored_delay("give delay_ms in the JSON body")
-    answer = _nack(context, parameters, body)
-    return Work(partial(_with_warning, answer, warning)) if warning else answer
-
-
-async def _with_warning(answer: Answer, warning: str) -> Response:
-    response = await response_of(answer)
-    return json_response(msgspec.json.decode(response.body) | {"warning": warning}) if response.status == 200 else response
-
-
-def _nack(context: Context, parameters: tuple[bytes, ...], body: NackBody) -> Answer:
+        Query(request.query).refuse_delay("there is no such parameter; give delay_ms in the JSON body")
     delay_ms = BACKOFF_MS if body.delay_ms is None else body.delay_ms
     topic, group = target(context, parameters)
     queue = context.queues.find(topic, group)

@@ -1,4 +1,4 @@
-"""A delay that would be ignored is reported, and the request succeeds, as it did in earlier releases."""
+"""A delay that would be ignored is rejected or reported, and requests that work as intended still succeed."""
 
 import pytest
 
@@ -8,17 +8,20 @@ PRODUCE = "/broker/topics/t/produce"
 MISSPELT = ["delay", "delay_ms", "delayMs", "DelaySeconds", "deliverAfterMs", "deliver_after", "deliverAt"]
 
 
-async def test_a_misspelt_delay_gets_a_warning_from_every_route_that_takes_one():
+async def test_a_misspelt_delay_parameter_is_rejected_by_every_route_that_takes_one():
     transaction = {"operations": [{"produce": {"topic": "t", "value": "x"}}]}
     routes = {f"{PRODUCE}?key=k&": b"x", f"{PRODUCE}-ndjson?": b"x", "/broker/transaction?": transaction}
     routes |= {f"{PRODUCE}-ndjson?format=records&": {"value": "x"}, f"{PRODUCE}-ndjson?format=csv&key_field=a&": b"a\n1"}
+    routes["/broker/queue/t/g/nack?"] = {"receipts": ["r"]}
     async with running() as client:
-        for name in MISSPELT:
-            for target, body in routes.items():
-                assert name in (await client.post(f"{target}{name}=5", body))["warning"]
-            (job,) = (await client.post("/broker/queue/t/g/receive?limit=1"))["messages"]
-            nacked = await client.post(f"/broker/queue/t/g/nack?{name}=5", {"receipts": [job["receipt"]]})
-            assert nacked["nacked"] == 1 and name in nacked["warning"]
+        for target, body in routes.items():
+            for name in MISSPELT:
+                assert (await client.post(f"{target}{name}=5", body, ok=400))["parameter"] == name
+        assert (await client.get("/broker/topics"))["topics"] == []
+
+
+async def test_a_misspelt_request_header_gets_a_warning():
+    async with running() as client:
         for target in (PRODUCE, f"{PRODUCE}-ndjson"):
             reply = await client.call("POST", target, b"x", headers={b"ayder-deliver-after-ms": b"5"}, ok=200)
             assert "Ayder-Header-" in reply.json()["warning"]
