@@ -29,11 +29,15 @@ class Restarts(Feature):
 
     async def reboot(self):
         await self.app.nodes.start()
+        state = self.app.nodes.running[self.app.nodes.leader].node.broker.state
+        last_entry_ms = state.log_time_ms + state.timestamps.correction_ms
         await self.app.nodes.stop_all(is_orderly=True)
         self.app.clocks.reboot(0)
         await self.app.nodes.start()
         self.app.leader_changed()
-        assert (await self.api("POST", "/admin/clock/confirm"))["counted_ms"] == 0
+        counted_ms = (await self.api("POST", "/admin/clock/confirm"))["counted_ms"]
+        # Log time resumes from the newest entry, so the idle time before the reboot looks like downtime. Clocks are rounded.
+        assert counted_ms <= max(0, self.now - last_entry_ms) + 10, "more time was counted than has passed"
 
 
 class Maintenance(Feature):
