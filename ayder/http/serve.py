@@ -65,7 +65,7 @@ class ServedNode:
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
         self.poller = node.driver.poller
-        node.standing_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.moved]
+        node.role_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.moved]
         node.driver.answerable_listeners.append(self.application.leader_wait.moved)
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)

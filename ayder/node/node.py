@@ -108,7 +108,7 @@ class Node:
     backups: Backups
     archive: ArchiveWriter | None = None
     """Uploads the log to the archive. ``None`` if no archive is configured."""
-    standing_listeners: list[Callable[[], None]] = attrs.field(factory=list)
+    role_listeners: list[Callable[[], None]] = attrs.field(factory=list)
     """Callbacks to run when the term, the role or the leader changes."""
     warning_sources: list[Callable[[], Iterable[str]]] = attrs.field(factory=list)
     """Functions that return the current warnings of one component each."""
@@ -227,9 +227,9 @@ class Node:
         self.broker.begin_stop()
         self.kv.begin_stop()
 
-    def standing_changed(self) -> None:
+    def role_changed(self) -> None:
         """Handle a change of term, role or leader: discard leader-only state, then call the listeners."""
-        self.supervisor.callbacks.call_each((self.rocket.role_changed, self.queues.leadership_changed, *self.standing_listeners))
+        self.supervisor.callbacks.call_each((self.rocket.role_changed, self.queues.leadership_changed, *self.role_listeners))
 
     async def hand_over(self) -> None:
         """Transfer leadership before this node stops, so that clients find a new leader immediately.
@@ -400,7 +400,7 @@ def _new_salt() -> bytes:
 def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Register the listeners and callbacks that connect the node's components."""
     cleaner, flusher = node.cleaner, node.kv_flusher
-    node.driver.role_listeners += [node.standing_changed, node.releases.save_soon]
+    node.driver.role_listeners += [node.role_changed, node.releases.save_soon]
     node.driver.answerable_listeners.append(node.level_raiser.check)
     node.releases.assume(peer_versions)
     node.driver.membership_listeners.append(node.releases.save_soon)

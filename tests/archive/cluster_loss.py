@@ -50,7 +50,7 @@ class Writer:
         number = 0
         while not self._stopping:
             target = f"/broker/topics/t/produce?partition=0&idempotency_key={number}"
-            if self._cluster.insist("POST", target, b"%d" % number).status == 200:
+            if self._cluster.call_until_done("POST", target, b"%d" % number).status == 200:
                 self.acknowledged_at.append(time.monotonic())
                 number += 1
 

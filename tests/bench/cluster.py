@@ -67,7 +67,7 @@ class Nodes:
 
     nodes: dict[str, Node]
 
-    def standing(self, name: str) -> dict[str, Any] | None:
+    def status_of(self, name: str) -> dict[str, Any] | None:
         """Return the body and status of ``/ready``, or ``None`` if the node does not respond."""
         try:
             status, body, _ = ask(self.nodes[name].port, "GET", "/ready")
@@ -80,7 +80,7 @@ class Nodes:
         deadline = time.monotonic() + WAIT_S
         while time.monotonic() < deadline:
             for name in self.nodes:
-                said = self.standing(name)
+                said = self.status_of(name)
                 if said is not None and said["role"] == "leader" and said["ready"]:
                     return name
             time.sleep(0.02)
@@ -88,7 +88,7 @@ class Nodes:
 
     def healthy(self, name: str) -> bool:
         """Return whether the node is ready and has nearly caught up with the leader."""
-        mine, lead = self.standing(name), self.standing(self.leader())
+        mine, lead = self.status_of(name), self.status_of(self.leader())
         if mine is None or lead is None or mine["status"] != 200:
             return False
         return bool(mine["applied_index"] + NEAR_ENTRIES >= lead["commit_index"])

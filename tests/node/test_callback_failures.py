@@ -151,9 +151,7 @@ async def test_listeners():
         called, old = set(), cluster.leader
         for client in cluster.followers:
             driver = client.node.driver
-            for kind, listeners in enumerate(
-                (driver.role_listeners, driver.answerable_listeners, client.node.standing_listeners)
-            ):
+            for kind, listeners in enumerate((driver.role_listeners, driver.answerable_listeners, client.node.role_listeners)):
                 listeners.insert(0, lambda: 1 / 0)
                 listeners.append(lambda kind=kind: called.add(kind))
         await old.node.hand_over()

@@ -38,7 +38,7 @@ class Life:
         self.starts: dict[int, int] = {}
         self.refused = 0
 
-    def insist(self, call: Any, *arguments: Any) -> None:
+    def call_until_done(self, call: Any, *arguments: Any) -> None:
         """Retry after a failure, which must have changed nothing."""
         try:
             call(*arguments)
@@ -51,7 +51,7 @@ class Life:
     def run(self) -> None:
         for turn in range(1, TURNS):
             entry = make_entry(turn, 1, [simple_run(turn % 2, b"value %d" % turn * 9)])
-            self.insist(self.store.append, [entry], HardState(turn, "me") if turn % 7 == 0 else None)
+            self.call_until_done(self.store.append, [entry], HardState(turn, "me") if turn % 7 == 0 else None)
             self.entries.append(entry)
             note(self.store, self.applied.apply(entry))
             self.store.idle()
@@ -62,15 +62,15 @@ class Life:
     def _clean(self, turn: int) -> None:
         for info in self.store.segments()[:-1]:
             if not info.sealed:
-                self.insist(self.store.seal, info.segment_id, self.applied.ends_at[info.end_index])
-        self.insist(self.checkpoints.write, turn, b"state %d" % turn)
+                self.call_until_done(self.store.seal, info.segment_id, self.applied.ends_at[info.end_index])
+        self.call_until_done(self.checkpoints.write, turn, b"state %d" % turn)
         self.starts = {uid: end // 2 for uid, end in self.applied.ends_at[turn].items()}
         sealed = [info.segment_id for info in self.store.segments() if info.sealed]
         if len(sealed) > 2:
-            self.insist(self._join, sealed[:2])
+            self.call_until_done(self._join, sealed[:2])
         for segment_id in [info.segment_id for info in self.store.segments() if info.sealed]:
             dead = self.store.live_bytes(segment_id, self.starts) == 0
-            self.insist(self.store.drop_segment if dead else self._rewrite, segment_id)
+            self.call_until_done(self.store.drop_segment if dead else self._rewrite, segment_id)
 
     def _rewrite(self, segment_id: int) -> None:
         self.store.rewrite_segment(segment_id, self.starts)

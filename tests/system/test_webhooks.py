@@ -161,7 +161,7 @@ def post_until_accepted(port: int, target: str, body: bytes, headers, statuses: 
 
 def stored_values(cluster: Cluster, topic: str) -> Iterator[bytes]:
     position = "from=earliest"
-    while (page := cluster.insist("GET", f"/broker/topics/{topic}/records?limit=5000&{position}").json)["messages"]:
+    while (page := cluster.call_until_done("GET", f"/broker/topics/{topic}/records?limit=5000&{position}").json)["messages"]:
         yield from (message["value"].encode() for message in page["messages"])
         position = f"cursor={page['next_cursor']}"
 
@@ -179,8 +179,8 @@ def test_ten_thousand_events_through_nginx_while_the_leader_is_killed_twice(tmp_
         with Cluster(tmp_path, webhooks__in=inbound, webhooks__out=json.dumps(outbound), logging__level="info") as cluster:
             cluster.start()
             cluster.wait_founded()
-            cluster.insist("POST", "/broker/topics", b'{"name":"keyed"}')
-            assert cluster.insist("PUT", "/broker/queue/keyed/g", b'{"order":"key"}').status == 200
+            cluster.call_until_done("POST", "/broker/topics", b'{"name":"keyed"}')
+            assert cluster.call_until_done("PUT", "/broker/queue/keyed/g", b'{"order":"key"}').status == 200
 
             def send_event(body):
                 post_until_accepted(port, "/hooks/a", body, lambda: signed(body.hex(), body), statuses)
@@ -188,7 +188,7 @@ def test_ten_thousand_events_through_nginx_while_the_leader_is_killed_twice(tmp_
             def produce_keyed():
                 for number in range(keyed):
                     target = f"/broker/topics/keyed/produce?key={number % keys}&idempotency_key={number}"
-                    assert cluster.insist("POST", target, b"%d" % number).status == 200
+                    assert cluster.call_until_done("POST", target, b"%d" % number).status == 200
 
             servers = "".join(f"server 127.0.0.1:{one} fail_timeout=1s;" for one in cluster.client_ports.values())
             with running_nginx(tmp_path, ROUND_ROBIN.format(servers=servers, port=port), port), ThreadPoolExecutor(17) as pool:
@@ -202,7 +202,7 @@ def test_ten_thousand_events_through_nginx_while_the_leader_is_killed_twice(tmp_
             assert sorted(stored_values(cluster, "t")) == sorted(bodies)
 
             def is_delivered():
-                return not any(hook["pending"] for hook in cluster.insist("GET", "/broker/webhooks").json["out"]) or None
+                return not any(hook["pending"] for hook in cluster.call_until_done("GET", "/broker/webhooks").json["out"]) or None
 
             wait_for(is_delivered, "records are not delivered", 300)
             assert not any("Traceback" in node.all_stderr for node in cluster.nodes.values())

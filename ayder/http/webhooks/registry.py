@@ -44,7 +44,7 @@ class Webhooks:
         self._is_stopping = False
         self._last_led_term = self._last_inherited_lease = -1
         self.use(hooks)
-        node.standing_listeners.append(self._poke)
+        node.role_listeners.append(self._poke)
         node.driver.answerable_listeners.append(self._poke)
         node.warning_sources.append(self.warnings)
         self._supply_metrics()

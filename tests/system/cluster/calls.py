@@ -13,7 +13,7 @@ def produce(cluster: Cluster, values: list[str], topic: str = "t") -> list[int]:
     offsets = []
     for value in values:
         target = f"/broker/topics/{topic}/produce?partition=0&idempotency_key={secrets.token_hex(6)}"
-        reply = cluster.insist("POST", target, value.encode())
+        reply = cluster.call_until_done("POST", target, value.encode())
         assert reply.status == 200 and reply.json["durable"] is True, reply
         offsets.append(reply.json["offset"])
     return offsets
@@ -21,7 +21,7 @@ def produce(cluster: Cluster, values: list[str], topic: str = "t") -> list[int]:
 
 def create(cluster: Cluster, topic: str = "t") -> None:
     """Create a topic with one partition."""
-    reply = cluster.insist("POST", "/broker/topics", json.dumps({"name": topic, "partitions": 1}).encode())
+    reply = cluster.call_until_done("POST", "/broker/topics", json.dumps({"name": topic, "partitions": 1}).encode())
     assert reply.status == 200, reply
 
 

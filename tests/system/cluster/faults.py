@@ -40,7 +40,7 @@ async def kill_all(scene: Scene) -> None:
 
 async def transfer_to_first(scene: Scene) -> None:
     """Make the first node the leader. In a cluster of mixed releases, it runs the old one."""
-    await trio.to_thread.run_sync(scene.cluster.hand_lead, scene.names[0], 30.0)
+    await trio.to_thread.run_sync(scene.cluster.make_leader, scene.names[0], 30.0)
     await scene.pause_s(1.0, 1.5)
 
 
@@ -62,7 +62,7 @@ async def _kill_at_a_point(scene: Scene, name: str, *, leads: bool = False) -> N
     scene.cluster.mistakes[name] = killed_at(point, nth)
     await scene.spawn(name)
     if leads:
-        await trio.to_thread.run_sync(scene.cluster.hand_lead, name, 2.0)
+        await trio.to_thread.run_sync(scene.cluster.make_leader, name, 2.0)
     if await scene.ends(name, seconds=10.0):
         scene.bites["killed itself at a point"] += 1
         scene.bites[f"killed {point}"] += 1

@@ -55,7 +55,7 @@ class Writer:
 
 def trim(cluster: Cluster, offset: int) -> None:
     body = json.dumps({"topic": "t", "partition": 0, "before_offset": offset}).encode()
-    reply = cluster.insist("POST", "/broker/delete-before", body)
+    reply = cluster.call_until_done("POST", "/broker/delete-before", body)
     assert reply.status == 200, reply
 
 

@@ -198,7 +198,7 @@ class _Run:
 
     async def transfer_to_first(self) -> None:
         """Make the first node the leader. In a cluster of mixed releases, it runs the old one."""
-        await trio.to_thread.run_sync(self._cluster.hand_lead, self._cluster.names[0], 30.0)
+        await trio.to_thread.run_sync(self._cluster.make_leader, self._cluster.names[0], 30.0)
         await trio.sleep(1.0)
 
     async def pause_leader(self) -> None:

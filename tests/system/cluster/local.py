@@ -193,7 +193,7 @@ class Cluster:
         """The names of the nodes that are running."""
         return [name for name in self.names if self.nodes[name].running]
 
-    def hand_lead(self, name: str, seconds: float) -> None:
+    def make_leader(self, name: str, seconds: float) -> None:
         """Request leadership transfers to this node until it is the leader, it dies or ``seconds`` have passed."""
         body = json.dumps({"node_id": name}).encode()
         deadline = time.monotonic() + seconds
@@ -208,7 +208,7 @@ class Cluster:
         """Return a blocking client for this node."""
         return Blocking(self.client_ports[name])
 
-    def standing(self, name: str) -> NodeStatus | None:
+    def status_of(self, name: str) -> NodeStatus | None:
         """Return a node's status, or ``None`` if it does not respond."""
         try:
             reply = self.client(name).request("GET", "/ready", seconds=_ASK_S)
@@ -222,7 +222,7 @@ class Cluster:
 
     def leader(self, among: Iterable[str] | None = None) -> str | None:
         """Return the ready leader with the highest term, or ``None``."""
-        standings = {name: self.standing(name) for name in among or self.running}
+        standings = {name: self.status_of(name) for name in among or self.running}
         leading = [(one.term, name) for name, one in standings.items() if one is not None and one.role == "leader" and one.ready]
         return max(leading)[1] if leading else None
 
@@ -234,32 +234,32 @@ class Cluster:
         """Wait until all running nodes agree on the leader, term and applied index. Return the leader's status."""
 
         def agreed() -> NodeStatus | None:
-            standings = [self.standing(name) for name in self.running]
+            standings = [self.status_of(name) for name in self.running]
             if any(one is None for one in standings):
                 return None
             facts = {(one.term, one.leader, one.commit_index, one.applied_index) for one in standings if one is not None}
             leads = [one for one in standings if one is not None and one.role == "leader" and one.ready]
             return leads[0] if len(facts) == 1 and leads and leads[0].commit_index == leads[0].applied_index else None
 
-        return wait_for(agreed, lambda: f"no agreement: {[self.standing(name) for name in self.running]}", seconds)
+        return wait_for(agreed, lambda: f"no agreement: {[self.status_of(name) for name in self.running]}", seconds)
 
     def wait_near(self, entries: int, seconds: float = SETTLE_S) -> None:
         """Wait until all running nodes are ready and lag the highest commit index by at most ``entries``."""
 
         def near() -> bool | None:
-            standings = [self.standing(name) for name in self.running]
+            standings = [self.status_of(name) for name in self.running]
             ready = [one for one in standings if one is not None and one.ready and one.leader is not None]
             newest = max((one.commit_index for one in ready), default=0)
             return (len(ready) == len(standings) and all(one.applied_index + entries >= newest for one in ready)) or None
 
-        wait_for(near, lambda: f"not near: {[self.standing(name) for name in self.running]}", seconds)
+        wait_for(near, lambda: f"not near: {[self.status_of(name) for name in self.running]}", seconds)
 
     def wait_founded(self, seconds: float = SETTLE_S) -> None:
         """Wait until all running nodes are ready, which means that bootstrap and any repair have finished."""
         for name in self.running:
 
             def ready(name: str = name) -> bool | None:
-                standing = self.standing(name)
+                standing = self.status_of(name)
                 return True if standing is not None and standing.ready else None
 
             wait_for(ready, f"{name} is not ready", seconds)
@@ -289,7 +289,7 @@ class Cluster:
                 return reply
         raise TimeoutError(f"{method} {target}: nobody took it")
 
-    def insist(self, method: str, target: str, body: bytes = b"", *, headers: Mapping[str, str] | None = None) -> Reply:
+    def call_until_done(self, method: str, target: str, body: bytes = b"", *, headers: Mapping[str, str] | None = None) -> Reply:
         """Send an idempotent request like ``call``, but also retry after an unknown outcome."""
         deadline = time.monotonic() + SETTLE_S
         while time.monotonic() < deadline:

@@ -127,17 +127,17 @@ def run_queue_chaos(directory: Path, *, seed: int, rounds: int = 2, records: int
 
 def _set_up(cluster: Cluster) -> None:
     for topic in ("work", "dead"):
-        cluster.insist("POST", "/broker/topics", json.dumps({"name": topic, "partitions": PARTITIONS}).encode())
+        cluster.call_until_done("POST", "/broker/topics", json.dumps({"name": topic, "partitions": PARTITIONS}).encode())
     for order, queue in QUEUES.items():
         settings = {"order": order, "max_attempts": ATTEMPTS, "dead_letter": "dead", "backoff_ms": [10]}
-        reply = cluster.insist("PUT", f"/broker/queue/{queue}", json.dumps(settings).encode())
+        reply = cluster.call_until_done("PUT", f"/broker/queue/{queue}", json.dumps(settings).encode())
         assert reply.status == 200, reply
 
 
 def _produce(cluster: Cluster, chance: random.Random, number: int, records: int) -> list[dict[str, Any]]:
     """Grow the topic to ``PARTITIONS + number`` partitions, send a batch to each, and return the records with offsets."""
     sent, partitions = [], PARTITIONS + number
-    reply = cluster.insist("PUT", "/broker/topics/work", json.dumps({"partitions": partitions}).encode())
+    reply = cluster.call_until_done("PUT", "/broker/topics/work", json.dumps({"partitions": partitions}).encode())
     assert reply.json["partitions"] == partitions, reply
     for partition in range(partitions):
         made = [
@@ -147,7 +147,7 @@ def _produce(cluster: Cluster, chance: random.Random, number: int, records: int)
         body = "\n".join(map(json.dumps, made)).encode()
         target = f"/broker/topics/work/produce-ndjson?idempotency_key=batch-{number}-{partition}"
         headers = {"content-type": "application/vnd.ayder.records+ndjson"}
-        reply = cluster.insist("POST", target, body, headers=headers)
+        reply = cluster.call_until_done("POST", target, body, headers=headers)
         assert reply.status == 200, reply
         sent += [record | {"offset": reply.json["first_offset"] + at} for at, record in enumerate(made)]
     return sent

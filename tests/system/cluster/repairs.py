@@ -29,7 +29,7 @@ def wait_whole(cluster: Cluster, *names: str) -> None:
     for name in names:
 
         def ready(name: str = name) -> bool | None:
-            standing = cluster.standing(name)
+            standing = cluster.status_of(name)
             return True if standing is not None and standing.ready else None
 
         wait_for(ready, f"{name} is not ready: {cluster.nodes[name].stderr[-2000:]}", SETTLE_S)
@@ -68,7 +68,7 @@ class Growing(Cluster):
 
     def change(self, what: str, **body: object) -> None:
         """Make a membership change for ``n4`` and wait for it to complete."""
-        reply = self.insist("POST", f"/ha/membership/{what}", json.dumps({"node_id": "n4", **body}).encode())
+        reply = self.call_until_done("POST", f"/ha/membership/{what}", json.dumps({"node_id": "n4", **body}).encode())
         assert reply.status == 200, reply
 
 

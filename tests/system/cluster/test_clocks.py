@@ -17,8 +17,8 @@ clocks.wall_clock_ms = lambda: _real() + {shift_ms}
 
 def stamp(cluster: Cluster) -> float:
     """Produce a record and return its timestamp in seconds."""
-    offset = cluster.insist("POST", "/broker/topics/probes/produce?partition=0", b"x").json["offset"]
-    (record,) = cluster.insist("GET", f"/broker/topics/probes/0/records?offset={offset}&limit=1").json["messages"]
+    offset = cluster.call_until_done("POST", "/broker/topics/probes/produce?partition=0", b"x").json["offset"]
+    (record,) = cluster.call_until_done("GET", f"/broker/topics/probes/0/records?offset={offset}&limit=1").json["messages"]
     return float(record["timestamp_ms"] / 1000)
 
 
@@ -29,12 +29,12 @@ def test_a_leader_whose_clock_is_a_day_ahead(tmp_path: Path) -> None:
         cluster.wait_founded()
         # A new log starts with its first leader's clock, and is corrected once the other nodes have reported theirs.
         wait_for(lambda: abs(stamp(cluster) - time.time()) < 60 or None, "the log keeps the time of its first leader", 60)
-        cluster.insist("PUT", "/kv/app/lock?ttl_ms=600000", b"worker-1")
+        cluster.call_until_done("PUT", "/kv/app/lock?ttl_ms=600000", b"worker-1")
         for leader in ("n3", "n1", "n3"):
-            cluster.hand_lead(leader, 20)
-            cluster.insist("POST", "/broker/topics/t/produce?partition=0", leader.encode())
+            cluster.make_leader(leader, 20)
+            cluster.call_until_done("POST", "/broker/topics/t/produce?partition=0", leader.encode())
             time.sleep(1.5)  # longer than the interval at which a leader compares the clocks
-            cluster.insist("POST", "/broker/topics/t/produce?partition=0", leader.encode())
+            cluster.call_until_done("POST", "/broker/topics/t/produce?partition=0", leader.encode())
             records = cluster.client(leader).get("/broker/topics/t/0/records")["messages"]
             assert all(abs(one["timestamp_ms"] / 1000 - time.time()) < 60 for one in records), records
             assert 500_000 < cluster.client(leader).get("/kv/app/lock/meta")["ttl_ms"] <= 600_000

@@ -59,7 +59,7 @@ def test_a_node_does_not_become_leader_by_starting_first(tmp_path: Path) -> None
         deadline = time.monotonic() + 2.5  # five of its election timeouts
         asked = 0
         while time.monotonic() < deadline or asked < 10:
-            alone = wait_for(lambda: cluster.standing(first), "it does not answer", SETTLE_S)
+            alone = wait_for(lambda: cluster.status_of(first), "it does not answer", SETTLE_S)
             assert alone.role != "leader" and not alone.ready, alone
             asked += 1
             time.sleep(0.05)
@@ -101,7 +101,7 @@ def change(cluster: Cluster, what: str, name: str, status: int) -> dict[str, obj
     """Request a membership change, retrying after an unknown outcome or an unexpected 409."""
     deadline = time.monotonic() + SETTLE_S
     while True:
-        reply = cluster.insist("POST", f"/ha/membership/{what}", json.dumps({"node_id": name}).encode())
+        reply = cluster.call_until_done("POST", f"/ha/membership/{what}", json.dumps({"node_id": name}).encode())
         if reply.status == status or reply.status != 409 or time.monotonic() > deadline:
             break
     assert reply.status == status, reply
@@ -217,7 +217,7 @@ def test_kv_reads_show_only_committed_values_and_are_monotonic(tmp_path: Path) -
         watcher.start()
         try:
             for n in range(60):
-                assert cluster.insist("PUT", "/kv/app/key", b"%d" % n).status == 200
+                assert cluster.call_until_done("PUT", "/kv/app/key", b"%d" % n).status == 200
         finally:
             done.set()
             watcher.join()

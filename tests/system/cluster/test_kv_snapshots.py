@@ -48,7 +48,7 @@ def test_a_follower_gets_its_keys_with_the_snapshot_and_keeps_them(tmp_path: Pat
         cluster.start(away)
         cluster.wait_agreed()
         assert keys.on(away) == keys.held
-        cluster.hand_lead(away, SETTLE_S)
+        cluster.make_leader(away, SETTLE_S)
         assert cluster.wait_leader() == away
         keys.send_again()
         cluster.wait_agreed()

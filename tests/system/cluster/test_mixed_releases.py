@@ -46,19 +46,19 @@ def test_new_commands_wait_for_the_last_old_node(tmp_path: Path, released: Path)
         cluster.start()
         cluster.wait_founded()
         assert "/admin/clock/confirm" not in cluster.client("n1").get("/openapi.json")["paths"], "it is the old release"
-        cluster.hand_lead("n3", 20)
-        assert cluster.insist("POST", "/broker/topics/t/produce?partition=0", b"0").status == 200
+        cluster.make_leader("n3", 20)
+        assert cluster.call_until_done("POST", "/broker/topics/t/produce?partition=0", b"0").status == 200
         later = tmp_path / "later"
         later.write_text(str(DAY_MS))
         later.replace(shift)
         for number in range(20):
-            cluster.insist("POST", "/broker/topics/t/produce?partition=0", b"%d" % number)
-        cluster.insist("PUT", "/kv/app/lock?ttl_ms=600000", b"worker")
-        cluster.insist("POST", "/admin/clock/confirm")
-        cluster.insist("POST", "/broker/commit", b'{"topic":"t","group":"g","partition":0,"offset":21}')
-        cluster.insist("POST", "/broker/groups/g/reset", b'{"topic":"t","to":"earliest"}')
-        cluster.insist("DELETE", "/broker/groups/g")
-        cluster.hand_lead("n3", 20)
+            cluster.call_until_done("POST", "/broker/topics/t/produce?partition=0", b"%d" % number)
+        cluster.call_until_done("PUT", "/kv/app/lock?ttl_ms=600000", b"worker")
+        cluster.call_until_done("POST", "/admin/clock/confirm")
+        cluster.call_until_done("POST", "/broker/commit", b'{"topic":"t","group":"g","partition":0,"offset":21}')
+        cluster.call_until_done("POST", "/broker/groups/g/reset", b'{"topic":"t","to":"earliest"}')
+        cluster.call_until_done("DELETE", "/broker/groups/g")
+        cluster.make_leader("n3", 20)
         refusal = cluster.client("n3").request("POST", "/broker/transaction", TRANSACTION)
         assert (refusal.status, refusal.json["error"], sorted(refusal.json["nodes"])) == (400, "not_supported", ["n1", "n2"])
         new_calls = (
@@ -78,9 +78,9 @@ def test_new_commands_wait_for_the_last_old_node(tmp_path: Path, released: Path)
             cluster.start(name)
             wait_equal(cluster)
         cluster.wait_agreed()
-        assert cluster.insist("POST", "/broker/transaction", TRANSACTION).status == 200
-        assert cluster.insist("PUT", "/broker/topics/t", b'{"partitions":9}').json["changed"]
-        assert len(cluster.insist("POST", "/broker/queue/t/workers/receive?limit=5").json["messages"]) == 5
+        assert cluster.call_until_done("POST", "/broker/transaction", TRANSACTION).status == 200
+        assert cluster.call_until_done("PUT", "/broker/topics/t", b'{"partitions":9}').json["changed"]
+        assert len(cluster.call_until_done("POST", "/broker/queue/t/workers/receive?limit=5").json["messages"]) == 5
         leader = cluster.wait_leader()
         wait_for(
             lambda: any("set ahead by 1 day" in one for one in cluster.client(leader).get("/ready")["warnings"]) or None,
@@ -94,4 +94,4 @@ def test_new_commands_wait_for_the_last_old_node(tmp_path: Path, released: Path)
             lambda: any("version" in one for one in cluster.client("n1").request("GET", "/ready").json["reasons"]) or None,
             "the others do not refuse the old release", 30,
         )  # fmt: skip
-        assert cluster.insist("POST", "/broker/topics/t/produce?partition=0", b"goes on").status == 200
+        assert cluster.call_until_done("POST", "/broker/topics/t/produce?partition=0", b"goes on").status == 200

@@ -16,22 +16,22 @@ MEASURES = [{"op": "distinct", "field": "id", "as": "ids"}, {"op": "p50", "field
 def create(cluster, name):
     window = {"type": "tumbling", "size_ms": 10**9, "time_field": "n"}
     body = {"source": {"topic": "visits"}, "window": window, "aggregate": {"measures": MEASURES}, "into": {"kv": name}}
-    cluster.insist("PUT", f"/streams/{name}", json.dumps(body).encode())
-    return cluster.insist("GET", f"/streams/{name}").json["rules"]
+    cluster.call_until_done("PUT", f"/streams/{name}", json.dumps(body).encode())
+    return cluster.call_until_done("GET", f"/streams/{name}").json["rules"]
 
 
 def count_up_to(cluster, total, *names):
     """Produce visitors up to ``total``, and wait until each query has counted them once."""
     for first in range(0, total, 10_000):
         lines = (f'{{"id":"{number:036}","n":{number}}}' for number in range(first, min(first + 10_000, total)))
-        cluster.insist("POST", "/broker/topics/visits/produce-ndjson?partition=0", "\n".join(lines).encode())
+        cluster.call_until_done("POST", "/broker/topics/visits/produce-ndjson?partition=0", "\n".join(lines).encode())
     for name in names:
 
         def status(name=name):
-            return cluster.insist("GET", f"/streams/{name}").json
+            return cluster.call_until_done("GET", f"/streams/{name}").json
 
         wait_for(lambda: not status()["lag"] or None, lambda: str(status()), 60)
-        (row,) = cluster.insist("GET", f"/kv/{name}?values=1").json["items"]
+        (row,) = cluster.call_until_done("GET", f"/kv/{name}?values=1").json["items"]
         assert json.loads(base64.b64decode(row["value"]))["ids"] == total
 
 
@@ -42,24 +42,24 @@ def test_queries_keep_their_rules_and_state(tmp_path):
         cluster.mistakes = dict.fromkeys(cluster.names, old)
         cluster.start()
         cluster.wait_founded()
-        cluster.insist("POST", "/broker/topics", b'{"name":"visits","partitions":1}')
+        cluster.call_until_done("POST", "/broker/topics", b'{"name":"visits","partitions":1}')
         assert create(cluster, "before") == 2
         count_up_to(cluster, 1000, "before")
         replace(cluster, "n1", "")
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         assert create(cluster, "during") == 2
         count_up_to(cluster, 2000, "before", "during")
-        cluster.hand_lead("n2", 30)
+        cluster.make_leader("n2", 30)
         count_up_to(cluster, 3000, "before", "during")
         for name in ("n2", "n3"):
             replace(cluster, name, "")
-        cluster.hand_lead("n3", 30)
+        cluster.make_leader("n3", 30)
         assert levels(cluster, cluster.names) == {0}
         count_up_to(cluster, 30_000, "before", "during")
         assert levels(cluster, ["n3"]) == {2} and create(cluster, "after") == 3
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         count_up_to(cluster, 31_000, "before", "during", "after")
-        cluster.insist("POST", "/admin/feature-level/raise")
+        cluster.call_until_done("POST", "/admin/feature-level/raise")
         assert create(cluster, "newest") == 4 and create(cluster, "after") == 3
-        cluster.hand_lead("n2", 30)
+        cluster.make_leader("n2", 30)
         count_up_to(cluster, 32_000, "before", "after", "newest")

@@ -20,14 +20,14 @@ QUEUE = "/broker/queue/jobs/workers"
 
 
 def receive(cluster):
-    messages = cluster.insist("POST", f"{QUEUE}/receive?lease_ms=600000").json["messages"]
+    messages = cluster.call_until_done("POST", f"{QUEUE}/receive?lease_ms=600000").json["messages"]
     receipts = json.dumps({"receipts": [message["receipt"] for message in messages]}).encode()
     return [(message["value"], message["attempt"]) for message in messages], receipts
 
 
 def receive_and_release(cluster):
     found, receipts = receive(cluster)
-    cluster.insist("POST", f"{QUEUE}/release", receipts)
+    cluster.call_until_done("POST", f"{QUEUE}/release", receipts)
     return found
 
 
@@ -39,29 +39,29 @@ def test_a_queue_works_with_either_release_until_the_level_is_raised(tmp_path):
         cluster.mistakes = {"n3": old}
         cluster.start()
         cluster.wait_founded()
-        cluster.hand_lead("n1", 30)
-        cluster.insist("POST", "/broker/topics", b'{"name":"jobs","partitions":1}')
-        cluster.insist("PUT", QUEUE, b'{"order":"key"}')
-        cluster.insist("POST", "/broker/topics/jobs/produce?key=ann", b"first")
-        cluster.insist("PUT", "/broker/topics/jobs", b'{"partitions":3}')
+        cluster.make_leader("n1", 30)
+        cluster.call_until_done("POST", "/broker/topics", b'{"name":"jobs","partitions":1}')
+        cluster.call_until_done("PUT", QUEUE, b'{"order":"key"}')
+        cluster.call_until_done("POST", "/broker/topics/jobs/produce?key=ann", b"first")
+        cluster.call_until_done("PUT", "/broker/topics/jobs", b'{"partitions":3}')
         assert [receive_and_release(cluster) for _ in range(2)] == [[("first", 1)], [("first", 2)]], "the attempt counts"
         assert levels(cluster, ["n1", "n2"]) == {1}
         wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
 
         for _ in range(2):  # so that both retained checkpoints remember the added partitions
-            cluster.insist("POST", "/admin/snapshot")
-            cluster.insist("PUT", "/kv/app/k", b"v")
-        cluster.hand_lead("n2", 30)
+            cluster.call_until_done("POST", "/admin/snapshot")
+            cluster.call_until_done("PUT", "/kv/app/k", b"v")
+        cluster.make_leader("n2", 30)
         replace(cluster, "n1", old)
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         found, receipts = receive(cluster)
         assert found == [("first", 3)]
-        cluster.insist("POST", f"{QUEUE}/nack", receipts[:-1] + b',"delay_ms":0}')
+        cluster.call_until_done("POST", f"{QUEUE}/nack", receipts[:-1] + b',"delay_ms":0}')
         wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
 
         for name in ("n1", "n3"):
             replace(cluster, name, "")
-        cluster.hand_lead("n3", 30)
+        cluster.make_leader("n3", 30)
         cluster.wait_agreed()
         assert [receive_and_release(cluster) for _ in range(2)] == [[("first", 4)], [("first", 4)]]
         assert levels(cluster, ["n3"]) == {2}

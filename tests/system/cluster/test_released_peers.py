@@ -66,5 +66,5 @@ def test_a_new_node_among_released_ones_gets_its_vote_and_leads(tmp_path: Path, 
         cluster.wait_founded()
         cluster.kill()
         cluster.start()
-        cluster.hand_lead("n1", SETTLE_S)
+        cluster.make_leader("n1", SETTLE_S)
         wait_for(lambda: cluster.leader() == "n1" or None, "the new one does not lead", SETTLE_S)

@@ -80,7 +80,7 @@ def test_corruption_in_a_sealed_segment_is_never_served_and_is_repaired_after_a_
         oldest = cluster.nodes[name].segments[0]
         flip(oldest, *range(70_000, oldest.stat().st_size - 70_000, 5_000))
         cluster.start(name)
-        wait_for(lambda: cluster.standing(name), "does not answer", SETTLE_S)
+        wait_for(lambda: cluster.status_of(name), "does not answer", SETTLE_S)
         reply = cluster.client(name).request("GET", "/broker/topics/t/0/records?offset=0&limit=100&consistency=local")
         assert (reply.status, reply.json["error"]) == (500, "storage_damaged"), reply
         assert cluster.nodes[name].wait() != 0, "goes on after its disk lost bytes"
@@ -163,7 +163,7 @@ def test_a_node_absent_from_the_configuration_joins_votes_and_stays_reachable(tm
             cluster.kill(name)
         cluster.start()
         wait_same(cluster)
-        cluster.hand_lead("n4", SETTLE_S)
+        cluster.make_leader("n4", SETTLE_S)
         assert cluster.leader() == "n4"
         assert linearizable(cluster) == values
         replace_disk(cluster, "n4")

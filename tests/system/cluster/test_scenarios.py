@@ -125,7 +125,7 @@ def test_committed_offsets_outlive_the_leader(tmp_path: Path) -> None:
         body = json.dumps({"topic": "t", "group": "g", "partition": 0, "offset": 2}).encode()
         reply = cluster.client(follower).request("POST", "/broker/commit", body)
         assert reply.status == 307, "a follower took a commit itself"
-        reply = cluster.insist("POST", "/broker/commit", body)
+        reply = cluster.call_until_done("POST", "/broker/commit", body)
         assert reply.status == 200, reply
         cluster.kill(cluster.wait_leader())
         page = cluster.call("GET", "/broker/consume/t/g/0").json

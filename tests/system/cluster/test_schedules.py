@@ -15,7 +15,7 @@ DEFINITION = json.dumps({"topic": "t", "partition": 0, "value": "tick", "every_m
 
 def wait_for_occurrences(cluster, more):
     def produced():
-        return cluster.insist("GET", "/schedules/tick").json["occurrences"]
+        return cluster.call_until_done("GET", "/schedules/tick").json["occurrences"]
 
     wanted = produced() + more
     wait_for(lambda: produced() >= wanted or None, "the schedule does not fire", SETTLE_S)
@@ -25,18 +25,18 @@ def test_the_leader_is_killed_twice(tmp_path):
     with Cluster(tmp_path) as cluster:
         cluster.start()
         create(cluster)
-        first_ms = cluster.insist("PUT", "/schedules/tick", DEFINITION).json["next_at_ms"]
+        first_ms = cluster.call_until_done("PUT", "/schedules/tick", DEFINITION).json["next_at_ms"]
         for _ in range(2):
             wait_for_occurrences(cluster, 2)
             leader = cluster.wait_leader()
             cluster.kill(leader)
-            assert not cluster.insist("PUT", "/schedules/tick", DEFINITION).json["changed"]
+            assert not cluster.call_until_done("PUT", "/schedules/tick", DEFINITION).json["changed"]
             wait_for_occurrences(cluster, 2)
             cluster.start(leader)
         wait_for_occurrences(cluster, 2)
-        assert cluster.insist("DELETE", "/schedules/tick").status == 200
+        assert cluster.call_until_done("DELETE", "/schedules/tick").status == 200
         cluster.wait_agreed()
-        records = cluster.insist("GET", "/broker/topics/t/0/records?offset=0&limit=1000").json["messages"]
+        records = cluster.call_until_done("GET", "/broker/topics/t/0/records?offset=0&limit=1000").json["messages"]
         times_ms = [parse_time(record["headers"]["ayder-scheduled-at"]) for record in records]
         assert len(times_ms) >= 10
         assert times_ms == [first_ms + 1000 * number for number in range(len(times_ms))]

@@ -143,7 +143,7 @@ def a_stale_directory_does_not_vote(directory: Path) -> None:
 
 def wait_written_down(cluster: Cluster, name: str) -> None:
     """Wait until a node has persisted its current commit index, which it does once per election timeout."""
-    committed = cluster.standing(name).commit_index  # type: ignore[union-attr]
+    committed = cluster.status_of(name).commit_index  # type: ignore[union-attr]
     data = cluster.nodes[name].data
     wait_for(lambda: newest_state(StartFile, data).committed_index >= committed or None, "it was not written down", SETTLE_S)
 
@@ -205,7 +205,7 @@ def test_a_clone_is_refused_while_the_original_runs(tmp_path: Path) -> None:
         produce(cluster, ["while the clone runs"])
         wait_same(cluster)
         assert local(cluster, name) == linearizable(cluster) == ["before", "while the clone runs"]
-        assert elsewhere.standing(name).term <= cluster.standing(name).term  # type: ignore[union-attr]
+        assert elsewhere.status_of(name).term <= cluster.status_of(name).term  # type: ignore[union-attr]
         cluster.kill(name)
         cluster.start(name)
         wait_whole(cluster, *cluster.names)

@@ -24,7 +24,7 @@ def transfer(cluster: Cluster, mark: str) -> None:
     operations = [{"produce": {"topic": topic, "partition": 0, "value": mark}} for topic in TOPICS]
     operations.append({"put": {"namespace": "app", "key": mark, "value": mark, "cas": 0}})
     body = json.dumps({"operations": operations, "idempotency_key": mark}).encode()
-    reply = cluster.insist("POST", "/broker/transaction", body)
+    reply = cluster.call_until_done("POST", "/broker/transaction", body)
     assert reply.status == 200, reply
     first, second, key = reply.json["results"]
     assert first["offset"] == second["offset"] and key["cas"], reply

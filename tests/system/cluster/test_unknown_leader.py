@@ -24,17 +24,17 @@ def test_a_node_finds_a_leader_that_joined_while_it_was_down(tmp_path: Path) -> 
         cluster.change("add", advertise_addr=f"{host}:{port}", http_addr=f"127.0.0.1:{cluster.client_ports['n4']}")
         wait_whole(cluster, "n4")
         cluster.change("promote")
-        cluster.hand_lead("n4", SETTLE_S)
+        cluster.make_leader("n4", SETTLE_S)
         assert cluster.leader() == "n4"
         cluster.start(away)
         wait_whole(cluster, away)
         wait_same(cluster)
         assert local(cluster, away) == values
-        cluster.hand_lead("n4", SETTLE_S)
+        cluster.make_leader("n4", SETTLE_S)
         replace_disk(cluster, away)
         wait_whole(cluster, away)
         wait_same(cluster)
-        cluster.hand_lead(away, SETTLE_S)
+        cluster.make_leader(away, SETTLE_S)
         cluster.change("remove")
         wait_for(lambda: "n4 is not a member" in " ".join(reasons(cluster, "n4")) or None, "it knows no reason", SETTLE_S)
 

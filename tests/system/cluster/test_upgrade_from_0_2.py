@@ -39,7 +39,7 @@ def test_a_rolling_upgrade_under_writes(tmp_path):
             load.wait_for_progress()
             for name in ("n1", "n2"):
                 replace(cluster, name, EAGER)
-                cluster.hand_lead(name, 30)
+                cluster.make_leader(name, 30)
                 load.wait_for_progress()
             with client_of(cluster) as client:
                 block_a_key_with_an_erased_record(client)

@@ -39,7 +39,7 @@ def roll(cluster, load, code):
     """Restart each node with ``code``. It leads after its restart, so that each release gets to follow the other."""
     for name in cluster.names:
         replace(cluster, name, code)
-        cluster.hand_lead(name, 30)
+        cluster.make_leader(name, 30)
         load.wait_for_progress()
         cluster.wait_near(50)
 
@@ -83,10 +83,10 @@ def contents(client):
 def wait_archived(cluster):
     """Wait until the archive has every entry that is applied now."""
     leader = cluster.wait_leader()
-    wanted = cluster.standing(leader).applied_index
+    wanted = cluster.status_of(leader).applied_index
 
     def is_archived():
-        applied = cluster.standing(leader).applied_index
+        applied = cluster.status_of(leader).applied_index
         return applied - cluster.client(leader).metric("ayder_archive_lag_entries") >= wanted or None
 
     wait_for(is_archived, "the archive does not catch up", 30)
@@ -123,7 +123,7 @@ def test_a_rolling_upgrade_and_a_rollback_under_writes(tmp_path):
             assert [value for _, key, value in expected["people"] if key] == [b"about bob", b"about eve"]
             assert levels(cluster, cluster.names) == {2}
 
-            backup.write_bytes(cluster.insist("GET", "/admin/backup").body)
+            backup.write_bytes(cluster.call_until_done("GET", "/admin/backup").body)
             assert restored_contents(source, backup, tmp_path / "from-backup") == expected
             wait_archived(cluster)
             assert restored_contents(source, f"file://{archive}", tmp_path / "from-archive") == expected
@@ -141,13 +141,13 @@ def test_the_operator_raises_the_level_after_the_upgrade_and_the_old_release_is_
         cluster.mistakes = {"n3": old}
         cluster.start()
         cluster.wait_founded()
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         client.topic("t").send("before")
         assert cluster.client("n1").request("POST", RAISE).json["nodes"] == ["n3"]
         replace(cluster, "n3", "")
         wait_for(lambda: cluster.client("n1").get("/admin/checkup")["feature_level"]["raised_in_ms"], "no delay began", 30)
         assert levels(cluster, cluster.names) == {0}
-        assert cluster.insist("POST", RAISE).json["previous_level"] == 0
+        assert cluster.call_until_done("POST", RAISE).json["previous_level"] == 0
         wait_for(lambda: levels(cluster, cluster.names) == {3} or None, "the level did not reach every node", 30)
         cluster.stop("n3")
         shutil.rmtree(cluster.nodes["n3"].data)
@@ -206,7 +206,7 @@ def test_a_cluster_packs_the_log_of_0_3_after_a_rolling_upgrade_and_repairs_a_da
                 replace(cluster, name, "")
                 load.wait_for_progress()
                 assert not packed_bytes(name)
-            cluster.insist("POST", RAISE)
+            cluster.call_until_done("POST", RAISE)
             wait_for(lambda: all(map(packed_bytes, cluster.names)) or None, "a node did not pack its log", 60)
             load.wait_for_progress()
         load.check()
@@ -259,7 +259,7 @@ def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgrad
         cluster.mistakes = {"n3": old_code(released_source("0.3.0", tmp_path / "old"))}
         cluster.start()
         cluster.wait_founded()
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         topic = client.topic("t")
         topic.create(1)
         client.api("PUT", queue, {"max_attempts": 3, "dead_letter": "t.dead"})
@@ -290,6 +290,6 @@ def test_pausing_and_single_jobs_are_refused_until_the_last_0_3_member_is_upgrad
         wait_for(lambda: len(states(cluster)) == 1 or None, lambda: f"states differ: {states(cluster)}", 30)
 
         replace(cluster, "n3", "")
-        cluster.hand_lead("n1", 30)
+        cluster.make_leader("n1", 30)
         wait_for(lambda: attempt("n1", "pause").status == 200 or None, "the queue still cannot be paused", 30)
         assert [attempt("n1", action).status for action in ("run-now", "cancel")] == [200, 200]

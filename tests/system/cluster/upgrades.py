@@ -41,7 +41,7 @@ class Load:
 
     def __enter__(self):
         for topic in (b"jobs", b"moved"):
-            self._cluster.insist("POST", "/broker/topics", b'{"name":"%b","partitions":1}' % topic)
+            self._cluster.call_until_done("POST", "/broker/topics", b'{"name":"%b","partitions":1}' % topic)
         self._futures = {step: self._pool.submit(self._repeat, step) for step in (produce, count_in_kv, move_a_job, self._work)}
         return self
 
@@ -94,7 +94,7 @@ class Load:
 
             def is_drained():
                 self._work(client, 0)
-                (partition,) = cluster.insist("GET", "/broker/groups/workers").json["partitions"]
+                (partition,) = cluster.call_until_done("GET", "/broker/groups/workers").json["partitions"]
                 return partition["committed_offset"] == produced - 1 or None
 
             wait_for(is_drained, "jobs are left in the queue", 30)
@@ -118,7 +118,7 @@ def levels(cluster, names):
 
 
 def values(cluster, topic):
-    page = cluster.insist("GET", f"/broker/topics/{topic}/0/records?offset=-1&limit=10000").json
+    page = cluster.call_until_done("GET", f"/broker/topics/{topic}/0/records?offset=-1&limit=10000").json
     return [int(message["value"]) for message in page["messages"]]
 
 

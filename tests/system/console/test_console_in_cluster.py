@@ -63,7 +63,7 @@ def test_event_sources_with_a_ticket_survive_a_rolling_restart(cluster, browser)
         for _ in range(5):
             sent.append(f"news-{len(sent):02}")
             target = f"/broker/topics/news/produce?partition={len(sent) % 2}&idempotency_key={sent[-1]}"
-            assert cluster.insist("POST", target, sent[-1].encode()).status == 200
+            assert cluster.call_until_done("POST", target, sent[-1].encode()).status == 200
 
     restarted = set()
     while remaining := [name for name in cluster.names if name not in restarted]:

@@ -379,7 +379,7 @@ class AofDisk:
         if not world.nemesis.over and rng.random() < 0.1 * world.knobs.mid_step:
             self.switch.countdown = rng.randrange(40)
 
-    def lives_on(self) -> None:
+    def disarm_crash(self) -> None:
         """Disarm the crash after the worker-thread call has returned."""
         self.switch.countdown = -1
 

@@ -189,7 +189,7 @@ class Disk:
     def may_die_within(self, world: World, rng: random.Random) -> None:
         """Do nothing, because the model has no file operations to crash between."""
 
-    def lives_on(self) -> None:
+    def disarm_crash(self) -> None:
         """Do nothing, because ``may_die_within`` never arms a crash."""
 
     def set_full(self, full: bool) -> None:

@@ -321,12 +321,12 @@ class SimNode:
         core = self.core
         assert core is not None
         while True:
-            self.notice_standing(core)
+            self.notice_role(core)
             self.world.oracle.stepped(self, core)
             for outbound in core.take_messages():
                 self.send(outbound)
             self.persist(core)
-            self.notice_standing(core)
+            self.notice_role(core)
             self.world.oracle.stepped(self, core)
             self.streams.replicate(core)
             self.applying.apply(core)
@@ -338,11 +338,11 @@ class SimNode:
                     self.world.clients.read_released(self, read)
             if not core._send_now and (core.leadership is None or not core.leadership.outbox):
                 break
-        self.notice_standing(core)
+        self.notice_role(core)
         self.world.oracle.stepped(self, core)
         core.check_invariants()
 
-    def notice_standing(self, core: Consensus) -> None:
+    def notice_role(self, core: Consensus) -> None:
         """Notify the listeners of a new term or role, and the pending proposals if the node has lost leadership."""
         assert self.driver is not None
         standing = (core.current_term, core.role is Role.LEADER)

@@ -162,7 +162,7 @@ class Task:
         except Exception as raised:
             error = raised
         finally:
-            self.node.disk.lives_on()
+            self.node.disk.disarm_crash()
         self._turn += 1
         self._later(self.world.disk_latency(self._rng) / 4, self._turn, value, error)
 
