@@ -310,6 +310,7 @@ MOVED_MODULES: Final = {
     "ayder.streams.query": "ayder.streams.query_machine",
     "ayder.streams.registered": "ayder.schemas.registry_codecs",
     "ayder.streams.schema_directory": "ayder.schemas.subjects",
+    "ayder.streams.schemas": "ayder.schemas.errors",
     "ayder.streams.steps": "ayder.streams.continuous.steps",
     "ayder.streams.windows": "ayder.streams.event_time",
     "ayder.topics": "ayder.broker.state.topics",

@@ -267,7 +267,9 @@ MOVED_NAMES: Final = {
     ("ayder.schema_registry", "ayder.schemas.registry"): "Verdict=CompatibilityResult",
     ("ayder.schemas.avro.logical_types", "ayder.schemas.avro.logical_types"): "Present=Converter shape_of=converter_for",
     ("ayder.schemas.codecs", "ayder.schemas.codecs"): "made_from=run_schema_work",
-    ("ayder.schemas.errors", "ayder.schemas.errors"): "binary_fault=describe_binary_error demand_few_parts=check_json_complexity",
+    ("ayder.schemas.errors", "ayder.schemas.errors"): (
+        "Mistake=Violation binary_fault=describe_binary_error demand_few_parts=check_json_complexity"
+    ),
     ("ayder.schemas.protobuf_values", "ayder.schemas.protobuf_values"): "Present=Converter",
     ("ayder.schemas.registry", "ayder.schemas.registry"): "Verdict=CompatibilityResult",
     ("ayder.schemas.registry_codecs", "ayder.schemas.registry_codecs"): (
@@ -301,6 +303,7 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.storage.snapshots.checkpoints", "ayder.storage.snapshots.checkpoints"): "mark_of_keys=read_keys_mark",
     ("ayder.storage.upkeep", "ayder.storage.segment_changes"): "Upkeep=SegmentChanges",
+    ("ayder.stream_engine", "ayder.streams.continuous.health"): "Progress progress_of",
     ("ayder.stream_engine", "ayder.streams.continuous.supervisor"): "StreamEngine=StreamSupervisor",
     ("ayder.stream_sources", "ayder.streams.partition_reader"): "PartitionRecords=PartitionReader",
     ("ayder.stream_table", "ayder.model.fence"): "FAILED Fence PAUSED RUNNING judge=check_fence",
@@ -316,6 +319,7 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.streams.continuous.join", "ayder.streams.continuous.join"): "names_of=keys_of_event",
     ("ayder.streams.continuous.steps", "ayder.streams.continuous.steps"): "within=truncate_key",
+    ("ayder.streams.continuous.supervisor", "ayder.streams.continuous.health"): "Progress progress_of",
     ("ayder.streams.continuous_spec", "ayder.schemas.registry"): "schemas_named",
     ("ayder.streams.event_clock", "ayder.streams.continuous.watermark"): "EventClock=CombinedWatermark",
     ("ayder.streams.execution", "ayder.streams.merge"): "Budget Chunk Cursor Merge RecordSource",
@@ -342,6 +346,10 @@ MOVED_NAMES: Final = {
     ("ayder.streams.query_warnings", "ayder.streams.continuous.stream_warnings"): "stream_warnings",
     ("ayder.streams.schema_directory", "ayder.schemas.subjects"): "VersionFacts=VersionEntry",
     ("ayder.streams.schemas", "ayder.schemas.errors"): "demand_few_parts=check_json_complexity",
+    ("ayder.streams.spec", "ayder.streams.spec"): (
+        "Mistake=Violation join_mistakes=join_violations query_mistakes=query_violations refuse=raise_violations"
+    ),
+    ("ayder.streams.spec", "ayder.streams.typed_requests"): "MAX_MISTAKES",
     ("ayder.streams.steps", "ayder.streams.continuous.steps"): "within=truncate_key",
     ("ayder.streams.windowed_join", "ayder.deprecated_imports.column"): "Column",
     ("ayder.streams.windowed_join", "ayder.streams.join_side"): "Side=JoinSide",

@@ -17,7 +17,7 @@ import trio
 from ayder.formats.lenient_json import readable
 from ayder.schemas.confluent import HEADER_BYTES, schema_id_of, without_header
 from ayder.schemas.decoding import MAX_VALUE_BYTES, Codec, Decode, JsonCodec, ReadOptions
-from ayder.schemas.errors import Mistake, SchemaRefused, SpecRefused, Undecodable
+from ayder.schemas.errors import SchemaRefused, SpecRefused, Undecodable, Violation
 from ayder.schemas.protoc import ProtoCompiler
 from ayder.schemas.registry_codecs import (
     CodecBySchemaId,
@@ -54,7 +54,7 @@ async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None,
         codec = await _codec_with_schema(decode, path, schemas, options)
     except SchemaRefused as error:
         where = f"{path}.schema_text" if decode.schema_text is not None else path
-        raise SpecRefused([Mistake(f"{where} {error.path}".rstrip(), error.reason)]) from None
+        raise SpecRefused([Violation(f"{where} {error.path}".rstrip(), error.reason)]) from None
     is_json = decode.type in ("avro", "proto") and decode.encoding == "json" and decode.framing == "none"
     is_saved_json, is_protobuf_json = is_json and not options.released, decode.type == "proto" and decode.encoding == "json"
     if is_protobuf_json or isinstance(codec, CodecBySchemaId):
@@ -273,4 +273,4 @@ def _plug_in(decode: Decode, path: str) -> Codec:
         codec: Codec = entry.load()(decode)
         return codec
     names = {*_NAMES, *(entry.name for entry in importlib.metadata.entry_points(group=_ENTRY_POINTS))}
-    raise SpecRefused([Mistake(f"{path}.type", f"must be one of {', '.join(sorted(names))}")])
+    raise SpecRefused([Violation(f"{path}.type", f"must be one of {', '.join(sorted(names))}")])

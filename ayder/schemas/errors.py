@@ -99,7 +99,7 @@ def json_of(text: str | bytes) -> Any:
 
 
 @attrs.frozen
-class Mistake:
+class Violation:
     """One error in a request. ``path`` is, for example, ``filter[2].op``, or empty for the whole request."""
 
     path: str
@@ -111,6 +111,6 @@ class Mistake:
 class SpecRefused(Exception):
     """A request is invalid. ``mistakes`` lists all of its errors."""
 
-    def __init__(self, mistakes: Iterable[Mistake]) -> None:
+    def __init__(self, mistakes: Iterable[Violation]) -> None:
         self.mistakes = tuple(mistakes)
         super().__init__("; ".join(f"{one.path}: {one.message}" if one.path else one.message for one in self.mistakes))

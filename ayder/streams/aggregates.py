@@ -24,21 +24,11 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from msgspec import Struct
 
-from ayder.streams.expressions import MISSING, comparable
+from ayder.streams.comparisons import comparable
+from ayder.streams.expressions import MISSING
 from ayder.streams.measured_values import finite_or_none, held_bytes, number_of
 from ayder.streams.sketches import DistinctSketch, PercentileSketch
 from ayder.streams.spec import Measure
-
-__all__ = [
-    "TAKE_NUMBERS",
-    "Accumulator",
-    "Distinct",
-    "Percentile",
-    "accumulator",
-    "accumulator_factory",
-    "held_bytes",
-    "number_of",
-]
 
 TAKE_NUMBERS: Final = frozenset({"sum", "avg", "p50", "p95", "p99", "approx_p50", "approx_p95", "approx_p99"})
 """Measures (aggregate functions) that skip non-numeric values."""

@@ -17,11 +17,12 @@ from itertools import chain, compress, islice, repeat
 from operator import itemgetter, not_
 from typing import Any, Final
 
-from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
+from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory
 from ayder.streams.event_time import assigner
 from ayder.streams.expressions import MISSING, column_getter
 from ayder.streams.group_keys import Key, group_key, large_table
 from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
+from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.ordering import column_getters, count_of, sort_key
 from ayder.streams.spec import Aggregate, Measure, Window
 

@@ -13,8 +13,8 @@ from typing import Any
 from ayder.streams.calendar_periods import Periods, zone_named
 from ayder.streams.expressions import getter
 from ayder.streams.rules import NEWEST, Rules
-from ayder.streams.spec import TimeUnit, Window
-from ayder.streams.timestamps import EARLY_1970, parse_timestamp
+from ayder.streams.spec import Window
+from ayder.streams.timestamps import EARLY_1970, TimeUnit, parse_timestamp
 
 TimeOf = Callable[[Any, int], int | None]
 """Maps a decoded record and its timestamp to its event time in Unix milliseconds, or ``None`` if it has no valid time."""

@@ -21,13 +21,8 @@ from ayder.streams.calendar_periods import zone_named
 from ayder.streams.comparisons import Comparable, comparable
 from ayder.streams.field_names import field_names
 from ayder.streams.rules import FIRST, FOURTH, NEWEST, THIRD, Rules
-from ayder.streams.spec import Condition, TimeUnit
-from ayder.streams.timestamps import parse_timestamp
-
-__all__ = [
-    "MISSING", "Comparable", "Getter", "Predicate", "column_getter", "comparable", "comparisons_in", "getter", "predicate",
-    "projection", "segments",
-]  # fmt: skip
+from ayder.streams.spec import Condition
+from ayder.streams.timestamps import TimeUnit, parse_timestamp
 
 Getter = Callable[[Any], Any]
 Predicate = Callable[[Any], bool]

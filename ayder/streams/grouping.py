@@ -23,10 +23,11 @@ from typing import Any, Final
 import attrs
 from msgspec import Struct
 
-from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory, held_bytes, number_of
+from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory
 from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, getter
 from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values, large_table
+from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.rules import FOURTH, NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 

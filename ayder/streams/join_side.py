@@ -161,7 +161,7 @@ class JoinSide:
     def count_skipped(self, batch: Batch, skipped: Skipped) -> None:
         """Count a record that cannot be joined. The first unusable field is given as the reason."""
         if skipped.cause == "undecodable":
-            self.decoder.refuse(batch, skipped.at, skipped.detail)
+            self.decoder.count_undecodable(batch, skipped.at, skipped.detail)
             return
         omitted, paths = self.missing_key, self._key_paths
         if skipped.cause == "without_time":

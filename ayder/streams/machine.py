@@ -98,7 +98,7 @@ class SourceDecoder:
         """Number of records that did not decode to an object."""
         return self.omitted.count
 
-    def refuse(self, batch: Batch, index: int, reason: str) -> None:
+    def count_undecodable(self, batch: Batch, index: int, reason: str) -> None:
         """Count a record that did not decode to an object."""
         self.omitted.add(batch.partition, batch.first_offset + index, reason)
         if len(self.samples) < _SAMPLES:

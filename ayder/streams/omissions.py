@@ -14,24 +14,24 @@ _MAX_SHOWN_CHARACTERS: Final = 40
 class Omissions:
     """A count of the records skipped for one cause, with one example, or up to ``MAX_EXPLAINED`` if ``explain`` is set."""
 
-    __slots__ = ("_limit", "count", "known")
+    __slots__ = ("_limit", "count", "examples")
 
     def __init__(self, *, explain: bool) -> None:
         self._limit = MAX_EXPLAINED if explain else 1
         self.count = 0
-        self.known: list[dict[str, Any]] = []
+        self.examples: list[dict[str, Any]] = []
         """Partition, offset and reason of each example."""
 
     @property
     def wants_example(self) -> bool:
         """Whether the next skipped record would be kept as an example."""
-        return len(self.known) < self._limit
+        return len(self.examples) < self._limit
 
     def add(self, partition: int, offset: int, reason: str) -> None:
         """Count a skipped record."""
         self.count += 1
         if self.wants_example:
-            self.known.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})
+            self.examples.append({"partition": partition, "offset": offset, "reason": reason[:_MAX_REASON_CHARACTERS]})
 
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
         """Count a record that was skipped because of the value of ``field``."""

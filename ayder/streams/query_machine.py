@@ -29,11 +29,11 @@ from ayder.streams.ordering import Sorter, column_getters, sort_key
 from ayder.streams.query_tally import QueryTally
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
-from ayder.streams.spec import MAX_ANSWER_BYTES, QueryRequest
+from ayder.streams.spec import MAX_RESPONSE_BYTES, QueryRequest
 from ayder.streams.timestamps import EARLY_1970, TimeColumn
 from ayder.streams.unseen_fields import UnseenFields
 
-_MAX_RENDERED_BYTES: Final = 2 * MAX_ANSWER_BYTES - (1 << 20)
+_MAX_RENDERED_BYTES: Final = 2 * MAX_RESPONSE_BYTES - (1 << 20)
 """Hard limit on the encoded groups, in bytes, just below the size that a follower of release 0.2.0 can forward.
 
 It is generous because ``max_bytes`` is checked only against an estimate.
@@ -230,7 +230,7 @@ class QueryMachine(QueryTally):
                 fits = accepts is None or accepts(found)
                 grouped = (found,) if elements is None or not fits else elements(found)
             except Undecodable as error:
-                decoder.refuse(batch, index, str(error))
+                decoder.count_undecodable(batch, index, str(error))
                 fits = False
             if fits:
                 if self._max_rows and not self._emit(batch, index, found):
@@ -357,6 +357,6 @@ class QueryMachine(QueryTally):
 
 def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:
     """Return whether to stop when the estimated size of all groups exceeds ``max_bytes``."""
-    if request.is_whole_topic and request.max_bytes == MAX_ANSWER_BYTES:
+    if request.is_whole_topic and request.max_bytes == MAX_RESPONSE_BYTES:
         return False  # the estimate is several times too high, so rely on the memory limit and on the actual size
     return request.aggregate.limit is None or request.aggregate.limit * group_bytes > request.max_bytes

@@ -21,8 +21,8 @@ from ayder.streams.machine import SourceDecoder
 from ayder.streams.omissions import Omissions, describe_value
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_tally import QueryTally
-from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest, TimeUnit
-from ayder.streams.timestamps import EARLY_1970, parse_timestamp
+from ayder.streams.spec import MAX_RECORDS, Condition, JoinRequest, QueryRequest
+from ayder.streams.timestamps import EARLY_1970, TimeUnit, parse_timestamp
 from ayder.streams.windowed_join import key_parts
 
 _MAX_NAMES: Final = 20
@@ -81,13 +81,13 @@ def join_warnings(request: JoinRequest, sides: Sequence[JoinSide], pairs: int) -
 
 def _records(omitted: Omissions) -> str:
     """Describe how many records were skipped and where the first one is."""
-    first = omitted.known[0]
+    first = omitted.examples[0]
     count = "1 record" if omitted.count == 1 else f"{omitted.count} records"
     return f"{count}, first at offset {first['offset']} of partition {first['partition']}"
 
 
 def _reason(omitted: Omissions) -> str:
-    reason: str = omitted.known[0]["reason"]
+    reason: str = omitted.examples[0]["reason"]
     return reason
 
 

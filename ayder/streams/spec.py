@@ -2,7 +2,7 @@
 
 Constraints on a single field are part of its type, and the OpenAPI document is generated from these classes. Rules that
 involve several fields are checked by the functions below. ``read_query`` and ``read_join`` either return a fully valid
-request or raise ``SpecRefused`` with up to ``MAX_MISTAKES`` errors, each with its JSON path. Unknown fields are errors.
+request or raise ``SpecRefused`` with the first hundred errors, each with its JSON path. Unknown fields are errors.
 """
 
 from __future__ import annotations
@@ -14,22 +14,14 @@ from msgspec import UNSET, Meta, Struct, structs
 
 from ayder.model.records import TOPIC_NAME
 from ayder.schemas.decoding import INT64_MAX, Decode
-from ayder.schemas.errors import Mistake, SpecRefused
+from ayder.schemas.errors import SpecRefused, Violation
 from ayder.streams.calendar_periods import PERIODS, zone_named
 from ayder.streams.timestamps import TimeUnit, parse_timestamp
-from ayder.streams.typed_requests import MAX_ITEMS, MAX_MISTAKES, first_mistakes, typed
-
-__all__ = [
-    "DEFAULT_DECODE",
-    "MAX_MISTAKES", "Aggregate", "Condition", "Emit", "JoinRequest", "JoinType", "Measure", "On", "OrderBy", "QueryRequest",
-    "Source", "TextRequest", "TimeUnit", "Window", "join_mistakes", "query_mistakes", "read_join", "read_query", "refuse",
-    "typed",
-]  # fmt: skip
-
+from ayder.streams.typed_requests import MAX_ITEMS, first_mistakes, typed
 
 MAX_RECORDS: Final = 100_000
 MAX_ROWS: Final = 100_000
-MAX_ANSWER_BYTES: Final = 32 << 20
+MAX_RESPONSE_BYTES: Final = 32 << 20
 MAX_PAGE_MS: Final = 60_000
 MAX_SCAN_MS: Final = 600_000
 """Default and maximum time limit of a query that covers a whole topic."""
@@ -165,7 +157,7 @@ class QueryRequest(Struct, frozen=True, forbid_unknown_fields=True):
     window: Window | None = None
     aggregate: Aggregate = Aggregate()
     transform: Transform = Transform()
-    max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_RESPONSE_BYTES)] = 1 << 20
     max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = 10_000
     explain: bool = False
 
@@ -189,7 +181,7 @@ class TextRequest(Struct, frozen=True, forbid_unknown_fields=True):
     """A request body for ``POST /broker/query`` that gives a query or a join in the one-line syntax."""
 
     query: Annotated[str, Meta(max_length=16_384)]
-    max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = MAX_ANSWER_BYTES
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_RESPONSE_BYTES)] = MAX_RESPONSE_BYTES
     max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = MAX_SCAN_MS
     explain: bool = False
 
@@ -269,7 +261,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
     end_offsets: EndOffsets | None = None
     dedupe_once: bool | None = None
     dedupe: Dedupe | None = None
-    max_bytes: Annotated[int, Meta(ge=1, le=MAX_ANSWER_BYTES)] = 1 << 20
+    max_bytes: Annotated[int, Meta(ge=1, le=MAX_RESPONSE_BYTES)] = 1 << 20
     max_ms: Annotated[int, Meta(ge=1, le=MAX_SCAN_MS)] = 10_000
     explain: bool = False
 
@@ -282,152 +274,156 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
 def read_query(body: Any) -> QueryRequest:
     """Validate a query, given as decoded JSON. Raises ``SpecRefused``."""
     request: QueryRequest = typed(body, QueryRequest)
-    refuse(query_mistakes(request, is_continuous=False))
+    raise_violations(query_violations(request, is_continuous=False))
     if request.is_whole_topic:
-        return structs.replace(request, max_bytes=body.get("max_bytes", MAX_ANSWER_BYTES), max_ms=body.get("max_ms", MAX_SCAN_MS))
+        return structs.replace(
+            request, max_bytes=body.get("max_bytes", MAX_RESPONSE_BYTES), max_ms=body.get("max_ms", MAX_SCAN_MS)
+        )
     return request
 
 
-def query_mistakes(request: QueryRequest, *, is_continuous: bool = True) -> list[Mistake]:
+def query_violations(request: QueryRequest, *, is_continuous: bool = True) -> list[Violation]:
     """Return the violations of a query's cross-field rules."""
-    mistakes = [*_source(request.source, "source"), *_window(request.window), *_aggregate(request)]
-    mistakes += _order(request, is_continuous=is_continuous)
+    violations = [*_source(request.source, "source"), *_window(request.window), *_aggregate(request)]
+    violations += _order(request, is_continuous=is_continuous)
     if request.max_ms > MAX_PAGE_MS and (is_continuous or not request.is_whole_topic):
-        mistakes.append(Mistake("max_ms", f"must be at most {MAX_PAGE_MS}, except in an aggregate over a whole topic"))
+        violations.append(Violation("max_ms", f"must be at most {MAX_PAGE_MS}, except in an aggregate over a whole topic"))
     conditions = _ConditionRules()
     for index, condition in enumerate(request.conditions):
         path = "filter" if isinstance(request.filter, Condition) else f"filter[{index}]"
-        mistakes += conditions.check(condition, path, 0)
-    return mistakes
+        violations += conditions.check(condition, path, 0)
+    return violations
 
 
 def read_join(body: Any) -> JoinRequest:
     """Validate a join, given as decoded JSON. Raises ``SpecRefused``."""
     request: JoinRequest = typed(body, JoinRequest)
     has_stray_ends = request.end_offsets is not None and request.join.type != "full"
-    refuse([*join_mistakes(request), *([Mistake("end_offsets", "applies only to a full join")] if has_stray_ends else [])])
+    raise_violations(
+        [*join_violations(request), *([Violation("end_offsets", "applies only to a full join")] if has_stray_ends else [])]
+    )
     if request.left.limit is None and request.right.limit is None:
         return structs.replace(request, max_ms=body.get("max_ms", MAX_SCAN_MS))
     return request
 
 
-def join_mistakes(request: JoinRequest) -> list[Mistake]:
+def join_violations(request: JoinRequest) -> list[Violation]:
     """Return the violations of a join's cross-field rules."""
     window = request.window
-    mistakes = [*_source(request.left, "left"), *_source(request.right, "right"), *_on(request.on)]
+    violations = [*_source(request.left, "left"), *_source(request.right, "right"), *_on(request.on)]
     for side, unit, field in (
         ("left", window.left_time_unit, window.left_time_field),
         ("right", window.right_time_unit, window.right_time_field),
     ):
         if unit is not None and field is None:
-            mistakes.append(Mistake(f"window.{side}_time_field", f"is required when {side}_time_unit is set", missing=True))
-    mistakes += _time_zone(window.time_zone)
+            violations.append(Violation(f"window.{side}_time_field", f"is required when {side}_time_unit is set", missing=True))
+    violations += _time_zone(window.time_zone)
     if window.time_zone is not None and window.left_time_field is None and window.right_time_field is None:
-        mistakes.append(Mistake("window.time_zone", "requires left_time_field or right_time_field"))
+        violations.append(Violation("window.time_zone", "requires left_time_field or right_time_field"))
     if request.dedupe is not None and request.dedupe_once is False:
-        mistakes.append(Mistake("dedupe", "contradicts dedupe_once, which is false; remove one of the two"))
-    return mistakes
+        violations.append(Violation("dedupe", "contradicts dedupe_once, which is false; remove one of the two"))
+    return violations
 
 
-def refuse(mistakes: list[Mistake]) -> None:
-    """Raise ``SpecRefused`` if ``mistakes`` is not empty."""
-    if mistakes:
-        raise SpecRefused(first_mistakes(mistakes))
+def raise_violations(violations: list[Violation]) -> None:
+    """Raise ``SpecRefused`` if ``violations`` is not empty."""
+    if violations:
+        raise SpecRefused(first_mistakes(violations))
 
 
 # -- rules between fields ---------------------------------------------------------------------------------------
-def _source(source: Source, path: str) -> Iterator[Mistake]:
+def _source(source: Source, path: str) -> Iterator[Violation]:
     if source.partition is not None and source.partitions is not None:
-        yield Mistake(f"{path}.partitions", "cannot be combined with partition")
+        yield Violation(f"{path}.partitions", "cannot be combined with partition")
     if isinstance(source.partitions, list) and len(set(source.partitions)) < len(source.partitions):
-        yield Mistake(f"{path}.partitions", "lists a partition twice")
+        yield Violation(f"{path}.partitions", "lists a partition twice")
     if source.decode.fallback and source.decode.schema is None:
-        yield Mistake(f"{path}.decode.fallback", "requires schema, the name of a registered schema")
+        yield Violation(f"{path}.decode.fallback", "requires schema, the name of a registered schema")
     if source.offset is not None and source.partition is None:
-        yield Mistake(f"{path}.offset", "requires partition; use offsets to read several partitions")
+        yield Violation(f"{path}.offset", "requires partition; use offsets to read several partitions")
     if source.offsets is not None and source.partition is not None:
-        yield Mistake(f"{path}.offsets", "cannot be combined with partition; use offset to read a single partition")
+        yield Violation(f"{path}.offsets", "cannot be combined with partition; use offset to read a single partition")
     chosen = set(source.partitions) if isinstance(source.partitions, list) else None
     for name in source.offsets or ():
         if not name.isascii() or not name.isdigit() or len(name) > 4 or str(int(name)) != name:
-            yield Mistake(f"{path}.offsets", f"{name[:20]!r} is not a partition number")
+            yield Violation(f"{path}.offsets", f"{name[:20]!r} is not a partition number")
         elif chosen is not None and int(name) not in chosen:
-            yield Mistake(f"{path}.offsets", f"partition {name} is not listed in partitions")
+            yield Violation(f"{path}.offsets", f"partition {name} is not listed in partitions")
 
 
-def _window(window: Window | None) -> Iterator[Mistake]:
+def _window(window: Window | None) -> Iterator[Violation]:
     if window is None:
         return
     needed = {"tumbling": ("size_ms",), "hopping": ("size_ms", "slide_ms"), "session": ("gap_ms",)}.get(window.type, ())
     for name, value in (("size_ms", window.size_ms), ("slide_ms", window.slide_ms), ("gap_ms", window.gap_ms)):
         if name in needed and value is None:
-            yield Mistake(f"window.{name}", f"is required for a {window.type} window", missing=True)
+            yield Violation(f"window.{name}", f"is required for a {window.type} window", missing=True)
         elif value is not None and name not in needed:
-            yield Mistake(f"window.{name}", f"does not apply to a window of type {window.type}")
+            yield Violation(f"window.{name}", f"does not apply to a window of type {window.type}")
     if window.time_unit is not None and window.time_field is None:
-        yield Mistake("window.time_field", "is required when time_unit is set", missing=True)
+        yield Violation("window.time_field", "is required when time_unit is set", missing=True)
     if window.type == "all":
         if window.time_field is None:
-            yield Mistake("window.time_field", "is required for a window of type all", missing=True)
+            yield Violation("window.time_field", "is required for a window of type all", missing=True)
         if window.allowed_lateness_ms is not None:
-            yield Mistake("window.allowed_lateness_ms", "does not apply to a window of type all, which never closes")
+            yield Violation("window.allowed_lateness_ms", "does not apply to a window of type all, which never closes")
     yield from _time_zone(window.time_zone)
     if window.time_zone is not None and window.type not in PERIODS and window.time_field is None:
-        yield Mistake("window.time_zone", f"requires time_field for a window of type {window.type}")
+        yield Violation("window.time_zone", f"requires time_field for a window of type {window.type}")
     if window.type == "hopping" and window.size_ms and window.slide_ms:
         if window.slide_ms > window.size_ms:
-            yield Mistake("window.slide_ms", "must not exceed size_ms, because that would leave gaps between windows")
+            yield Violation("window.slide_ms", "must not exceed size_ms, because that would leave gaps between windows")
         elif window.size_ms > MAX_WINDOWS_OF_A_RECORD * window.slide_ms:
-            yield Mistake(
+            yield Violation(
                 "window.slide_ms", f"is too small: each record would fall into more than {MAX_WINDOWS_OF_A_RECORD} windows"
             )
 
 
-def _time_zone(name: str | None) -> Iterator[Mistake]:
+def _time_zone(name: str | None) -> Iterator[Violation]:
     try:
         zone_named(name)
     except ValueError as error:
-        yield Mistake("window.time_zone", str(error))
+        yield Violation("window.time_zone", str(error))
 
 
-def _aggregate(request: QueryRequest) -> Iterator[Mistake]:
+def _aggregate(request: QueryRequest) -> Iterator[Violation]:
     if request.aggregate.each is not None and not (request.aggregate.group_by or request.aggregate.measures or request.window):
-        yield Mistake("aggregate.group_by", "group_by or measures is required when each is set", missing=True)
+        yield Violation("aggregate.group_by", "group_by or measures is required when each is set", missing=True)
     taken = {"key", "group", "count", "window"}
     for at, measure in enumerate(request.aggregate.measures):
         path = f"aggregate.measures[{at}]"
         if measure.field is None and measure.op != "count":
-            yield Mistake(f"{path}.field", f"is required for {measure.op}", missing=True)
+            yield Violation(f"{path}.field", f"is required for {measure.op}", missing=True)
         if measure.name in taken and not (measure.name == "count" and measure.op == "count" and measure.field is None):
-            yield Mistake(f"{path}.as", f"the name {measure.name!r} is already in use; choose another one")
+            yield Violation(f"{path}.as", f"the name {measure.name!r} is already in use; choose another one")
         taken.add(measure.name)
     if len(set(request.aggregate.group_by)) < len(request.aggregate.group_by):
-        yield Mistake("aggregate.group_by", "lists a field twice")
+        yield Violation("aggregate.group_by", "lists a field twice")
 
 
-def _order(request: QueryRequest, *, is_continuous: bool) -> Iterator[Mistake]:
+def _order(request: QueryRequest, *, is_continuous: bool) -> Iterator[Violation]:
     aggregate = request.aggregate
     if not aggregate.order_by and aggregate.limit is None:
         return
     path = "aggregate.order_by" if aggregate.order_by else "aggregate.limit"
     if is_continuous:
-        yield Mistake(path, "cannot be used in a continuous query, whose result is never final")
+        yield Violation(path, "cannot be used in a continuous query, whose result is never final")
     elif not request.is_grouped:
-        yield Mistake(path, "applies only to groups; add group_by or measures")
+        yield Violation(path, "applies only to groups; add group_by or measures")
     columns = [*aggregate.group_by, "count", *(measure.name for measure in aggregate.measures)]
     known = {"key", "window", *columns, *(name.replace("\\.", ".") for name in columns)}
     for at, order in enumerate(aggregate.order_by):
         if order.column not in known:
             message = f"the result has no column {order.column!r}; its columns are {', '.join(dict.fromkeys(columns))}"
-            yield Mistake(f"aggregate.order_by[{at}].column", message)
+            yield Violation(f"aggregate.order_by[{at}].column", message)
 
 
-def _on(on: On) -> Iterator[Mistake]:
+def _on(on: On) -> Iterator[Violation]:
     for side, paths in (("left", on.left), ("right", on.right)):
         if not paths:
-            yield Mistake(f"on.{side}_key", f"either {side}_key or {side}_keys is required", missing=True)
+            yield Violation(f"on.{side}_key", f"either {side}_key or {side}_keys is required", missing=True)
     if on.left and on.right and len(on.left) != len(on.right):
-        yield Mistake(
+        yield Violation(
             "on.right_keys",
             f"both sides need the same number of keys, but the right has {len(on.right)} and the left has {len(on.left)}",
         )
@@ -439,21 +435,21 @@ class _ConditionRules:
     def __init__(self) -> None:
         self._count = 0
 
-    def check(self, condition: Condition, path: str, depth: int) -> Iterator[Mistake]:
+    def check(self, condition: Condition, path: str, depth: int) -> Iterator[Violation]:
         self._count += 1
         if self._count == MAX_CONDITIONS + 1:
-            yield Mistake("filter", f"has more than {MAX_CONDITIONS} conditions")
+            yield Violation("filter", f"has more than {MAX_CONDITIONS} conditions")
         if self._count > MAX_CONDITIONS:
             return
         if depth > MAX_CONDITION_DEPTH:
-            yield Mistake(path, f"is nested more than {MAX_CONDITION_DEPTH} levels deep")
+            yield Violation(path, f"is nested more than {MAX_CONDITION_DEPTH} levels deep")
             return
         nested = {"any": condition.any, "all": condition.all, "not": condition.not_}
         forms = [name for name, value in nested.items() if value is not None]
         if condition.field is not None or condition.op is not None or condition.value is not UNSET or condition.value_field:
             forms.append("field")
         if len(forms) != 1:
-            yield Mistake(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
+            yield Violation(path, "must have either field, op and value, or exactly one of any, all and not", missing=not forms)
         elif forms == ["field"]:
             yield from _comparison(condition, path)
         elif condition.not_ is not None:
@@ -463,39 +459,39 @@ class _ConditionRules:
                 yield from self.check(part, f"{path}.{name}[{index}]", depth + 1)
 
 
-def _comparison(condition: Condition, path: str) -> Iterator[Mistake]:
+def _comparison(condition: Condition, path: str) -> Iterator[Violation]:
     op = condition.op
     if condition.time_unit is not None and op not in ("since", "before"):
-        yield Mistake(f"{path}.time_unit", "applies only to since and before")
+        yield Violation(f"{path}.time_unit", "applies only to since and before")
     if condition.field is None:
-        yield Mistake(f"{path}.field", "is required", missing=True)
+        yield Violation(f"{path}.field", "is required", missing=True)
     if op is None:
-        yield Mistake(f"{path}.op", "is required", missing=True)
+        yield Violation(f"{path}.op", "is required", missing=True)
     elif condition.value_field is None:
         yield from _value(condition, path)
     elif op not in COMPARISONS:
-        yield Mistake(f"{path}.value_field", f"applies only to {', '.join(COMPARISONS)}")
+        yield Violation(f"{path}.value_field", f"applies only to {', '.join(COMPARISONS)}")
     elif condition.value is not UNSET:
-        yield Mistake(f"{path}.value_field", "cannot be combined with value")
+        yield Violation(f"{path}.value_field", "cannot be combined with value")
 
 
-def _value(condition: Condition, path: str) -> Iterator[Mistake]:
+def _value(condition: Condition, path: str) -> Iterator[Violation]:
     op, value = condition.op, condition.value
     if op in ("exists", "missing"):
         if value is not UNSET and not isinstance(value, bool):
-            yield Mistake(f"{path}.value", "must be true, false or omitted")
+            yield Violation(f"{path}.value", "must be true, false or omitted")
     elif value is UNSET:
-        yield Mistake(f"{path}.value", f"is required for {op}", missing=True)
+        yield Violation(f"{path}.value", f"is required for {op}", missing=True)
     elif op == "in":
         if not isinstance(value, list) or len(value) > 1000:
-            yield Mistake(f"{path}.value", "must be an array of at most 1000 values")
+            yield Violation(f"{path}.value", "must be an array of at most 1000 values")
         elif any(isinstance(each, dict | list) for each in value):
-            yield Mistake(f"{path}.value", "must contain only numbers, strings and booleans")
+            yield Violation(f"{path}.value", "must contain only numbers, strings and booleans")
     elif op in ("since", "before"):
         if parse_timestamp(value, condition.time_unit) is None:
-            yield Mistake(f"{path}.value", "must be a time, such as 2026-12-01T08:00:00Z, or 2026-12-01 for midnight UTC")
+            yield Violation(f"{path}.value", "must be a time, such as 2026-12-01T08:00:00Z, or 2026-12-01 for midnight UTC")
     elif op == "prefix":
         if not isinstance(value, str):
-            yield Mistake(f"{path}.value", "must be a string")
+            yield Violation(f"{path}.value", "must be a string")
     elif isinstance(value, dict | list):
-        yield Mistake(f"{path}.value", "must be a number, a string or a boolean")
+        yield Violation(f"{path}.value", "must be a number, a string or a boolean")

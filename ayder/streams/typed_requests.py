@@ -15,7 +15,7 @@ from typing import Annotated, Any, Final, Literal, Union, get_args, get_origin, 
 import msgspec
 from msgspec import Struct
 
-from ayder.schemas.errors import Mistake, SpecRefused
+from ayder.schemas.errors import SpecRefused, Violation
 
 MAX_MISTAKES: Final = 100
 MAX_ITEMS: Final = 256
@@ -35,15 +35,15 @@ def typed(body: Any, kind: Any) -> Any:
         return msgspec.convert(body, kind)
     except msgspec.ValidationError as error:
         mistakes = first_mistakes(_Reader(kind).mistakes(body, kind, ""))
-        raise SpecRefused(mistakes or [Mistake("", str(error))]) from None
+        raise SpecRefused(mistakes or [Violation("", str(error))]) from None
 
 
-def first_mistakes(mistakes: Iterable[Mistake]) -> list[Mistake]:
+def first_mistakes(mistakes: Iterable[Violation]) -> list[Violation]:
     """Return the first ``MAX_MISTAKES`` errors, followed by a note if there are more."""
     first = list(islice(mistakes, MAX_MISTAKES + 1))
     if len(first) > MAX_MISTAKES:
         only_missing = all(one.missing for one in first)
-        first[MAX_MISTAKES:] = [Mistake("", f"there are more errors; only the first {MAX_MISTAKES} are listed", only_missing)]
+        first[MAX_MISTAKES:] = [Violation("", f"there are more errors; only the first {MAX_MISTAKES} are listed", only_missing)]
     return first
 
 
@@ -54,16 +54,16 @@ class _Reader:
         self._request = request
         self._guesses = self._examined = 0
 
-    def mistakes(self, value: Any, kind: Any, path: str, objects: int = 0) -> Iterator[Mistake]:
+    def mistakes(self, value: Any, kind: Any, path: str, objects: int = 0) -> Iterator[Violation]:
         """Yield the places where a value does not match its type. ``objects`` is the current nesting depth."""
         struct, items, choices = _parts(kind)
         if objects > _MAX_OBJECTS:
-            yield Mistake(path, "is nested too deeply")
+            yield Violation(path, "is nested too deeply")
         elif struct is not None and isinstance(value, dict):
             yield from self._in_struct(value, struct, path, objects + 1)
         elif items is not None and isinstance(value, list) and any(_parts(items)):
             if len(value) > MAX_ITEMS:
-                yield Mistake(path, f"has {len(value)} items, but at most {MAX_ITEMS} are allowed")
+                yield Violation(path, f"has {len(value)} items, but at most {MAX_ITEMS} are allowed")
             for at, each in enumerate(value[:MAX_ITEMS]):
                 self._examined += 1
                 if self._examined > _MAX_EXAMINED:
@@ -76,9 +76,9 @@ class _Reader:
                 text, _, inner = str(error).partition(" - at `$")
                 if choices and isinstance(value, str):
                     text = f"must be one of {', '.join(choices)}, not {value[:_MAX_NAME_CHARACTERS]!r}"
-                yield Mistake(path + inner.rstrip("`"), text)
+                yield Violation(path + inner.rstrip("`"), text)
 
-    def _in_struct(self, value: dict[str, Any], struct: type[Struct], path: str, objects: int) -> Iterator[Mistake]:
+    def _in_struct(self, value: dict[str, Any], struct: type[Struct], path: str, objects: int) -> Iterator[Violation]:
         hints = _hints(struct)
         dot = f"{path}." if path else ""
         known = set()
@@ -87,10 +87,10 @@ class _Reader:
             if field.encode_name in value:
                 yield from self.mistakes(value[field.encode_name], hints[field.name], dot + field.encode_name, objects)
             elif field.required:
-                yield Mistake(dot + field.encode_name, "is required", missing=True)
+                yield Violation(dot + field.encode_name, "is required", missing=True)
         for name in islice(sorted(value.keys() - known), MAX_MISTAKES + 1):
             shown = str(name)[:_MAX_NAME_CHARACTERS]
-            yield Mistake(dot + shown, f"unknown field{self._guess(shown, known, dot)}")
+            yield Violation(dot + shown, f"unknown field{self._guess(shown, known, dot)}")
 
     def _guess(self, name: str, known: set[str], dot: str) -> str:
         """Return a message suffix that suggests a similarly named field, here or elsewhere in the request."""

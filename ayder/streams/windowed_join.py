@@ -25,9 +25,9 @@ from typing import Any, Final
 
 from msgspec import Struct
 
-from ayder.streams.aggregates import held_bytes
 from ayder.streams.expressions import getter
 from ayder.streams.group_keys import group_key, large_table
+from ayder.streams.measured_values import held_bytes
 from ayder.streams.rules import NEWEST, Rules
 
 LEFT: Final = 0

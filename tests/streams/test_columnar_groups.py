@@ -101,5 +101,5 @@ def test_windows_equal_those_of_one_record_at_a_time(window: Any, odd_times: Any
         for first in range(0, 300, 10):
             assert run.feed(Batch(0, 0, first, values[first : first + 10], [0] * 10)) == 10
         list(run.render_groups())
-        results.append((run.aggregates.all(), run.missing_time.known, run.in_early_1970))
+        results.append((run.aggregates.all(), run.missing_time.examples, run.in_early_1970))
     assert results[0] == results[1]

@@ -22,7 +22,8 @@ from ayder.streams.aggregates import accumulator
 from ayder.streams.grouping import Grouping
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import QueryMachine
-from ayder.streams.spec import MAX_MISTAKES, Aggregate, Condition, Measure, MeasureOp, Window, read_query
+from ayder.streams.spec import Aggregate, Condition, Measure, MeasureOp, Window, read_query
+from ayder.streams.typed_requests import MAX_MISTAKES
 from ayder.streams.windowed_join import WindowedJoin, key_bytes
 from tests.streams.runs import Log, joined, rows_of
 from tests.support.drawn import drawn

@@ -211,7 +211,7 @@ def test_batches_give_the_same_result_as_single_records(keys: list[str], ops: tu
         for first in range(0, len(values), 4):
             assert run.feed(Batch(0, 0, first, values[first : first + 4], [first % 7] * 4)) == 4
         list(run.render_groups())
-        skipped = run.decoder.omitted.known, run.without_number["n"].known
+        skipped = run.decoder.omitted.examples, run.without_number["n"].examples
         results.append((rows_of(run.aggregates.all()), run.scanned, run.matched, skipped))
     assert results[0] == results[1]
 

@@ -132,7 +132,7 @@ class ContinuousQuery(QueryTally):
                     continue
                 grouped = (record,) if elements is None else elements(record)
             except Undecodable as error:
-                self.decoder.refuse(batch, index, str(error))
+                self.decoder.count_undecodable(batch, index, str(error))
                 counters.undecodable += 1
                 continue
             self.matched += 1

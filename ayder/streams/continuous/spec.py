@@ -11,7 +11,7 @@ from typing import Annotated, Any
 from msgspec import Meta, Struct
 
 from ayder.schemas.decoding import Name
-from ayder.schemas.errors import Mistake
+from ayder.schemas.errors import Violation
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import (
     MAX_DURATION_MS,
@@ -21,11 +21,11 @@ from ayder.streams.spec import (
     QueryRequest,
     Source,
     TopicName,
-    join_mistakes,
-    query_mistakes,
-    refuse,
-    typed,
+    join_violations,
+    query_violations,
+    raise_violations,
 )
+from ayder.streams.typed_requests import typed
 
 _JOIN_FIELDS = frozenset(("left", "right", "on", "join", "emit", "dedupe_once", "dedupe"))
 DEFAULT_IDLE_MS = 10_000
@@ -67,11 +67,11 @@ def read_stream(body: Any) -> StreamQuery | StreamJoin:
     """Validate a continuous query or join, given as decoded JSON. Raises ``SpecRefused``."""
     if isinstance(body, dict) and body.keys() & _JOIN_FIELDS:
         join: StreamJoin = typed(body, StreamJoin)
-        ends = [Mistake("end_offsets", "does not apply to a continuous join")] if "end_offsets" in body else []
-        refuse([*join_mistakes(join), *_into_mistakes(join), *ends])
+        ends = [Violation("end_offsets", "does not apply to a continuous join")] if "end_offsets" in body else []
+        raise_violations([*join_violations(join), *_into_violations(join), *ends])
         return join
     request: StreamQuery = typed(body, StreamQuery)
-    refuse([*query_mistakes(request), *_into_mistakes(request)])
+    raise_violations([*query_violations(request), *_into_violations(request)])
     return request
 
 
@@ -96,18 +96,18 @@ def table_of(spec: StreamQuery | StreamJoin) -> IntoKv | None:
     return IntoKv(spec.into.kv) if isinstance(spec.into.kv, str) else spec.into.kv
 
 
-def _into_mistakes(spec: StreamQuery | StreamJoin) -> list[Mistake]:
-    into, mistakes = spec.into, []
+def _into_violations(spec: StreamQuery | StreamJoin) -> list[Violation]:
+    into, violations = spec.into, []
     if into.topic is None and into.kv is None:
-        mistakes.append(Mistake("into", "must specify a topic, a KV namespace (kv), or both", missing=True))
+        violations.append(Violation("into", "must specify a topic, a KV namespace (kv), or both", missing=True))
     if into.partition_by is not None and (is_grouped(spec) or isinstance(spec, StreamJoin)):
-        mistakes.append(Mistake("into.partition_by", "cannot be used with groups or joins, whose rows already have a key"))
+        violations.append(Violation("into.partition_by", "cannot be used with groups or joins, whose rows already have a key"))
     if into.kv is not None and into.partition_by is None and isinstance(spec, StreamQuery) and not is_grouped(spec):
-        mistakes.append(Mistake("into.partition_by", "is required with into.kv, to determine each row's key", missing=True))
+        violations.append(Violation("into.partition_by", "is required with into.kv, to determine each row's key", missing=True))
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):
         if source.topic == into.topic:
-            mistakes.append(
-                Mistake("into.topic", f"must differ from {name}.topic, or the query would read its own output forever")
+            violations.append(
+                Violation("into.topic", f"must differ from {name}.topic, or the query would read its own output forever")
             )
-    return mistakes
+    return violations

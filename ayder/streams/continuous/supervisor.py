@@ -28,13 +28,11 @@ from ayder.model.errors import AyderError
 from ayder.model.fence import FAILED, RUNNING
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.value_check import SchemaCheck
-from ayder.streams.continuous.health import Progress, StreamHealth, progress_of
+from ayder.streams.continuous.health import StreamHealth
 from ayder.streams.continuous.row_check import RowCheck
 from ayder.streams.continuous.runner import StreamFailed, StreamInterrupted, StreamRunner
 from ayder.streams.continuous.steps import StateLimits
 from ayder.supervision import Supervisor
-
-__all__ = ["Progress", "StreamSupervisor", "progress_of"]
 
 logger = logging.getLogger("ayder.stream_engine")
 

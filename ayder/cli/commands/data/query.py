@@ -34,7 +34,7 @@ from ayder.client.queries import incomplete_message, time_limit_s
 from ayder.streams.one_line.join import is_join, parse_join
 from ayder.streams.one_line.query import ParsedQuery, parse_with_words
 from ayder.streams.ordering import sort_key
-from ayder.streams.spec import MAX_ANSWER_BYTES, MAX_PAGE_MS, MAX_RECORDS, MAX_ROWS, MAX_SCAN_MS
+from ayder.streams.spec import MAX_PAGE_MS, MAX_RECORDS, MAX_RESPONSE_BYTES, MAX_ROWS, MAX_SCAN_MS
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _decode = msgspec.json.Decoder(float_hook=Decimal).decode
@@ -128,7 +128,7 @@ def _aggregate(node: Node, parsed: ParsedQuery, options: Options) -> None:
 def _aggregate_on_older_node(node: Node, parsed: ParsedQuery, options: Options) -> Any:
     """Aggregate on a node of release 0.2.0 or earlier, which reads at most 100,000 records and does not sort groups."""
     source = {**parsed.body["source"], "limit": MAX_RECORDS}
-    response = _ask(node, options, {**parsed.body, "source": source, "max_bytes": MAX_ANSWER_BYTES, "max_ms": MAX_PAGE_MS})
+    response = _ask(node, options, {**parsed.body, "source": source, "max_bytes": MAX_RESPONSE_BYTES, "max_ms": MAX_PAGE_MS})
     rows = [({**one, "window": one.get("window", {}).get("start_ms"), **one["group"]}, one) for one in response["aggregates"]]
     order = parsed.order or [("window", False)]
     for name, _ in order:

@@ -43,7 +43,7 @@ from ayder.model.errors import AyderError
 from ayder.model.records import check_name
 from ayder.schemas.errors import Undecodable, check_json_complexity
 from ayder.streams.expressions import predicate
-from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_mistakes, refuse
+from ayder.streams.spec import MAX_CONDITIONS, Condition, QueryRequest, Source, query_violations, raise_violations
 
 _DEFAULT_ATTEMPTS: Final = 5
 _MAX_ATTEMPTS: Final = 10_000
@@ -305,7 +305,7 @@ def _handle_dead_letters(context: Context, request: Request, topic: Topic, queue
         request.principal.require("produce", topic.name)
     with spec_errors():
         query = QueryRequest(Source(dead, partition=0), filter=body.filter)
-        refuse(query_mistakes(query))
+        raise_violations(query_violations(query))
     chosen = _letter_filter(query.conditions, body.jobs)
     cursor = None if body.cursor is None else _parse_cursor(body.cursor)
 

@@ -12,7 +12,7 @@ from msgspec import structs
 
 from ayder.http.handlers.streams.spec_body import spec_errors
 from ayder.schemas.decoding import Codec, ReadOptions
-from ayder.schemas.errors import Mistake, SpecRefused
+from ayder.schemas.errors import SpecRefused, Violation
 from ayder.streams.merge import Cursor, Merge
 from ayder.streams.one_line.join import is_join, parse_join
 from ayder.streams.one_line.query import OPERATOR, Word, parse_with_words
@@ -28,7 +28,7 @@ def _syntax_errors() -> Iterator[None]:
         try:
             yield
         except ValueError as error:
-            raise SpecRefused([Mistake("query", str(error))]) from None
+            raise SpecRefused([Violation("query", str(error))]) from None
 
 
 @attrs.define(eq=False)

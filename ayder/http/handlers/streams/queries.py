@@ -48,9 +48,9 @@ from ayder.streams.spec import (
     TextRequest,
     read_join,
     read_query,
-    typed,
 )
 from ayder.streams.topic_schemas import implied_decode, schemaless_codec, source_codec
+from ayder.streams.typed_requests import typed
 from ayder.streams.windowed_join import LEFT, RIGHT
 
 DEFAULT_QUERY_RECORDS: Final = 200
@@ -308,8 +308,8 @@ async def _run_query(
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
-        without_number = [{"field": field, **one} for field, omitted in run.without_number.items() for one in omitted.known]
-        known = {"undecodable": run.decoder.omitted.known, "without_time": run.missing_time.known}
+        without_number = [{"field": field, **one} for field, omitted in run.without_number.items() for one in omitted.examples]
+        known = {"undecodable": run.decoder.omitted.examples, "without_time": run.missing_time.examples}
         tail["explain"] = {**known, "without_number": without_number}
     return _response(
         [b'{"ok":true,"rows":[', *run.rows.all(), b'],"aggregates":[', *run.aggregates.all(), b"],", encode(tail)[1:]]
@@ -362,9 +362,9 @@ async def _run_join(
     if spec.explain:
         tail["explain"] = {}
         for side in run.sides:
-            tail["explain"][f"{side.name}_undecodable"] = side.decoder.omitted.known
-            tail["explain"][f"{side.name}_without_key"] = side.missing_key.known
-            tail["explain"][f"{side.name}_without_time"] = side.missing_time.known
+            tail["explain"][f"{side.name}_undecodable"] = side.decoder.omitted.examples
+            tail["explain"][f"{side.name}_without_key"] = side.missing_key.examples
+            tail["explain"][f"{side.name}_without_time"] = side.missing_time.examples
     return _response([b'{"ok":true,"rows":[', *run.rows.all(), b"],", encode(tail)[1:]])
 
 

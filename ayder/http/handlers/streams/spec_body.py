@@ -18,7 +18,7 @@ from ayder.http.parsing.field_errors import describe_field_error
 from ayder.http.parsing.params import decode_json
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Decode
-from ayder.schemas.errors import Mistake, SpecRefused
+from ayder.schemas.errors import SpecRefused, Violation
 
 _decode_body: Final = msgspec.json.Decoder(float_hook=Decimal).decode
 
@@ -53,7 +53,7 @@ def spec_errors() -> Iterator[None]:
         raise AyderError(code, str(refused), mistakes=mistakes) from None
 
 
-def _in_json_terms(mistake: Mistake) -> Mistake:
+def _in_json_terms(mistake: Violation) -> Violation:
     if not mistake.message.startswith("Expected "):
         return mistake
     return attrs.evolve(mistake, message=describe_field_error(mistake.message, None, mistake.path))
