@@ -307,20 +307,20 @@ class KvApi:
         """Return changes after revision ``since``. Raises ``AyderError``, such as revision_compacted with ``oldest_revision``."""
         space = self._prefix(namespace)
         try:
-            found, reached = self._store.changes_since(since, space + prefix, limit, max_bytes)
+            stored_changes, reached = self._store.changes_since(since, space + prefix, limit, max_bytes)
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
         changes = [
             KvChange(
-                revision=one.revision,
-                kind=one.kind,
-                key=one.key[len(space) :],
-                value=one.value,
-                ttl_ms=one.expires_at_ms and one.expires_at_ms - one.log_time_ms,
-                log_index=one.log_index,
-                log_time_ms=one.log_time_ms,
+                revision=change.revision,
+                kind=change.kind,
+                key=change.key[len(space) :],
+                value=change.value,
+                ttl_ms=change.expires_at_ms and change.expires_at_ms - change.log_time_ms,
+                log_index=change.log_index,
+                log_time_ms=change.log_time_ms,
             )
-            for one in found
+            for change in stored_changes
         ]
         return KvChanges(changes, reached, self._store.revision)
 
@@ -357,13 +357,13 @@ class KvApi:
 
     # -- names ----------------------------------------------------------------------------------------------------
     def _prefix(self, namespace: str) -> bytes:
-        found = self._prefixes.get(namespace)
-        if found is None:
-            found = namespace_prefix(check_name("namespace", namespace))
+        prefix = self._prefixes.get(namespace)
+        if prefix is None:
+            prefix = namespace_prefix(check_name("namespace", namespace))
             if len(self._prefixes) >= _MAX_CACHED_PREFIXES:
                 self._prefixes.clear()
-            self._prefixes[namespace] = found
-        return found
+            self._prefixes[namespace] = prefix
+        return prefix
 
     def stored_key(self, namespace: str, key: bytes) -> bytes:
         """Return the namespace and key as one stored key. Raises ``AyderError`` (invalid_request) if either is invalid."""

@@ -70,7 +70,7 @@ class ViewWithout:
                 saved += len(key) + len(item) - len(name) - len(self._item(name, item))
         changes = (change for revision, record in view.history() for change in decode_changes(revision, record))
         self.is_changed = self.is_changed or any(
-            renamed_at(one.log_index, one.log_time_ms)(one.key) is not None for one in changes
+            renamed_at(change.log_index, change.log_time_ms)(change.key) is not None for change in changes
         )
         self.stats: KvStats = view.stats._replace(live_bytes=view.stats.live_bytes - saved)
 

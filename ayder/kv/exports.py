@@ -64,8 +64,8 @@ def _name(index: LogIndex) -> str:
 
 
 def _index_of(name: str) -> LogIndex | None:
-    found = _NAME.fullmatch(name)
-    return None if found is None else int(found[1], 16)
+    match = _NAME.fullmatch(name)
+    return None if match is None else int(match[1], 16)
 
 
 class KvExports:
@@ -91,8 +91,8 @@ class KvExports:
 
     def indexes(self) -> list[LogIndex]:
         """Return the log index of every KV export file, newest first."""
-        found = (_index_of(name) for name in self._files.listdir(self._directory))
-        return sorted((index for index in found if index is not None), reverse=True)
+        indexes = (_index_of(name) for name in self._files.listdir(self._directory))
+        return sorted((index for index in indexes if index is not None), reverse=True)
 
     def newest_until(self, limit: LogIndex) -> tuple[LogIndex, str] | None:
         """Return the log index and path of the newest KV export file at or before ``limit``, or ``None``."""

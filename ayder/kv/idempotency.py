@@ -201,8 +201,8 @@ def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int
     kept = store.recall(_SPACE + b"k" + _hash(identity))
     if kept is None:
         return None
-    found = _decode_seen(kept)
-    return found if found.log_time_ms >= log_time_ms - window_ms else None
+    first_use = _decode_seen(kept)
+    return first_use if first_use.log_time_ms >= log_time_ms - window_ms else None
 
 
 def _decode_seen(kept: bytes) -> Remembered:

@@ -72,17 +72,17 @@ class MemoryKv:
         return self._expiries[: min(end, limit)]
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        found: list[tuple[int, bytes]] = []
+        records: list[tuple[int, bytes]] = []
         size = 0
         if after >= self._stats.revision:
-            return found
+            return records
         first = max(0, bisect_left(self._history, (after + 2,)) - 1)
         for at in range(first, len(self._history)):
             size += len(self._history[at][1])
-            if found and size > max_bytes:
+            if records and size > max_bytes:
                 break
-            found.append(self._history[at])
-        return found
+            records.append(self._history[at])
+        return records
 
     def condemn(self, reason: str) -> None:
         """Do nothing: the store does not outlive the process."""

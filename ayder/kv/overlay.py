@@ -96,11 +96,11 @@ def merged(
 
 def _stored(backend: KvBackend, first: bytes, stop: bytes | None, page: int) -> Iterator[tuple[bytes, bytes]]:
     while True:
-        found = backend.scan(first, stop, page)
-        yield from found
-        if len(found) < page:
+        items = backend.scan(first, stop, page)
+        yield from items
+        if len(items) < page:
             return
-        first = found[-1][0] + b"\0"
+        first = items[-1][0] + b"\0"
 
 
 def _recent(generations: Sequence[Generation], first: bytes, stop: bytes | None) -> Iterator[tuple[bytes, bytes | None]]:

@@ -265,8 +265,8 @@ class KvStateMachine:
     def _put(self, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
         expected, ttl_ms, key, value = decode_put(payload, position, length)
         old = self._current(key)
-        if expected >= 0 and expected != (found := self._visible_version(old, entry.log_time_ms)):
-            return mismatch(expected, found)
+        if expected >= 0 and expected != (current := self._visible_version(old, entry.log_time_ms)):
+            return mismatch(expected, current)
         self.revision = version = self.revision + 1
         expires_at_ms = entry.log_time_ms + ttl_ms if ttl_ms else 0
         item = encode_item(key, version, expires_at_ms, value)
@@ -282,10 +282,10 @@ class KvStateMachine:
     def _delete(self, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
         expected, key = decode_delete(payload, position, length)
         old = self._current(key)
-        found = self._visible_version(old, entry.log_time_ms)
-        if expected >= 0 and expected != found:
-            return mismatch(expected, found)
-        if not found:
+        current = self._visible_version(old, entry.log_time_ms)
+        if expected >= 0 and expected != current:
+            return mismatch(expected, current)
+        if not current:
             return KvDeleted(False, 0)
         self._remove(key, old, ChangeKind.DELETE)
         return KvDeleted(True, self.revision)
@@ -432,9 +432,9 @@ class KvStateMachine:
         """
         key = None
         for _ in range(_SCAN_SLACK):
-            found = [generation.key_from(first) for generation in self._generations()]
-            found += [stored for stored, _ in self.backend.scan(first, None, 1)]
-            key = min((one for one in found if one is not None), default=None)
+            candidates = [generation.key_from(first) for generation in self._generations()]
+            candidates += [stored for stored, _ in self.backend.scan(first, None, 1)]
+            key = min((candidate for candidate in candidates if candidate is not None), default=None)
             if key is None or self.get(key) is not None:
                 break
             first = key + b"\0"
@@ -466,16 +466,16 @@ class KvStateMachine:
             )
         if revision + 1 < (oldest := self.oldest_revision):
             raise self._compacted(oldest)
-        found: list[Change] = []
+        changes: list[Change] = []
         size, reached = 0, revision
         for change in self._changes_after(revision, max_bytes):
-            if len(found) == limit or size >= max_bytes or change.revision > revision + limit + _SCAN_SLACK:
+            if len(changes) == limit or size >= max_bytes or change.revision > revision + limit + _SCAN_SLACK:
                 break
             size += len(change.key) + len(change.item) + _CHANGE_OVERHEAD_BYTES
             reached = change.revision
             if change.key.startswith(prefix):
-                found.append(change)
-        return found, reached
+                changes.append(change)
+        return changes, reached
 
     def _changes_after(self, revision: int, max_bytes: int) -> Iterator[Change]:
         """Return some or all changes after ``revision``, from memory if it has the first of them, or else from the backend."""

@@ -94,8 +94,8 @@ class Watches:
 
     def _fire(self, run: ChangeRun) -> None:
         for revision, (_, key, _) in enumerate(run.changes, run.first_revision):
-            found = [self._of_prefixes.get(key[:length]) for length in self._lengths]
-            for watch in (self._of_keys.get(key), *found):
+            prefix_watches = [self._of_prefixes.get(key[:length]) for length in self._lengths]
+            for watch in (self._of_keys.get(key), *prefix_watches):
                 if watch is not None and not watch.changed.is_set():
                     watch.end(revision)
                     self._forget(watch)

@@ -109,12 +109,12 @@ class Mask:
         return bool(run.flags & KEYS and self._matching(run.keys(0, run.count), lambda _ends, _index: True))
 
     def _matching(self, keys: Sequence[bytes], in_scope: _InScope) -> list[int]:
-        found = []
+        indexes = []
         for salt, digests in self._by_salt.items():
             for index, key in enumerate(keys):
                 if key and (erasures := digests.get(digest_of(salt, key))) and any(in_scope(ends, index) for ends in erasures):
-                    found.append(index)
-        return found
+                    indexes.append(index)
+        return indexes
 
     def applied(self, uid: int, base_offset: int, data: bytes) -> bytes:
         """Return an encoded run of records with the erased ones emptied, or ``data`` itself if it has none.

@@ -54,8 +54,8 @@ class HistoryMarks:
         return any(_are_incompatible(own, other) for own in self.marks for other in others)
 
 
-def _are_incompatible(one: EntryMark, other: EntryMark) -> bool:
-    if one.term != other.term or one.log_time_ms == other.log_time_ms:
+def _are_incompatible(mark: EntryMark, other: EntryMark) -> bool:
+    if mark.term != other.term or mark.log_time_ms == other.log_time_ms:
         return False
-    earlier, later = (one, other) if one.log_time_ms < other.log_time_ms else (other, one)
+    earlier, later = (mark, other) if mark.log_time_ms < other.log_time_ms else (other, mark)
     return earlier.index >= later.index

@@ -65,7 +65,7 @@ class Membership:
     def __attrs_post_init__(self) -> None:
         assert not set(self.learners) & {*self.voters, *self.outgoing}, self
         assert self.voters or not self.outgoing, self
-        located = [one.node_id for one in self.addresses]
+        located = [address.node_id for address in self.addresses]
         assert len(set(located)) == len(located) and set(located) <= set(self.members), self
 
     @property
@@ -110,7 +110,7 @@ class Membership:
             raise ValueError(f"{node_id} is a member already")
         if len(self.members) >= MAX_MEMBERS:
             raise ValueError(f"a cluster has at most {MAX_MEMBERS} members")
-        kept = self._addresses_without(*(one.node_id for one in addresses))
+        kept = self._addresses_without(*(address.node_id for address in addresses))
         return attrs.evolve(self, learners=(*self.learners, node_id), addresses=(*kept, *addresses))
 
     def promoting(self, *node_ids: NodeId) -> Membership:
@@ -146,7 +146,7 @@ class Membership:
         return attrs.evolve(self, outgoing=(), addresses=self._addresses_without(*gone))
 
     def _addresses_without(self, *gone: NodeId) -> tuple[MemberAddress, ...]:
-        return tuple(one for one in self.addresses if one.node_id not in gone)
+        return tuple(address for address in self.addresses if address.node_id not in gone)
 
     def _require_not_joint(self) -> None:
         if self.is_joint:

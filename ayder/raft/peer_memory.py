@@ -96,7 +96,7 @@ class PeerMemory:
         if self._start is None:
             return None
         if len(self._peers) > MAX_PEERS:
-            self._peers = {name: one for name, one in self._peers.items() if name in members}
+            self._peers = {name: peer for name, peer in self._peers.items() if name in members}
         self.is_due = False
         record = attrs.evolve(
             self._start, incarnation=incarnation, committed_index=committed_index, committed_term=committed_term,

@@ -160,15 +160,15 @@ class RaftLog:
         """Return at least one cached entry starting at ``first``, or ``None`` if the entries must be read from disk."""
         if first < self._recent_first:
             return None
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         size = 0
         for index in range(first, min(self.last_index, first + max_entries - 1) + 1):
             entry = self._recent[index]
             size += len(entry.payload)
-            if found and size > max_bytes:
+            if entries and size > max_bytes:
                 break
-            found.append(entry)
-        return tuple(found)
+            entries.append(entry)
+        return tuple(entries)
 
     # -- appending ------------------------------------------------------------------------------------------------
     def append(self, entries: Sequence[LogEntry]) -> None:

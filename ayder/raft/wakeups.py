@@ -182,8 +182,8 @@ def peers_to_wake(consensus: Consensus, among: Sequence[NodeId] = (), *, commits
     lead = consensus.leadership
     if lead is None:
         return []
-    found = [(name, lead.progress[name]) for name in among or lead.progress if name in lead.progress]
-    return [name for name, progress in found if _may_need_append(consensus, progress, commits)]
+    followers = [(name, lead.progress[name]) for name in among or lead.progress if name in lead.progress]
+    return [name for name, progress in followers if _may_need_append(consensus, progress, commits)]
 
 
 def _may_need_append(consensus: Consensus, progress: Progress, commits: bool) -> bool:

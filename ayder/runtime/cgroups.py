@@ -58,7 +58,7 @@ def _ancestors(group: PurePosixPath, subtree: str, mount_point: str) -> Iterator
 
 def _unescape(path: str) -> str:
     """Decode a path from ``mountinfo``, which writes spaces and backslashes as octal escapes."""
-    return re.sub(r"\\([0-7]{3})", lambda found: chr(int(found[1], 8)), path)
+    return re.sub(r"\\([0-7]{3})", lambda match: chr(int(match[1], 8)), path)
 
 
 def _positive_numbers(path: str) -> list[int]:

@@ -46,13 +46,13 @@ class Captures(Generic[S]):
         """Start a copy-on-write view of the partitions' current state."""
         self.newest += 1
         capture: Capture[S] = Capture(self.newest)
-        self._open = [one for one in self._open if (known := one()) is not None and not known.is_complete]
+        self._open = [reference for reference in self._open if (known := reference()) is not None and not known.is_complete]
         self._open.append(weakref.ref(capture))
         return capture
 
     def keep(self, uid: int, since: int, state: Callable[[], S]) -> None:
         """Save the state of a partition that is about to change into every open capture numbered above ``since``."""
-        for one in self._open:
-            capture = one()
+        for reference in self._open:
+            capture = reference()
             if capture is not None and not capture.is_complete and capture.number > since:
                 capture.kept[uid] = state()

@@ -159,15 +159,15 @@ class Snapshot:
         Call this early: until it finishes, each partition that changes must save its state for this snapshot.
         """
         if self._partitions is None:
-            found = []
+            states = []
             since_pause = 0
             for _, _, partitions, count in self._topics:
-                found.append([partition.state_at(self._taken) for partition in partitions[:count]])
+                states.append([partition.state_at(self._taken) for partition in partitions[:count]])
                 since_pause += count + 1
                 if since_pause >= _PAUSE_PARTITIONS:
                     since_pause = 0
                     pause()
-            self._partitions = found
+            self._partitions = states
             self._taken.complete()
         return self._partitions
 

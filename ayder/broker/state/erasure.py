@@ -43,7 +43,7 @@ class Erasures:
             for partition in topic.partitions
             if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
         }
-        kept, places = self.known, len(ends) + sum(len(one.ends) for one in self.known)
+        kept, places = self.known, len(ends) + sum(len(erasure.ends) for erasure in self.known)
         while kept and (len(kept) >= MAX_ERASURES or places > _MAX_PLACES):
             if kept[0].index > command.forget_until:
                 return AyderError(

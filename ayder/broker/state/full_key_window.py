@@ -71,12 +71,12 @@ class IdempotencyWindow:
 
     def find(self, key: bytes, now_ms: int) -> Seen | None:
         """Return the first use of idempotency key ``key``, or ``None`` if it is unknown or has expired by ``now_ms``."""
-        found = self._newest.get(key) or self._oldest.get(key)
-        if found is None:
+        first = self._newest.get(key) or self._oldest.get(key)
+        if first is None:
             for generation in self._settled:
-                if (found := generation.get(key)) is not None:
+                if (first := generation.get(key)) is not None:
                     break
-        return None if found is None or found.log_time_ms < now_ms - self.window_ms else found
+        return None if first is None or first.log_time_ms < now_ms - self.window_ms else first
 
     def add(self, key: bytes, first: Seen) -> None:
         """Add a key that ``find`` did not find, and forget those that leave the window."""
@@ -99,7 +99,7 @@ class IdempotencyWindow:
         """Return the log index of the oldest key held, or ``None`` if there is none."""
         if self._oldest_keys:
             return self._oldest[self._oldest_keys[-1]].log_index
-        return next((one.log_index for generation in (*self._settled, self._newest) for one in generation.values()), None)
+        return next((first.log_index for generation in (*self._settled, self._newest) for first in generation.values()), None)
 
     def oldest_use(self) -> Seen:
         """Return the first use of the oldest key."""

@@ -42,8 +42,8 @@ class ConsumerGroups:
     def get(self, group: str, uid: int) -> int | None:
         """Return the committed offset, or ``None`` if the group reads this partition from the start."""
         offsets = self.committed.get(group)
-        found = None if offsets is None else offsets.get(uid)
-        return None if found == AT_START else found
+        offset = None if offsets is None else offsets.get(uid)
+        return None if offset == AT_START else offset
 
     def commit(self, group: str, uid: int, offset: int, log_time_ms: int, *, reset: bool, remembers_start: bool = True) -> bool:
         """Commit an offset. Return False if it is lower than the committed offset and was ignored.

@@ -216,10 +216,10 @@ class InFlightRecords:
 
     def attempts_of(self, first: int, count: int) -> list[int]:
         """Return the delivery count of each unfinished record in a range."""
-        found: list[int] = []
+        attempts: list[int] = []
         for number, begin, end in self.pieces(first, count):
-            found += self.chunks[number].attempts[begin:end]
-        return found
+            attempts += self.chunks[number].attempts[begin:end]
+        return attempts
 
     def lease_of(self, offset: int) -> int:
         """Return the lease that holds a record, even if it has expired, or 0 if there is none."""
@@ -382,7 +382,7 @@ class InFlightRecords:
             self.leased += chunk.leases[begin:end].count(0)
             chunk.until[begin:end] = array("q", (until_ms,)) * (end - begin)
             chunk.leases[begin:end] = array("Q", (lease,)) * (end - begin)
-            chunk.attempts[begin:end] = array("H", (min(one + 1, _MAX_ATTEMPTS) for one in chunk.attempts[begin:end]))
+            chunk.attempts[begin:end] = array("H", (min(attempts + 1, _MAX_ATTEMPTS) for attempts in chunk.attempts[begin:end]))
         if self.watcher is not None:
             self.watcher.waits(first, count, until_ms)
         return True

@@ -465,8 +465,8 @@ def _settle_each(queue: Queue, records: InFlightRecords | None, op: QueueOp, now
         return tuple([(offset, records.refusal(offset, lease + offset - first)) for offset in stale])
     refused = list[Refused]()
     for nth in range(count):
-        one = QueueOp(op.kind, partition, first + nth, 1, lease + nth, 0)
-        refused += _refusals(None, one.first, 1, one.lease) if records is None else _settle(queue, records, one, now_ms)
+        single = QueueOp(op.kind, partition, first + nth, 1, lease + nth, 0)
+        refused += _refusals(None, single.first, 1, single.lease) if records is None else _settle(queue, records, single, now_ms)
     return tuple(refused)
 
 
@@ -475,8 +475,8 @@ def _refusals(records: InFlightRecords | None, first: int, count: int, lease: in
         return [(offset, ENDED) for offset in range(first, first + count)]
     if records.held(first, count, lease):
         return []
-    found = ((offset, records.refusal(offset, lease)) for offset in range(first, first + count))
-    return [(offset, reason) for offset, reason in found if reason]
+    reasons = ((offset, records.refusal(offset, lease)) for offset in range(first, first + count))
+    return [(offset, reason) for offset, reason in reasons if reason]
 
 
 def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int, count: int, now_ms: int) -> None:

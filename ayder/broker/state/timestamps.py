@@ -58,13 +58,13 @@ class Timestamps:
 
     def latest_correction(self, since_ms: int) -> int:
         """Return the highest timestamp correction that was in effect at or after log time ``since_ms``."""
-        recent = [one.correction_ms for one in self.stretches if one.since_ms > since_ms]
+        recent = [stretch.correction_ms for stretch in self.stretches if stretch.since_ms > since_ms]
         return max((correction_at(self.stretches, since_ms), *recent))
 
     def correct(self, command: CorrectClock, log_time_ms: int) -> None:
         """Apply a ``CorrectClock`` command. Entries from ``log_time_ms`` on get the new correction."""
         if command.correction_ms != self.correction_ms:
-            kept = [one for one in self.stretches if one.since_ms < log_time_ms]
+            kept = [stretch for stretch in self.stretches if stretch.since_ms < log_time_ms]
             kept = kept[max(bisect_right(kept, command.forget_before_ms, key=_since) - 1, 0) :]
             if len(kept) == MAX_STRETCHES:
                 kept[:2] = [Stretch(kept[0].since_ms, kept[1].correction_ms)]

@@ -171,40 +171,40 @@ class LmdbKv:
             raise translate_error(self._directory, error) from error
 
     def scan(self, first: bytes, stop: bytes | None, limit: int) -> list[tuple[bytes, bytes]]:
-        found: list[tuple[bytes, bytes]] = []
+        items: list[tuple[bytes, bytes]] = []
         try:
             with self._env.begin(self._items) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"items", first, txn.id())
                 more = cursor.set_range(first) if first else cursor.first()
-                while more and len(found) < limit:
+                while more and len(items) < limit:
                     key, item = cursor.item()
                     if stop is not None and key >= stop:
                         break
-                    found.append((key, item))
+                    items.append((key, item))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
             raise translate_error(self._directory, error) from error
-        return found
+        return items
 
     def due(self, until_ms: int, limit: int) -> list[Expiry]:
-        found: list[Expiry] = []
+        expiries: list[Expiry] = []
         try:
             with self._env.begin(self._expiries) as txn, txn.cursor() as cursor:
                 steps = self._pages.steps(b"expiries", b"", txn.id())
                 more = cursor.first()
-                while more and len(found) < limit:
+                while more and len(expiries) < limit:
                     when, key = cursor.item()
                     expires_at_ms, version = _DUE.unpack(when)
                     if expires_at_ms > until_ms:
                         break
-                    found.append(Expiry(expires_at_ms, version, key))
+                    expiries.append(Expiry(expires_at_ms, version, key))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
             raise translate_error(self._directory, error) from error
-        return found
+        return expiries
 
     def changes(self, after: int, max_bytes: int) -> list[tuple[int, bytes]]:
-        found: list[tuple[int, bytes]] = []
+        records: list[tuple[int, bytes]] = []
         size = 0
         try:
             with self._env.begin(self._history) as txn, txn.cursor() as cursor:
@@ -213,13 +213,13 @@ class LmdbKv:
                 while more:
                     revision, change = cursor.item()
                     size += len(change)
-                    if found and size > max_bytes:
+                    if records and size > max_bytes:
                         break
-                    found.append((_REVISION.unpack(revision)[0], change))
+                    records.append((_REVISION.unpack(revision)[0], change))
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
             raise translate_error(self._directory, error) from error
-        return found
+        return records
 
     def condemn(self, reason: str) -> None:
         condemn(self._directory, reason)

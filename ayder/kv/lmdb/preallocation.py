@@ -138,8 +138,8 @@ def fill_reserve(directory: str) -> bool:
 
 
 def _free_bytes(directory: str) -> int:
-    found = os.statvfs(directory)
-    return found.f_bavail * found.f_frsize
+    usage = os.statvfs(directory)
+    return usage.f_bavail * usage.f_frsize
 
 
 def is_out_of_space(path: str) -> bool:

@@ -99,22 +99,22 @@ class Frames:
         if self._broken:
             raise ProtocolError("the connection is unusable after an earlier protocol error")
         self._broken = True  # reset below unless an exception is raised
-        found: list[_Decoded] = []
+        results: list[_Decoded] = []
         start = 0
         if self._partial:
             start = self._complete(data)
             if self._frame_end(self._partial, 0) != len(self._partial):
                 self._broken = False
-                return found
+                return results
             whole, self._partial = self._partial, bytearray()
-            self._decode(memoryview(whole), 0, len(whole), decode, found)
+            self._decode(memoryview(whole), 0, len(whole), decode, results)
         view, size = memoryview(data), len(data)
         while 0 < (end := self._frame_end(view, start)) <= size:
-            self._decode(view, start, end, decode, found)
+            self._decode(view, start, end, decode, results)
             start = end
         self._partial += view[start:]
         self._broken = False
-        return found
+        return results
 
     def _complete(self, data: bytes) -> int:
         """Append bytes from ``data`` to the incomplete frame, up to its end, and return how many were used."""
@@ -140,7 +140,7 @@ class Frames:
         return start + size
 
     def _decode(
-        self, view: memoryview, start: int, end: int, decode: Callable[[int, memoryview], _Decoded | None], found: list[_Decoded]
+        self, view: memoryview, start: int, end: int, decode: Callable[[int, memoryview], _Decoded | None], results: list[_Decoded]
     ) -> None:
         """Verify the frame at ``start`` and decode its body."""
         _, crc, kind, version = _HEADER.unpack_from(view, start)
@@ -150,7 +150,7 @@ class Frames:
             raise ProtocolError(f"a frame of type {kind} has unknown version {version}; it was sent by a newer release of ayder")
         decoded = decode(kind, view[start + FRAME_HEADER_BYTES : end])
         if decoded is not None:
-            found.append(decoded)
+            results.append(decoded)
 
 
 class Body:

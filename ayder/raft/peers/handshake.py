@@ -90,10 +90,10 @@ class HandshakeReader:
 
     def receive_data(self, data: bytes) -> Hello | Refusal | None:
         """Return the hello or refusal once it is complete. Raises ``ProtocolError`` if it is invalid or more bytes follow it."""
-        found: list[Hello | Refusal] = self._frames.receive(data, _decode_handshake)
-        if len(found) > 1 or (found and self._frames.buffered_bytes):
+        messages: list[Hello | Refusal] = self._frames.receive(data, _decode_handshake)
+        if len(messages) > 1 or (messages and self._frames.buffered_bytes):
             raise ProtocolError("received more data before the handshake was complete")
-        return found[0] if found else None
+        return messages[0] if messages else None
 
 
 def _name(body: Body) -> NodeId:
@@ -105,15 +105,15 @@ def _name(body: Body) -> NodeId:
 
 def _decode_handshake(kind: int, view: memoryview) -> Hello | Refusal:
     body = Body(view)
-    found: Hello | Refusal
+    message: Hello | Refusal
     if kind == FrameType.HELLO:
         magic, oldest, newest, reserved, cluster_id = _HELLO.unpack(body.take(_HELLO.size))
         if magic != _MAGIC or reserved or not 0 < oldest <= newest:
             raise ProtocolError("the handshake is not from an ayder node")
-        found = Hello(cluster_id, _name(body), _name(body), oldest, newest)
+        message = Hello(cluster_id, _name(body), _name(body), oldest, newest)
     elif kind == FrameType.REFUSAL:
-        found = Refusal(body.text(_MAX_REASON_BYTES))
+        message = Refusal(body.text(_MAX_REASON_BYTES))
     else:
         raise ProtocolError(f"received a frame of type {kind} before the handshake")
     body.end()
-    return found
+    return message

@@ -342,12 +342,12 @@ class OutboundPeer:
             return self._gather()
         if self._may_append:
             self._may_append = False  # cleared first, so that a ``wake`` during the call is not lost
-            found = self._next_append(self.peer)
-            if callable(found):
-                self._read_append = found
-            elif found is not None:
+            append = self._next_append(self.peer)
+            if callable(append):
+                self._read_append = append
+            elif append is not None:
                 self._may_append = True
-                return 1, self._encode_append(found)
+                return 1, self._encode_append(append)
         return 0, []
 
     def _gather(self) -> tuple[int, list[bytes]]:

@@ -94,8 +94,8 @@ def require_peer_name(stream: trio.abc.Stream, node_id: NodeId) -> None:
 
 def require_certificate_name(certificate: Mapping[str, Any] | None, node_id: NodeId) -> None:
     """Raise ``ProtocolError`` unless a certificate, in the format of ``getpeercert``, is for ``node_id``."""
-    found = (certificate or {}).get("subjectAltName", ())
-    names = [value for kind, value in found if kind == "DNS"]
+    alternative_names = (certificate or {}).get("subjectAltName", ())
+    names = [value for kind, value in alternative_names if kind == "DNS"]
     if node_id not in names:
         raise ProtocolError(f"the certificate is for {', '.join(names) or 'no DNS name'}, not for {node_id}")
 

@@ -283,7 +283,7 @@ def _encode_peer_report(message: PeerReport) -> list[bytes]:
         before.term, before.confirmed_index, message.erased_index, flags,
     )  # fmt: skip
     if marks:
-        body += _MARK_COUNT.pack(len(marks)) + b"".join(_MARK.pack(one.index, one.term, one.log_time_ms) for one in marks)
+        body += _MARK_COUNT.pack(len(marks)) + b"".join(_MARK.pack(mark.index, mark.term, mark.log_time_ms) for mark in marks)
     return frame(FrameType.PEER_REPORT, body)
 
 
