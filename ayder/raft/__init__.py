@@ -3,4 +3,8 @@
 ``Consensus`` implements the rules on top of ``NodeState``, ``RaftLog`` and ``Leader``. ``Driver`` feeds it ticks and
 messages, writes its batches through ``BatchWriter``, sends its messages over the network in ``peers/``, and applies committed
 entries.
+
+"Paper" is the extended version of "In Search of an Understandable Consensus Algorithm", and "thesis" is Diego Ongaro's
+dissertation. Guarantees such as R-16 are listed in ``docs/reference/guarantees.md``. Beyond standard Raft, a node may lose data
+that it had synced. It is then *damaged*, and does not vote until it is repaired (``repair.py``).
 """

@@ -1,10 +1,13 @@
-"""Group commit: writes one batch at a time on a dedicated thread, and runs log maintenance when there is none.
+"""Group commit: writes one batch of log entries at a time on a dedicated thread (ADR 0003).
 
-Records that arrive during a write form the next batch, so no timer is needed. When a write finishes, the responses are sent,
-the sockets are polled once more, and only then does the next write start. Clients that just got a response can therefore join
-that write, instead of splitting into two groups that wait for each other's syncs (ADR 0003). A standalone node waits briefly
-for those clients. A cluster leader cannot respond until the previous block is replicated, so it waits for that if replication
-is fast.
+Records that arrive during a write form the next batch, so no timer is needed. The writer cycles through three states:
+
+* *Idle*: at the end of a poller iteration, ``write_next`` starts a queued call, or else a batch, or else log maintenance.
+* *Busy*: the thread is running that call. When it has written a batch, the driver sends the responses.
+* *Waiting for clients*: after responses were sent, the sockets are polled again, for up to ``_CLIENT_WAIT_S``. The clients that
+  just got a response can then join the next write, instead of splitting into two groups that wait for each other's syncs.
+
+A cluster's leader cannot respond until a batch is replicated. If replication is fast, it stays idle until that has happened.
 
 Invariants: at most one write is in flight. After any failure other than a full disk, nothing more is written and the
 exception stops the node.
@@ -42,7 +45,7 @@ def _nothing() -> None:
 
 
 class BatchSource(Protocol):
-    """Supplies batches to the ``BatchWriter`` and is told the outcome of each write."""
+    """Supplies batches to the ``BatchWriter`` and receives the outcome of each write. ``Driver`` implements it."""
 
     def next_batch(self) -> Ready | None:
         """Return the next batch that needs a write, or ``None``."""
@@ -59,7 +62,7 @@ class BatchSource(Protocol):
     def awaits_replication(self) -> bool:
         """Return whether the last write is about to be committed, so that its clients will soon get responses."""
 
-    def batch_refused(self, full: StorageFull) -> float:
+    def batch_failed(self, full: StorageFull) -> float:
         """Handle a write that failed on a full disk. Return the number of seconds to wait before the next write."""
 
 
@@ -112,12 +115,12 @@ class BatchWriter:
         """
         job, token = Job(call), trio.lowlevel.current_trio_token()
 
-        def make() -> None:
+        def run_job() -> None:
             token.run_sync_soon(partial(job.finished, job.run()))
 
-        self._calls.append(make)
+        self._calls.append(run_job)
         self.poller.end_iteration()
-        return await job.wait(partial(self._withdraw, make))
+        return await job.wait(partial(self._withdraw, run_job))
 
     def _withdraw(self, call: Callable[[], None]) -> bool:
         """Remove a queued call. Return ``False`` if it has already started."""
@@ -186,7 +189,8 @@ class BatchWriter:
 
     def _begin(self, thread: LogWriter, call: Callable[[], object], batch: Ready | None) -> None:
         self._is_busy, self._in_flight, self._began = True, batch, time.perf_counter()
-        self.poller.wait_for_more(_FAST_WRITE_S if self.may_wait and self.last_append_s < _FAST_WRITE_S else 0.0)
+        blocks_for_write = self.may_wait and self.last_append_s < _FAST_WRITE_S
+        self.poller.wait_for_more(_FAST_WRITE_S if blocks_for_write else 0.0)
         thread.begin(call)
 
     def _ended(self) -> None:
@@ -197,7 +201,7 @@ class BatchWriter:
             placements = self._writer.result()
         except StorageFull as full:
             self._is_busy = False
-            pause_s = self._source.batch_refused(full)
+            pause_s = self._source.batch_failed(full)
             self._paused_until = trio.current_time() + pause_s if pause_s else 0.0
         else:
             self._is_busy = False

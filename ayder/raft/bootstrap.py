@@ -1,9 +1,13 @@
-"""Cluster bootstrap: nodes with empty disks find out whether the other initial members (founders) are empty too.
+"""Cluster bootstrap: how nodes with empty disks establish that their cluster is new, before its first election (ADR 0019).
 
-A founder counts as damaged until every other founder has told it that it is blank (``repair.py``), and after the first
-election no node is blank any more. The first election therefore waits until all founders have had that confirmation.
-Otherwise a slow founder would stay damaged although it lost nothing, and one failure among the others would stop the cluster.
-See ADR 0019.
+The *founders* are the initial members. A node is *blank* if it has no term, vote or entry. An empty disk may also be a
+replacement for a lost one, so every founder starts as *damaged*, which means that it may not vote (``repair.py``).
+
+1. The founder sends ``FoundingQuery`` to the other founders. Once all have replied that they are blank, it is no longer damaged.
+2. It then waits until every other founder reports that it is not damaged either, and only then campaigns.
+
+Step 2 is needed because no node is blank after the first election. A slow founder could then never finish step 1, and would stay
+damaged although it lost nothing, so that one failure among the others would stop the cluster.
 """
 
 from __future__ import annotations
@@ -21,7 +25,7 @@ class BootstrapNode(ReportingNode):
     @property
     def is_blank(self) -> bool:
         """Whether this node has no term, vote or entry, and its disk has never held a log."""
-        return (self.current_term, self.voted_for, self.log.last_index, self._had_log) == (0, None, 0, False)
+        return self.current_term == 0 and self.voted_for is None and self.log.last_index == 0 and not self._had_log
 
     @property
     def awaited_founders(self) -> list[NodeId]:
@@ -34,21 +38,22 @@ class BootstrapNode(ReportingNode):
         if not (has_founded and self.is_blank and self.rollback.run_id):
             return []
         unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
-        return [name for name in self._other_voters if (reports[name].damaged if name in reports else name in unheard)]
+
+        def is_awaited(name: NodeId) -> bool:
+            return reports[name].damaged if name in reports else name in unheard
+
+        return [name for name in self._other_voters if is_awaited(name)]
 
     def _ask_founders(self) -> None:
-        """Ask the other initial members whether their disks are empty too, which shows that the cluster is new.
-
-        Once all have confirmed that, ask them whether they have reached the same conclusion (ADR 0019).
-        """
+        """Query the founders for which this node is still waiting, in step 1 or step 2 of the module docstring."""
         if self.is_blank:
             query = FoundingQuery(0, self.node_id, self.repair.incarnation)
             self._send_now += [Outbound(name, query) for name in self.repair.unheard_founders]
             self._send_now += [Outbound(name, attrs.evolve(self.report_to(name), asks=True)) for name in self.awaited_founders]
 
     def _on_founding_query(self, message: FoundingQuery) -> None:
-        self._answer(message.sender, FoundingReply(self.current_term, self.node_id, message.incarnation, self.is_blank))
+        self._reply(message.sender, FoundingReply(self.current_term, self.node_id, message.incarnation, self.is_blank))
 
     def _on_founding_reply(self, message: FoundingReply) -> None:
         if message.blank:
-            self.repair.is_blank(message.sender, message.incarnation)
+            self.repair.founder_is_blank(message.sender, message.incarnation)

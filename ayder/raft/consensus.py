@@ -1,5 +1,15 @@
 """The Raft rules as a state machine without I/O: elections, log replication, commitment and membership changes.
 
+A node has one of three roles:
+
+* A *follower* appends the leader's entries. After an election timeout without a leader it asks for pre-votes, which change no
+  state, and it becomes a candidate if a majority grants them. It skips the pre-vote if the leader tells it to take over.
+* A *candidate* has started a new term. It becomes the leader with a majority of the votes, and otherwise a follower again.
+* A *leader* (``leader.py``) steps down when it sees a later term, loses contact with a majority, or is removed.
+
+``Consensus`` is the last of four classes, each of which extends the previous one: ``NodeState`` has the state, ``ReportingNode``
+detects stale data directories, and ``BootstrapNode`` starts a new cluster.
+
 This module decides what each message and tick changes, and which write must be synced before which message is sent. Time is a
 tick count, the wall clock and the timeout jitter are arguments, and the driver reports a finished write by calling
 ``persisted``. Nothing here awaits, so every call is atomic with respect to other tasks.
@@ -94,9 +104,8 @@ class Consensus(BootstrapNode):
         """Start a pre-vote if this node is eligible (thesis 9.6). A sole voter starts the election directly."""
         assert self.role is not Role.LEADER, self
         self._draw_timeout()
-        if not self._memberships.may_campaign(self.node_id, self.commit_index) or not self.may_vote or not self._may_win:
-            return
-        if self.awaited_founders:
+        is_eligible = self._memberships.may_campaign(self.node_id, self.commit_index) and self.may_vote
+        if not is_eligible or not self._may_win or self.awaited_founders:
             return
         if self.membership.all_voters == (self.node_id,):
             self._start_election(transfer=False)
@@ -118,16 +127,17 @@ class Consensus(BootstrapNode):
         request = RequestVote(
             poll.term, self.node_id, self.log.last_index, self.log.last_term, pre_vote=poll.pre_vote, transfer=poll.transfer
         )
-        return [Outbound(name, request) for name in self.membership.all_voters if name != self.node_id]
+        return [Outbound(name, request) for name in self._other_voters]
 
     @property
     def _may_win(self) -> bool:
+        """Whether this log reaches ``RaftLog.min_log_end``, which can fail only after the whole cluster was restored."""
         return self.log.is_up_to_date(self.last_index, self.last_term)
 
     def _leader_is_alive(self) -> bool:
         """Return whether this node is the leader or heard from it within an election timeout.
 
-        Such a node refuses to take part in elections (thesis 4.2.3).
+        Such a node takes no part in elections (thesis 4.2.3).
         """
         return self.role is Role.LEADER or (self.leader_id is not None and self._silent_ticks < self._election_ticks)
 
@@ -140,7 +150,7 @@ class Consensus(BootstrapNode):
             and not (self._leader_is_alive() or self._goes_first(message))
         )
         term = message.term - 1 if granted else self.current_term
-        self._answer(message.sender, VoteReply(term, self.node_id, message.term, granted, pre_vote=True))
+        self._reply(message.sender, VoteReply(term, self.node_id, message.term, granted, pre_vote=True))
 
     def _on_request_vote(self, message: RequestVote) -> None:
         granted = (
@@ -149,25 +159,25 @@ class Consensus(BootstrapNode):
             and self.log.is_up_to_date(message.last_index, message.last_term)
             and self.may_vote
         )
+        reply = VoteReply(self.current_term, self.node_id, message.term, granted)
         if granted:
             self._hard_state_changed |= self.voted_for is None
             self.voted_for = message.sender
             self._ticks_waited = 0
-        reply = VoteReply(self.current_term, self.node_id, message.term, granted)
-        if granted:
             self._send_after_sync.append(Outbound(message.sender, reply))
         else:
-            self._answer(message.sender, reply)
+            self._reply(message.sender, reply)
 
     def _on_vote_reply(self, message: VoteReply) -> None:
         poll = self._poll
         if poll is None or message.poll_term != poll.term or message.pre_vote != poll.pre_vote:
             return
-        (poll.granted if message.granted else poll.refused).add(message.sender)
+        votes = poll.granted if message.granted else poll.rejected
+        votes.add(message.sender)
         self._count_votes(poll)
 
     def _count_votes(self, poll: Poll) -> None:
-        result = self.membership.vote(poll.granted, poll.refused)
+        result = self.membership.vote(poll.granted, poll.rejected)
         if result is VoteResult.LOST:
             self.role, self._poll = Role.FOLLOWER, None
         elif result is VoteResult.WON and poll.pre_vote:
@@ -209,13 +219,10 @@ class Consensus(BootstrapNode):
 
     # -- messages -------------------------------------------------------------------------------------------------
     def step(self, message: Message) -> None:
-        """Handle a message. A message from an older term changes nothing; its sender is told the newer term (guarantee R-10)."""
+        """Handle a message. One from an older term changes nothing, and its sender gets the newer term (guarantee R-10)."""
         assert message.sender != self.node_id, message
         if isinstance(message, PeerReport):
-            if self._on_peer_report(message):
-                self._follow(None)
-            elif (agreement := self._resume_after_restore()) is not None and agreement.term > self.current_term:
-                self._adopt_term(agreement.term)  # otherwise another member resumed first and requested votes in that term
+            self._handle_report(message)
             return
         self.rollback.spoke(message.sender)
         if isinstance(message, RequestVote) and message.sender in self.rollback.unrelated:
@@ -234,14 +241,25 @@ class Consensus(BootstrapNode):
                 return
             self._adopt_term(message.term)
         if message.term < self.current_term:
-            self._answer_stale(message)
+            self._reply_to_stale(message)
             return
         self._dispatch(message)
+
+    def _handle_report(self, report: PeerReport) -> None:
+        is_stale = self._on_peer_report(report)
+        if is_stale:
+            self._follow(None)
+            return
+        agreement = self._resume_after_restore()
+        # This node may already be in the agreed term, if another member resumed first and requested votes in it.
+        if agreement is not None and agreement.term > self.current_term:
+            self._adopt_term(agreement.term)
 
     def _dispatch(self, message: Message) -> None:
         """Handle a message from the current term. The most frequent types are checked first."""
         check = self.rollback
-        if (check.contradiction or message.sender in check.unrelated) and isinstance(message, _FromLeader):
+        keeps_log = check.contradiction or message.sender in check.unrelated
+        if keeps_log and isinstance(message, _FromLeader):
             self._follow(message.sender)  # no reply is sent, so this node does not count towards a quorum
             if not check.contradiction:
                 check.led_by_other_history(message.sender)
@@ -287,15 +305,15 @@ class Consensus(BootstrapNode):
     def wants_snapshot(self, message: InstallSnapshot) -> bool:
         """Return whether this snapshot's data is needed. If it is not, ``step`` can reply without the data."""
         meta = message.snapshot.meta
-        fresh = message.term >= self.current_term and meta.index > self.commit_index
+        is_new = message.term >= self.current_term and meta.index > self.commit_index
         keeps_log = self.rollback.contradiction or message.sender in self.rollback.unrelated
-        return fresh and not keeps_log and not self.log.matches(meta.index, meta.term)
+        return is_new and not keeps_log and not self.log.matches(meta.index, meta.term)
 
-    def _answer_stale(self, message: Message) -> None:
+    def _reply_to_stale(self, message: Message) -> None:
         if isinstance(message, RequestVote):
-            self._answer(message.sender, VoteReply(self.current_term, self.node_id, message.term, granted=False))
+            self._reply(message.sender, VoteReply(self.current_term, self.node_id, message.term, granted=False))
         elif isinstance(message, _FromLeader):
-            self._answer(message.sender, self._heartbeat_reply(0))
+            self._reply(message.sender, self._heartbeat_reply(0))
 
     def _on_timeout_now(self, _message: TimeoutNow) -> None:
         if self.membership.is_voter(self.node_id) and self.may_vote:
@@ -306,8 +324,9 @@ class Consensus(BootstrapNode):
         assert self.role is not Role.LEADER, (message, self)
         self._follow(message.sender)
         if message.barrier is not None:
-            self.repair.ordered(message.barrier, self.current_term, message.sender)
+            self.repair.barrier_received(message.barrier, self.current_term, message.sender)
         prev_index, last = message.prev_index, message.prev_index + len(message.entries)
+        # First check for conflicts that standard Raft rules out. They mean that the cluster has lost entries or has two origins.
         contradiction = self.log.contradiction(prev_index, message.prev_term, message.entries)
         if contradiction is None and self.log.matches(prev_index, message.prev_term):
             contradiction = self.log.forked_before(prev_index, message.entries)
@@ -321,7 +340,7 @@ class Consensus(BootstrapNode):
         self._settled_index = self._settled_index or max(prev_index, message.commit_index)
         if prev_index >= self.commit_index and not self.log.matches(prev_index, message.prev_term):
             hint_index, hint_term = self.log.last_not_after(prev_index, message.prev_term)
-            self._answer(message.sender, self._append_reply(False, prev_index, hint_index, hint_term))
+            self._reply(message.sender, self._append_reply(False, prev_index, hint_index, hint_term))
             return
         truncated, fresh = self.log.accept(prev_index, message.entries)
         if truncated is not None:
@@ -350,10 +369,10 @@ class Consensus(BootstrapNode):
         assert self.role is not Role.LEADER, (message, self)
         self._follow(message.sender)
         self._commit(min(message.commit_index, self._verified_index))
-        self._answer(message.sender, self._heartbeat_reply(message.round))
+        self._reply(message.sender, self._heartbeat_reply(message.round))
 
     def receiving_from(self, peer: NodeId) -> bool:
-        """Count part of a long message from the leader as a heartbeat if one is overdue, and return whether it counted.
+        """Note that part of a long message has arrived. Return whether it stands in for an overdue heartbeat of the leader.
 
         Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose
         every leader that sends it. The reply names round 0, so it confirms no read.
@@ -361,7 +380,7 @@ class Consensus(BootstrapNode):
         if peer != self.leader_id or self._silent_ticks <= self._heartbeat_ticks or self.rollback.contradiction:
             return False
         self._follow(peer)
-        self._answer(peer, self._heartbeat_reply(0))
+        self._reply(peer, self._heartbeat_reply(0))
         return True
 
     def _on_install_snapshot(self, message: InstallSnapshot) -> None:
@@ -478,13 +497,13 @@ class Consensus(BootstrapNode):
         """Return what to send to a follower next (``Leader.next_append``), or ``None`` if this node is not the leader."""
         return self.leadership.next_append(peer) if self.leadership else None
 
-    def append_read(self, asked: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
+    def append_read(self, request: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
         """Build an append from entries read from disk. Return ``None`` if it is no longer needed or leadership was lost."""
-        return self.leadership.append_read(asked, entries) if self.leadership else None
+        return self.leadership.append_read(request, entries) if self.leadership else None
 
-    def snapshot_message(self, asked: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
+    def snapshot_message(self, request: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
         """Build a snapshot offer for a follower. Return ``None`` if it is no longer needed or leadership was lost."""
-        return self.leadership.snapshot_message(asked, snapshot) if self.leadership else None
+        return self.leadership.snapshot_message(request, snapshot) if self.leadership else None
 
     def snapshot_progress(self, peer: NodeId) -> None:
         """Note that a follower is still receiving its snapshot."""
@@ -509,7 +528,7 @@ class Consensus(BootstrapNode):
             self._propose_barrier(self.leadership)
 
     def _propose_barrier(self, lead: Leader) -> None:
-        """Propose the entry up to which a follower that lost synced data must be repaired, if one is needed (ADR 0019)."""
+        """Propose a no-op if a damaged follower needs a barrier, the entry up to which it must be repaired (``repair.py``)."""
         if lead.barrier_wanted():
             self._append_own(EntryKind.NOOP, b"", self._last_time_ms)
 
@@ -564,7 +583,7 @@ class Consensus(BootstrapNode):
             self._count_votes(poll)
         self._advance_commit()
 
-    def refused(self) -> tuple[LogEntry, ...]:
+    def write_failed(self) -> tuple[LogEntry, ...]:
         """Record that the batch in flight failed on a full disk: nothing was written and none of its messages were sent.
 
         If the group has had no other member since this node started, no other disk can hold the entries, so they are dropped
@@ -577,13 +596,13 @@ class Consensus(BootstrapNode):
         self._hard_state_changed |= ready.hard_state is not None
         self.repair.unsaved |= ready.damaged_incarnation > 0
         if ready.remembered is not None:
-            self.memory.refused()
+            self.memory.write_failed()
         if self._had_other_members:
             self.log.put_back()
             self._snapshot_to_install = self._snapshot_to_install or ready.snapshot
             self._send_after_sync[:0] = [sent for sent in ready.messages if sent.message.term == self.current_term]
             return ()
-        assert not self.log.unwritten, "entries were proposed after entries that the disk refused"
+        assert not self.log.unwritten, "entries were proposed after entries that did not fit on the disk"
         if ready.entries:
             self.log.forget_unwritten(ready.entries[0].index)
             self._truncated(ready.entries[0].index)

@@ -3,8 +3,9 @@
 This module fixes the order of the writes within a batch, and retries with the disk reserve when the disk is full. The log can
 change while a worker thread reads it.
 
-In a cluster, a leader cannot withdraw an entry that did not fit on its disk, because followers may have it, and commands that
-free disk space can only be committed after it. Such entries may therefore use part of the reserve when they are retried.
+The *reserve* is disk space that the log store sets aside, so that commands that delete data can be written on a full disk. In a
+cluster, client entries may use part of it too when their write is retried. The leader cannot withdraw such an entry, because
+followers may have it, and a later deletion can only be committed after it.
 
 Invariants: the damaged flag is cleared only after the entries and the vote that repair the node are on disk. A snapshot is
 not installed a second time if the append that followed it failed on a full disk.
@@ -13,7 +14,7 @@ not installed a second time if the append that followed it failed on a full disk
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import ParamSpec, TypeVar
+from typing import TypeVar
 
 from ayder.model.entries import LogEntry, LogIndex, Placement
 from ayder.model.errors import LostBytes
@@ -28,8 +29,8 @@ from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
 
 _MAX_TAKEN_BYTES = 512 << 10
+"""Client entries may always use this much of the reserve, and more as long as this much is left."""
 
-_Arguments = ParamSpec("_Arguments")
 _Result = TypeVar("_Result")
 
 
@@ -49,7 +50,7 @@ class WriteCalls:
 
     def append(
         self, ready: Ready, snapshots: SnapshotStreams | None, may_use_reserve: bool, *, cannot_wait: bool = False
-    ) -> list[Placement]:  # fmt: skip
+    ) -> list[Placement]:
         """Write and sync one batch.
 
         ``may_use_reserve`` allows the disk reserve to be used if the disk is full. ``cannot_wait`` allows part of it to be
@@ -70,7 +71,8 @@ class WriteCalls:
         size = sum(len(entry.payload) for entry in ready.entries)
         if may_use_reserve or (cannot_wait and self._fits_reserve(size)):
             placements = self._use_reserve_if_full(self._log.append, ready.entries, ready.hard_state)
-            self._taken_bytes += size if self.using_reserve else 0
+            if self.using_reserve:
+                self._taken_bytes += size
         else:
             placements = self._log.append(ready.entries, ready.hard_state)
             self.space_recovered()
@@ -84,8 +86,8 @@ class WriteCalls:
         Some must be allowed, because a follower reaches a deletion that frees space only by appending all entries before it.
         """
         reserve = reserve_of(self._log)
-        is_plenty = reserve is not None and reserve.held_bytes - size >= _MAX_TAKEN_BYTES
-        return is_plenty or self._taken_bytes + size <= _MAX_TAKEN_BYTES
+        leaves_enough = reserve is not None and reserve.held_bytes - size >= _MAX_TAKEN_BYTES
+        return leaves_enough or self._taken_bytes + size <= _MAX_TAKEN_BYTES
 
     def _mark_damaged(self, incarnation: int) -> None:
         if can_mark_damaged(self._log):
@@ -95,18 +97,16 @@ class WriteCalls:
         self._log.start_over_next(reason)
         raise LostBytes(f"{reason}. Start this node again: it will begin with an empty log and be repaired from the other nodes")
 
-    def _use_reserve_if_full(
-        self, write: Callable[_Arguments, _Result], *given: _Arguments.args, **named: _Arguments.kwargs
-    ) -> _Result:
-        """Call ``write``. If the disk is full, release the reserve and call it once more."""
+    def _use_reserve_if_full(self, write: Callable[..., _Result], *args: object) -> _Result:
+        """Call ``write(*args)``. If the disk is full, release the reserve and call it once more."""
         try:
-            return write(*given, **named)
+            return write(*args)
         except StorageFull:
             if not self._log.release_reserve():
                 raise
-            written = write(*given, **named)
+            result = write(*args)
             self.using_reserve = True
-            return written
+            return result
 
     def space_recovered(self) -> None:
         """Record that the disk has free space again."""

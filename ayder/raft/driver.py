@@ -4,6 +4,16 @@ Three tasks share the driver. The poller calls back when a write finishes and at
 time, and the apply loop reads and applies committed entries that are no longer in memory. The peer streams call ``receive``
 and ``next_append``. Everything between two awaits is one atomic step, and ``advance`` handles the effects of each step.
 
+On the leader, a *block* of client commands takes this path: ``next_batch`` proposes it as one log entry, the writer thread syncs
+it while the peer streams replicate it, ``batch_written`` reports it to consensus, and ``apply_committed`` applies it.
+
+``refuse_until_ns`` holds the state of the disk:
+
+* 0: there is space.
+* A time: a write failed on a full disk. Client writes are rejected, and at that time the driver tries to write again.
+* ``_UNTIL_SPACE_NS``: a cluster member's write fitted only by using the disk reserve (``disk_calls.py``). Client writes are
+  rejected until a write fits without the reserve, or ``space_recovered`` is called.
+
 Invariants:
 
 * At most one append is in flight (ADR 0003).
@@ -26,12 +36,11 @@ from functools import partial
 import trio
 
 from ayder.model.callbacks import UNGUARDED, CallbackGuard
-from ayder.model.entries import EntryKind, LogEntry, NodeId, Placement, Term
+from ayder.model.entries import EntryKind, LogEntry, LogIndex, NodeId, Placement, Term
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.batch_writer import BatchWriter
 from ayder.raft.consensus import Consensus, Ready, Role
 from ayder.raft.disk_calls import WriteCalls, placement, read_for
-from ayder.raft.half_applied import HalfApplied
 from ayder.raft.interfaces import Applier, BlockSource, DriverLog, Network
 from ayder.raft.messages import AppendEntries, InstallSnapshot, Message, Outbound, SnapshotChunk, SnapshotRequest
 from ayder.raft.progress import ReadRange, SendSnapshot
@@ -85,12 +94,30 @@ class _Broadcast:
             self._event = None
 
 
+class HalfApplied:
+    """An ``Applier`` that raises ``failure`` on every use. It replaces the real one after an entry was only partly applied.
+
+    The state is then invalid, but the driver's caller, such as a request handler, may catch the exception. The next use is soon
+    in one of the driver's own tasks, where the exception stops the node.
+    """
+
+    def __init__(self, failure: BaseException) -> None:
+        self._failure = failure
+
+    @property
+    def applied_index(self) -> LogIndex:
+        raise self._failure
+
+    def apply(self, _entry: LogEntry, _placement: Placement) -> None:
+        raise self._failure
+
+
 class Driver:
     """Connects one consensus module to the clock, the log store, the broker and the peers.
 
-    ``clock_ms`` returns log time, and ``election_ticks`` is described in ``Ticks``. ``observe_append`` is called with the
-    duration in seconds and the payload bytes of each append, for metrics. A new driver is standalone until ``connect`` is
-    called.
+    ``clock_ms`` returns log time, the clock that timestamps entries. ``tick_s``, ``election_ticks`` and ``heartbeat_ticks`` are
+    passed to ``Ticks``. ``observe_append`` is called with the duration in seconds and the payload bytes of each append, for
+    metrics. A new driver is standalone until ``connect`` is called.
     """
 
     network: Network | None
@@ -100,17 +127,13 @@ class Driver:
     role_listeners: list[Callable[[], None]]
     """Called when the term, role or leader changes."""
     answerable_listeners: list[Callable[[], None]]
-    """Called when this node becomes ready to lead, or learns the other nodes' client URLs from outside its log."""
+    """Called when waiting requests may now be served or redirected: this node became ready, or learned its peers' URLs."""
     membership_listeners: list[Callable[[], None]]
     """Called when a new configuration takes effect."""
-    poller: Poller
-    """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
     entry_received: Callable[[int], None] | None
     """Called with the log time of the newest entry received from a leader."""
     applying: trio.Lock
-    """A lock held while entries are read from disk and applied, and while a snapshot replaces the log."""
-    clock_ms: Callable[[], int]
-    """A function that returns the current log time, in milliseconds."""
+    """Held while entries are read from disk and applied, and while a snapshot replaces the log."""
     ready: bool
     """Whether this node is the leader and has applied everything that was committed when it was elected."""
     refuse_until_ns: int
@@ -140,7 +163,8 @@ class Driver:
         self.membership_listeners = []
         self.entry_received = None
         self.applying = trio.Lock()
-        self.ready, self.refuse_until_ns = False, 0
+        self.ready = False
+        self.refuse_until_ns = 0
         self.tick_lateness_s = 0.0
         self._log = log
         self._write_calls = WriteCalls(log, starts)
@@ -156,7 +180,8 @@ class Driver:
         self._maintenance = MaintenanceTimer()
         self._replication = ReplicationTimer()
         self._writer = BatchWriter(log, self, self._maintenance)
-        self.poller = self._writer.poller
+        self.poller: Poller = self._writer.poller
+        """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
         self.poller.report = callbacks.report
         self._probing_for_space = False
         """Whether the latest batch exists only to test if the disk has free space again."""
@@ -247,7 +272,8 @@ class Driver:
         If data is arriving faster than the disk can write it, return a function that the caller must await before passing the
         next message. This applies backpressure to the sender.
         """
-        if (objection := self.consensus.objection(message)) is not None:
+        objection = self.consensus.objection(message)
+        if objection is not None:
             if peer not in self._reported_peers:
                 self._reported_peers.add(peer)
                 logger.error(
@@ -300,8 +326,9 @@ class Driver:
     def _is_disk_behind(self) -> bool:
         """Return whether too much data received from the leader is still waiting to be written.
 
-        A follower that does not read answers no heartbeats, which can depose the leader. A single entry therefore never counts
-        as too much, whatever its size. Rejected entries are counted until everything is written.
+        A follower that stops reading cannot reply to heartbeats, which can depose the leader. A single entry therefore never
+        counts as too much, whatever its size. The count includes entries that consensus rejected, so it is reset once everything
+        is written.
         """
         unwritten_entries = self.consensus.last_index - self.consensus.persisted_index
         if not unwritten_entries:
@@ -335,8 +362,7 @@ class Driver:
         return partial(self._read_append, peer)
 
     async def _read_append(self, peer: NodeId) -> Message | None:
-        chunk = await self.snapshots.sender.next_chunk(peer) if self.snapshots is not None else None
-        if chunk is not None:
+        if self.snapshots is not None and (chunk := await self.snapshots.sender.next_chunk(peer)) is not None:
             return chunk
         while True:
             plan = self.consensus.next_append(peer)
@@ -390,7 +416,7 @@ class Driver:
             self.advance()
             self._wake_streams()
             self._source.expire(time.monotonic_ns())
-            maintenance.is_due(now)
+            maintenance.tick(now)
             self._writer.write_next()
 
     # -- writing: see ``batch_writer.BatchSource`` ---------------------------------------------------------------------
@@ -485,19 +511,20 @@ class Driver:
             self._source.proposed(consensus.propose(EntryKind.BLOCK, payload, self.clock_ms()))
             self._wake_streams()
             return False
-        if not 0 < self.refuse_until_ns <= time.monotonic_ns() or consensus.log.unwritten:
+        is_retry_due = 0 < self.refuse_until_ns <= time.monotonic_ns()
+        if not is_retry_due or consensus.log.unwritten:
             return False
         consensus.propose(EntryKind.NOOP, b"", self.clock_ms())
         return True
 
-    def batch_refused(self, full: StorageFull) -> float:
+    def batch_failed(self, full: StorageFull) -> float:
         """Handle a batch that was not written because the disk is full. Return the seconds to wait before the next write."""
         if not self.refuse_until_ns:
             logger.error("the disk is full; writes are rejected until space is freed", extra={"reason": str(full)})
         self.refuse_until_ns = time.monotonic_ns() + int(_FULL_RETRY_S * 1e9)
-        forgotten = self.consensus.refused()
+        dropped = self.consensus.write_failed()
         # Only a dropped block is reported as failed. One that was kept may be on other nodes, so its outcome is unknown.
-        if any(entry.kind is EntryKind.BLOCK for entry in forgotten):
+        if any(entry.kind is EntryKind.BLOCK for entry in dropped):
             self._source.refused(AyderError(ErrorCode.STORAGE_FULL, "the disk is full; nothing was written"))
         self._transfer_on_full_disk()
         if not self.alone or self.consensus.role is not Role.LEADER:
@@ -556,12 +583,13 @@ class Driver:
         before, self._role_state = self._role_state, state
         if state == before:
             return
+        (term, role, leader_id), (old_term, old_role, _) = state, before
         self._tick_sleep.deadline = trio.current_time()  # ticks that were to be skipped may matter now
         if not self.alone:
-            logger.info("the term, role or leader changed", extra={"term": state[0], "role": state[1].value, "leader": state[2]})
+            logger.info("the term, role or leader changed", extra={"term": term, "role": role.value, "leader": leader_id})
         self._callbacks.call_each(self.role_listeners)
         self._wake_streams()
-        if before[1] is Role.LEADER and (state[0] != before[0] or state[1] is not Role.LEADER):
+        if old_role is Role.LEADER and (term != old_term or role is not Role.LEADER):
             self.ready = False
             self._source.leadership_lost()
 
@@ -606,17 +634,17 @@ class Driver:
         while True:
             await self._backlog.wait()
             self._backlog = trio.Event()
-            consensus = self.consensus
             more = True
             while more:
                 async with self.applying:
-                    more = await self._apply_backlog(consensus)
+                    more = await self._apply_backlog()
             self.apply_committed()
 
-    async def _apply_backlog(self, consensus: Consensus) -> bool:
+    async def _apply_backlog(self) -> bool:
         """Read one chunk of committed entries from disk and apply it. Return ``False`` if nothing had to be read."""
-        first, last = self._applier.applied_index + 1, min(consensus.commit_index, consensus.persisted_index)
-        if first > last or (self._unapplied and self._unapplied[0][0].index <= first):
+        first, last = self._applier.applied_index + 1, min(self.consensus.commit_index, self.consensus.persisted_index)
+        is_in_memory = bool(self._unapplied) and self._unapplied[0][0].index <= first
+        if first > last or is_in_memory:
             return False
         read = partial(self._log.read_entries, first, last, _REPLAY_CHUNK_BYTES)
         for entry in await trio.to_thread.run_sync(read):

@@ -24,7 +24,7 @@ def mark_of(entry: LogEntry) -> EntryMark:
 
 
 class HistoryMarks:
-    """A few entries of this node's log to compare with its peers' logs: the oldest, and the first of each recent term."""
+    """The marks of a few entries of this node's log, to compare with its peers': the oldest, and the first of recent terms."""
 
     def __init__(self) -> None:
         self.marks: tuple[EntryMark, ...] = ()
@@ -37,7 +37,7 @@ class HistoryMarks:
         self._keep(marks[:1] + marks[1:][1 - MAX_MARKS :])
 
     def appended(self, entry: LogEntry) -> None:
-        """Remember the index, term and timestamp of each term's first entry, skipping no-ops, which have no timestamp."""
+        """Mark an appended entry if it is the first of its term. No-ops are skipped, because they repeat an earlier log time."""
         if entry.term != self._marked_term and entry.kind is not EntryKind.NOOP:
             self.add(entry)
 

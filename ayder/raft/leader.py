@@ -2,7 +2,14 @@
 
 A ``Leader`` is created when an election is won and discarded when leadership ends, so no state leaks into another term. It
 decides what to send to each follower, which index a quorum holds, whether the quorum is still in contact, and when a damaged
-follower is repaired. It only reads the log; ``Consensus`` advances the commit index.
+follower (one that lost synced data) is repaired. It only reads the log; ``Consensus`` advances the commit index.
+
+A linearizable read passes through three queues. It waits in ``_reads_before_commit`` until an entry of this term is committed,
+and in ``_reads_by_round`` until a quorum has replied to a *round* (a numbered heartbeat to every follower). The driver then takes
+it from ``reads_ready``.
+
+A leadership transfer has three phases: the target catches up while proposals continue; proposals are rejected so that it can get
+the whole log; and it is told to campaign. The transfer is abandoned an election timeout after the second phase began.
 
 Invariants:
 
@@ -91,10 +98,10 @@ class Leader:
         self.rejects_proposals = False
         """Whether proposals are rejected so that the transfer target can catch up with the whole log."""
         self._transfer_deadline = 0
-        self._transfer_asked = False
+        self._has_sent_timeout_now = False
         """Whether ``TimeoutNow`` has been sent to the transfer target."""
         self._last_persisted_index: LogIndex = 0
-        self._disk_moved_at = 0
+        self._disk_progress_at = 0
         """The last tick at which this node's disk made progress, or had no committed entry left to sync."""
         self.configure(membership)
         self.begin_round()
@@ -104,7 +111,8 @@ class Leader:
         self.membership = membership
         peers = [name for name in membership.members if name != self.node_id]
         self.progress = {
-            name: self.progress.get(name) or Progress(name, self._log.last_index + 1, self.now, moved=self.now) for name in peers
+            name: self.progress.get(name) or Progress(name, self._log.last_index + 1, self.now, last_activity=self.now)
+            for name in peers
         }
         self._others_vote = any(name != self.node_id for name in membership.all_voters)
         if self.transfer_to is not None and not membership.is_voter(self.transfer_to):
@@ -140,7 +148,7 @@ class Leader:
 
     def _probe_after_loss(self, progress: Progress) -> None:
         """Resume probing a follower whose reply is overdue: one election timeout for an append, four for a snapshot."""
-        silence = self.now - progress.moved
+        silence = self.now - progress.last_activity
         if progress.state is ProgressState.SNAPSHOT:
             if progress.waiting and silence > 4 * self._election_ticks:
                 progress.probe(progress.match_index + 1)
@@ -163,12 +171,11 @@ class Leader:
         if not self._others_vote:
             self.reads_ready.append(ReadReady(token, self._log.commit_index))
             return
-        # Reads that arrive while a round is in progress share the next round.
-        if not self._reads_by_round:
+        if self._reads_by_round:  # reads that arrive while a round is in progress share the next round
+            self._reads_by_round.append((self._round + 1, token, self._log.commit_index))
+        else:
             self.begin_round()
             self._reads_by_round.append((self._round, token, self._log.commit_index))
-        else:
-            self._reads_by_round.append((self._round + 1, token, self._log.commit_index))
 
     def _release_reads(self) -> None:
         pending = self._reads_by_round
@@ -203,15 +210,15 @@ class Leader:
             assert message.index <= self._log.last_index, (message, self._log)
             progress.accepted(message.index, self.now)
         else:
-            self._on_refusal(progress, message)
+            self._on_rejection(progress, message)
 
-    def _on_refusal(self, progress: Progress, message: AppendReply) -> None:
+    def _on_rejection(self, progress: Progress, message: AppendReply) -> None:
         if progress.state is ProgressState.SNAPSHOT or message.index <= progress.match_index:
             return  # a later reply has superseded this rejection
         if progress.state is ProgressState.PROBE and message.index != progress.next_index - 1:
             return
         index, _ = self._log.last_not_after(message.hint_index, message.hint_term)
-        progress.moved = self.now
+        progress.last_activity = self.now
         progress.probe(min(index + 1, message.index))
 
     def on_heartbeat_reply(self, message: HeartbeatReply) -> None:
@@ -285,7 +292,8 @@ class Leader:
         if progress is None or not progress.may_send(self._limits):
             return None
         first, log, limits = progress.next_index, self._log, self._limits
-        prev_term = None if progress.state is ProgressState.SNAPSHOT or first < log.first_index else log.term_at(first - 1)
+        needs_snapshot = progress.state is ProgressState.SNAPSHOT or first < log.first_index
+        prev_term = None if needs_snapshot else log.term_at(first - 1)
         if prev_term is None:
             if progress.state is not ProgressState.SNAPSHOT:
                 progress.need_snapshot()
@@ -298,28 +306,28 @@ class Leader:
             return ReadRange(peer, self.term, first, last, limits.max_append_bytes)
         return self._append(progress, prev_term, entries)
 
-    def append_read(self, asked: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
+    def append_read(self, request: ReadRange, entries: Sequence[LogEntry]) -> AppendEntries | None:
         """Build an append from the entries read for a ``ReadRange``.
 
         Return ``None`` if the request is out of date, in which case the caller should call ``next_append`` again.
         """
-        progress = self.progress.get(asked.peer)
-        if asked.term != self.term or progress is None or not progress.may_send(self._limits) or not entries:
+        progress = self.progress.get(request.peer)
+        if request.term != self.term or progress is None or not progress.may_send(self._limits) or not entries:
             return None
-        if progress.next_index != asked.first or progress.state is ProgressState.SNAPSHOT:
+        if progress.next_index != request.first or progress.state is ProgressState.SNAPSHOT:
             return None
-        prev_term = self._log.term_at(asked.first - 1)
+        prev_term = self._log.term_at(request.first - 1)
         if prev_term is None:
             return None  # the log was compacted while the disk was read
-        if any(self._log.term_at(entry.index) != entry.term for entry in entries) or entries[0].index != asked.first:
+        if any(self._log.term_at(entry.index) != entry.term for entry in entries) or entries[0].index != request.first:
             return None
         return self._append(progress, prev_term, tuple(entries))
 
     def _empty_append(self, progress: Progress, prev_term: Term) -> AppendEntries | None:
         """Return an empty append if one is needed to probe the follower's log or to convey the commit index or a barrier."""
-        told = progress.commit_told >= min(self._log.commit_index, progress.match_index)
-        told = told and (progress.barrier_told or self._ready_barrier(progress) is None)
-        if progress.state is ProgressState.REPLICATE and (progress.inflight or told):
+        knows_commit = progress.sent_commit_index >= min(self._log.commit_index, progress.match_index)
+        is_informed = knows_commit and (progress.has_sent_barrier or self._ready_barrier(progress) is None)
+        if progress.state is ProgressState.REPLICATE and (progress.inflight or is_informed):
             return None
         return self._append(progress, prev_term, ())
 
@@ -332,20 +340,20 @@ class Leader:
         last = prev_index + len(entries)
         progress.sent(last, sum(len(entry.payload) for entry in entries), self.now)
         commit = self._log.commit_index
-        progress.commit_told = min(commit, last)
+        progress.sent_commit_index = min(commit, last)
         barrier = self._ready_barrier(progress)
-        progress.barrier_told = barrier is not None
+        progress.has_sent_barrier = barrier is not None
         return AppendEntries(self.term, self.node_id, prev_index, prev_term, entries, commit, barrier)
 
-    def snapshot_message(self, asked: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
+    def snapshot_message(self, request: SendSnapshot, snapshot: Snapshot) -> InstallSnapshot | None:
         """Return the snapshot offer requested by a ``SendSnapshot``, or ``None`` if it is no longer needed."""
-        progress = self.progress.get(asked.peer)
-        if asked.term != self.term or progress is None or progress.state is not ProgressState.SNAPSHOT or progress.waiting:
+        progress = self.progress.get(request.peer)
+        if request.term != self.term or progress is None or progress.state is not ProgressState.SNAPSHOT or progress.waiting:
             return None
-        assert asked.first_index - 1 <= snapshot.meta.index <= self._log.commit_index, (asked, snapshot.meta)
+        assert request.first_index - 1 <= snapshot.meta.index <= self._log.commit_index, (request, snapshot.meta)
         progress.waiting = True
         progress.snapshot_index = snapshot.meta.index
-        progress.moved = self.now
+        progress.last_activity = self.now
         # The log may soon begin right after the snapshot. Without the term of its last entry, the follower would be offered
         # another snapshot as soon as it has installed this one.
         self._log.remember(snapshot.meta.index, snapshot.meta.term)
@@ -354,7 +362,7 @@ class Leader:
     def snapshot_progress(self, peer: NodeId) -> None:
         """Note that the follower is still receiving the snapshot, so that it is not considered lost."""
         if peer in self.progress:
-            self.progress[peer].moved = self.now
+            self.progress[peer].last_activity = self.now
 
     def peer_reset(self, peer: NodeId) -> None:
         """Go back to probing after a broken connection, because appends in flight may be lost."""
@@ -372,7 +380,7 @@ class Leader:
         transfer.
         """
         self.transfer_to = target
-        self.rejects_proposals = self._transfer_asked = False
+        self.rejects_proposals = self._has_sent_timeout_now = False
         self._transfer_deadline = self.now + self._election_ticks
         self.transfer_if_ready()
 
@@ -386,9 +394,9 @@ class Leader:
         """
         log = self._log
         if log.commit_index <= log.persisted_index or log.persisted_index != self._last_persisted_index:
-            self._last_persisted_index, self._disk_moved_at = log.persisted_index, self.now
-        elif self.now - self._disk_moved_at >= self._election_ticks and self.transfer_to is None:
-            self._disk_moved_at = self.now  # if the successor fails to take over, the next attempt waits a timeout
+            self._last_persisted_index, self._disk_progress_at = log.persisted_index, self.now
+        elif self.now - self._disk_progress_at >= self._election_ticks and self.transfer_to is None:
+            self._disk_progress_at = self.now  # if the successor fails to take over, the next attempt waits a timeout
             successor = self.best_successor()
             if successor is not None:
                 self.transfer(successor)
@@ -396,7 +404,7 @@ class Leader:
     def transfer_if_ready(self) -> None:
         """Tell the transfer target to campaign, once it has the whole log."""
         target, log = self.transfer_to, self._log
-        if target is None or self._transfer_asked:
+        if target is None or self._has_sent_timeout_now:
             return
         match_index = self.progress[target].match_index
         if not self.rejects_proposals:
@@ -404,9 +412,9 @@ class Leader:
                 return
             self.rejects_proposals = True
             self._transfer_deadline = self.now + self._election_ticks
-        late = self.now + self._election_ticks // 2 >= self._transfer_deadline
-        if match_index == log.last_index and (late or self._is_settled()):
-            self._transfer_asked = True
+        has_waited_enough = self.now + self._election_ticks // 2 >= self._transfer_deadline
+        if match_index == log.last_index and (has_waited_enough or self._is_settled()):
+            self._has_sent_timeout_now = True
             self.outbox.append(Outbound(target, TimeoutNow(self.term, self.node_id)))
 
     def _is_settled(self) -> bool:
@@ -414,12 +422,12 @@ class Leader:
         log = self._log
         if not log.persisted_index == log.commit_index == log.last_index:
             return False
-        reached = self._heard_since(self.now - self._election_ticks // 2)
-        return all(
-            self.progress[name].match_index == log.last_index
-            for name in reached
-            if name in self.membership.voters and name != self.node_id
-        )
+        reachable = self._voters_heard_since(self.now - self._election_ticks // 2)
+        return all(self.progress[name].match_index == log.last_index for name in reachable)
+
+    def _voters_heard_since(self, tick: int) -> list[NodeId]:
+        """Return the other undamaged voters that have been heard from since ``tick``."""
+        return [name for name in self._heard_since(tick) if name != self.node_id and name in self.membership.voters]
 
     def resign(self) -> None:
         """Prepare to step down after removal from the cluster: send the commit index, and tell a successor to campaign."""
@@ -430,8 +438,7 @@ class Leader:
 
     def best_successor(self) -> NodeId | None:
         """Return the other voter with the longest log among those heard from within an election timeout."""
-        able = [name for name in self._heard_since(self.now - self._election_ticks) if name in self.progress]
-        voters = [name for name in able if name in self.membership.voters]
+        voters = self._voters_heard_since(self.now - self._election_ticks)
         return max(voters, key=lambda name: (self.progress[name].match_index, name), default=None)
 
     def is_caught_up(self, peer: NodeId) -> bool:

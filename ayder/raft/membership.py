@@ -15,7 +15,7 @@ before the end of the log is the one in effect. References: thesis 4.1 - 4.3; pa
 
 from __future__ import annotations
 
-import struct
+import io
 from collections.abc import Collection, Iterable, Mapping, Sequence
 
 import attrs
@@ -26,7 +26,6 @@ from ayder.raft.quorum import VoteResult, joint_committed_index, joint_vote
 
 _VERSION = 1
 _VERSION_WITH_ADDRESSES = 2
-_U16 = struct.Struct("<H")
 MAX_MEMBERS = 64
 
 
@@ -65,8 +64,8 @@ class Membership:
     def __attrs_post_init__(self) -> None:
         assert not set(self.learners) & {*self.voters, *self.outgoing}, self
         assert self.voters or not self.outgoing, self
-        located = [address.node_id for address in self.addresses]
-        assert len(set(located)) == len(located) and set(located) <= set(self.members), self
+        addressed = [address.node_id for address in self.addresses]
+        assert len(set(addressed)) == len(addressed) and set(addressed) <= set(self.members), self
 
     @property
     def is_joint(self) -> bool:
@@ -91,9 +90,9 @@ class Membership:
         """Return the highest index synced by a majority of the voters and, during a change, of the outgoing voters too."""
         return joint_committed_index(self.voters, self.outgoing, match_index)
 
-    def vote(self, granted: Collection[NodeId], refused: Collection[NodeId] = ()) -> VoteResult:
+    def vote(self, granted: Collection[NodeId], rejected: Collection[NodeId] = ()) -> VoteResult:
         """Return the result of an election with these votes."""
-        return joint_vote(self.voters, self.outgoing, granted, refused)
+        return joint_vote(self.voters, self.outgoing, granted, rejected)
 
     def has_quorum(self, nodes: Collection[NodeId]) -> bool:
         """Return whether these nodes include a majority of the voters and, during a change, of the outgoing voters too."""
@@ -158,79 +157,56 @@ class Membership:
         parts = [bytes([_VERSION_WITH_ADDRESSES if self.addresses else _VERSION])]
         for names in (self.voters, self.outgoing, self.learners):
             parts.append(bytes([len(names)]))
-            for name in names:
-                encoded = name.encode()
-                parts.append(bytes([len(encoded)]) + encoded)
+            parts += [_encode_text(name, 1) for name in names]
         if self.addresses:
             parts.append(bytes([len(self.addresses)]))
-            parts += [_encode_address(address) for address in self.addresses]
+        for address in self.addresses:
+            parts += (_encode_text(address.node_id, 1), _encode_text(address.advertise_addr, 2))
+            parts += (_encode_text(address.http_url, 2), address.priority.to_bytes(2, "little"))
         return b"".join(parts)
 
     @classmethod
     def decode(cls, payload: bytes) -> Membership:
         """Decode a MEMBERSHIP payload. Raise ``CorruptLog`` if it is not a valid configuration."""
+        reader = _Reader(payload)
         try:
-            if payload[0] not in (_VERSION, _VERSION_WITH_ADDRESSES):
-                raise CorruptLog(f"a membership entry has version {payload[0]}: a newer release of ayder wrote it")
-            position, lists = 1, []
-            for _ in range(3):
-                names, position = _decode_names(payload, position)
-                lists.append(names)
-            addresses: list[MemberAddress] = []
-            if payload[0] == _VERSION_WITH_ADDRESSES:
-                addresses, position = _decode_addresses(payload, position)
-            if position != len(payload):
+            version = reader.number(1)
+            if version not in (_VERSION, _VERSION_WITH_ADDRESSES):
+                raise CorruptLog(f"a membership entry has version {version}: a newer release of ayder wrote it")
+            voters, outgoing, learners = reader.names(), reader.names(), reader.names()
+            addresses = reader.addresses() if version == _VERSION_WITH_ADDRESSES else []
+            if reader.tell() != len(payload):
                 raise CorruptLog("a membership entry has trailing bytes")
-            voters, outgoing, learners = lists
             return cls(voters, outgoing, learners, addresses)
-        except (IndexError, UnicodeDecodeError, AssertionError, struct.error) as error:
+        except (EOFError, UnicodeDecodeError, AssertionError) as error:
             raise CorruptLog(f"a membership entry cannot be decoded: {error!r}") from error
 
 
-def _decode_names(payload: bytes, position: int) -> tuple[tuple[NodeId, ...], int]:
-    names = []
-    count = payload[position]
-    position += 1
-    for _ in range(count):
-        length = payload[position]
-        end = position + 1 + length
-        if end > len(payload):
-            raise IndexError(end)
-        names.append(payload[position + 1 : end].decode())
-        position = end
-    return tuple(names), position
+def _encode_text(text: str, length_bytes: int) -> bytes:
+    encoded = text.encode()
+    return len(encoded).to_bytes(length_bytes, "little") + encoded
 
 
-def _encode_address(address: MemberAddress) -> bytes:
-    name = address.node_id.encode()
-    texts = [text.encode() for text in (address.advertise_addr, address.http_url)]
-    framed = b"".join(_U16.pack(len(text)) + text for text in texts)
-    return bytes([len(name)]) + name + framed + _U16.pack(address.priority)
+class _Reader(io.BytesIO):
+    """Reads the fields of a MEMBERSHIP payload in order. Raises ``EOFError`` if the payload is too short."""
 
+    def _exactly(self, size: int) -> bytes:
+        data = self.read(size)
+        if len(data) != size:
+            raise EOFError("it is truncated")
+        return data
 
-def _decode_addresses(payload: bytes, position: int) -> tuple[list[MemberAddress], int]:
-    found = []
-    count = payload[position]
-    position += 1
-    for _ in range(count):
-        name, position = _decode_text(payload, position + 1, payload[position])
-        advertise_addr, position = _decode_long_text(payload, position)
-        http_url, position = _decode_long_text(payload, position)
-        (priority,) = _U16.unpack_from(payload, position)
-        position += _U16.size
-        found.append(MemberAddress(name, advertise_addr, http_url, priority))
-    return found, position
+    def number(self, size: int) -> int:
+        return int.from_bytes(self._exactly(size), "little")
 
+    def text(self, length_bytes: int) -> str:
+        return self._exactly(self.number(length_bytes)).decode()
 
-def _decode_long_text(payload: bytes, position: int) -> tuple[str, int]:
-    (length,) = _U16.unpack_from(payload, position)
-    return _decode_text(payload, position + _U16.size, length)
+    def names(self) -> list[NodeId]:
+        return [self.text(1) for _ in range(self.number(1))]
 
-
-def _decode_text(payload: bytes, position: int, length: int) -> tuple[str, int]:
-    if position + length > len(payload):
-        raise IndexError(position + length)
-    return payload[position : position + length].decode(), position + length
+    def addresses(self) -> list[MemberAddress]:
+        return [MemberAddress(self.text(1), self.text(2), self.text(2), self.number(2)) for _ in range(self.number(1))]
 
 
 class MembershipHistory:
@@ -279,5 +255,6 @@ class MembershipHistory:
         self.index, self.current = index, membership
 
     def at(self, index: LogIndex) -> Membership:
-        """Return the configuration in effect at this entry, for a snapshot taken there."""
-        return next(membership for at, membership in reversed(self._history) if at <= index or at == self._history[0][0])
+        """Return the configuration in effect at entry ``index``, or the oldest known one if ``index`` precedes it."""
+        _, oldest = self._history[0]
+        return next((membership for since, membership in reversed(self._history) if since <= index), oldest)

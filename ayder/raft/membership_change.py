@@ -1,4 +1,7 @@
-"""Waits until a membership change is committed, including the exit from its joint configuration.
+"""Waits until a membership change is complete, for the admin API.
+
+A change of voters takes two log entries: a *joint configuration*, in which decisions need a majority of both the old and the new
+voters, and then the new configuration alone.
 
 Invariants: success is reported only when the entry is committed in the term in which it was proposed and no joint
 configuration remains. An error raised by the proposal itself means that nothing changed. References: thesis 4.3; guarantee
@@ -52,4 +55,5 @@ async def _next_change(driver: Driver, term: Term) -> None:
 
 def _is_settled(consensus: Consensus, entry: LogEntry) -> bool:
     committed = entry.index <= consensus.membership_index <= consensus.commit_index
-    return committed and not consensus.membership.is_joint and consensus.log.term_at(entry.index) in (entry.term, None)
+    was_replaced = consensus.log.term_at(entry.index) not in (entry.term, None)
+    return committed and not was_replaced and not consensus.membership.is_joint

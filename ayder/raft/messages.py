@@ -1,9 +1,11 @@
 """The messages between Raft nodes, with one frozen class per request and reply. ``peers/wire.py`` encodes them.
 
 Every message carries its sender and the sender's current term, so a receiver recognises a stale message with one comparison.
-Pre-votes differ, as described in ``RequestVote`` and ``VoteReply``. A follower's replies carry the ``incarnation`` of its
-disk and whether it is ``damaged`` (guarantee R-16). References: paper figures 2 and 13; thesis 3.10 (TimeoutNow), 6.4
-(heartbeat rounds), 9.6 (pre-vote).
+Pre-votes differ, as described in ``RequestVote`` and ``VoteReply``.
+
+A follower's replies say whether it is ``damaged``, which means that it lost synced data and has not been repaired yet. They also
+carry its ``incarnation``, a number that grows with each such loss, so that the leader can ignore replies from before the loss
+(guarantee R-16). References: paper figures 2 and 13; thesis 3.10 (TimeoutNow), 6.4 (heartbeat rounds), 9.6 (pre-vote).
 """
 
 from __future__ import annotations
@@ -43,14 +45,14 @@ class VoteReply:
     term: Term
     sender: NodeId
     poll_term: Term
-    """The term of the request being answered."""
+    """The ``term`` of the request."""
     granted: bool
     pre_vote: bool = False
 
 
 @attrs.frozen(slots=True)
 class Barrier:
-    """The repair target for a node that lost synced data.
+    """The entry up to which a follower that lost synced data must be repaired, valid for one ``incarnation`` of that follower.
 
     The node may vote again once its log is verified and synced up to ``index``, in the term of the message with the barrier.
     """
@@ -222,7 +224,7 @@ class PeerReport:
     """The index of the last entry in the sender's log."""
     last_term: Term
     receiver_run_id: int
-    """The ID of the receiver's process (its ``run_id``) as known to the sender, or 0 if it knows none yet."""
+    """The receiver's ``run_id`` as known to the sender, or 0 if it knows none yet."""
     remembered: HighWater
     """The highest values that the sender saw from the receiver before the process ``receiver_run_id`` started."""
     asks: bool = False

@@ -1,6 +1,12 @@
 """The Raft state of one node: term, vote, log, configuration, role, and the writes and messages awaiting the driver.
 
-The rules that change this state are in ``consensus.py``.
+The rules that change this state are in ``consensus.py``, which also describes the roles. They leave their output in three places:
+
+* ``_send_now`` has the messages that depend on nothing unsynced. The driver collects them with ``take_messages``.
+* ``_send_after_sync`` has the other messages. ``take_ready`` puts them into a batch (``Ready``) with the unwritten changes.
+* ``_released_reads`` has the linearizable reads of a leadership that has ended, for ``take_reads``.
+
+A node is *damaged* if it has lost synced data, and its *incarnation* is a number that grows with each such loss (``repair.py``).
 
 Invariants: a batch returned by ``take_ready`` stays in flight until the driver reports its outcome. A message that depends on
 a write is sent only after that write is synced (guarantee R-6). References: paper figure 2; thesis 3.8.
@@ -58,7 +64,7 @@ class Ready:
         return changes_log or self.repaired or self.damaged_incarnation > 0 or self.remembered is not None
 
     @property
-    def has_promise(self) -> bool:
+    def holds_back_replies(self) -> bool:
         """Whether the batch writes state that every reply depends on: the term or the incarnation."""
         return self.hard_state is not None or self.damaged_incarnation > 0
 
@@ -71,12 +77,7 @@ class Poll:
     pre_vote: bool
     transfer: bool
     granted: set[NodeId] = attrs.field(factory=set)
-    refused: set[NodeId] = attrs.field(factory=set)
-
-
-def _no_spread(ticks: int) -> int:
-    del ticks
-    return 0
+    rejected: set[NodeId] = attrs.field(factory=set)
 
 
 class NodeState:
@@ -98,7 +99,7 @@ class NodeState:
         log: LogView,
         election_ticks: int,
         heartbeat_ticks: int = 1,
-        spread: Callable[[int], int] = _no_spread,
+        spread: Callable[[int], int] = lambda _ticks: 0,
         snapshot: SnapshotMeta | None = None,
         memberships: Sequence[tuple[LogIndex, Membership]] = (),
         incarnation: int = 0,
@@ -120,8 +121,8 @@ class NodeState:
         self.term_start_index: LogIndex = 0
         """The index of this term's first entry, while this node is the leader."""
         self._had_log = had_log
-        founds = node_id in voters and not had_log
-        self.repair = Repair(incarnation, damaged, [name for name in voters if name != node_id] if founds else ())
+        other_founders = [name for name in voters if name != node_id]
+        self.repair = Repair(incarnation, damaged, other_founders if node_id in voters and not had_log else ())
         self._election_ticks, self._heartbeat_ticks = election_ticks, heartbeat_ticks
         self._spread = spread
         self._ticks_waited = self._silent_ticks = 0
@@ -134,7 +135,7 @@ class NodeState:
         self.rollback = RollbackCheck(start, node_id, self.current_term, self.log.last_index, election_ticks // 2)
         self._snapshot_to_install: Snapshot | None = None
         self.in_flight: Ready | None = None
-        """The last batch returned by ``take_ready``, until ``persisted`` or ``refused`` reports its outcome."""
+        """The last batch returned by ``take_ready``, until ``persisted`` or ``write_failed`` reports its outcome."""
         self._send_now: list[Outbound] = []
         self._send_after_sync: list[Outbound] = []
         self._released_reads: list[ReadReady] = []
@@ -160,8 +161,9 @@ class NodeState:
         After one failed election the leader is known to be gone, so the second attempt waits half an election timeout less.
         Later attempts wait the full time again, because the disks or the network may need it.
         """
-        tried = self._election_ticks <= self._silent_ticks - self._ticks_waited < 2 * self._election_ticks
-        return self._ticks_waited >= self._timeout_ticks - (self._election_ticks // 2 if tried else 0)
+        silence_at_last_reset = self._silent_ticks - self._ticks_waited
+        is_second_attempt = self._election_ticks <= silence_at_last_reset < 2 * self._election_ticks
+        return self._ticks_waited >= self._timeout_ticks - (self._election_ticks // 2 if is_second_attempt else 0)
 
     def _goes_first(self, other: RequestVote) -> bool:
         """Return whether to reject a pre-vote because this node's own is in progress and the two would split the vote.
@@ -169,9 +171,9 @@ class NodeState:
         Of two nodes with equal logs, the one whose name sorts later has priority. This lasts only a quarter of an election
         timeout, so that a node that cannot win does not block the other for long.
         """
-        recently = self._poll is not None and self._ticks_waited < self._election_ticks // 4
+        just_campaigned = self._poll is not None and self._ticks_waited < self._election_ticks // 4
         tied = (other.last_term, other.last_index) == (self.last_term, self.last_index)
-        return recently and tied and self.node_id > other.sender
+        return just_campaigned and tied and self.node_id > other.sender
 
     # -- properties -----------------------------------------------------------------------------------------------
     @property
@@ -213,6 +215,11 @@ class NodeState:
     def commit_index(self) -> LogIndex:
         """The index up to which the log is committed. Apply up to the lower of this and ``persisted_index``."""
         return self.log.commit_index
+
+    @property
+    def confirmed_index(self) -> LogIndex:
+        """The index up to which the log is both committed and synced on this disk."""
+        return min(self.log.commit_index, self.log.persisted_index)
 
     @property
     def everywhere_index(self) -> LogIndex:
@@ -325,7 +332,7 @@ class NodeState:
         return reads
 
     def take_ready(self) -> Ready | None:
-        """Return the next batch to write, or ``None``. Call ``persisted`` or ``refused`` before taking another."""
+        """Return the next batch to write, or ``None``. Call ``persisted`` or ``write_failed`` before taking another."""
         assert self.in_flight is None, "one append is in flight at a time"
         repaired = self.repair.is_due(self.current_term, min(self._verified_index, self.log.persisted_index))
         changed = self._hard_state_changed or self.repair.unsaved or self.memory.is_due
@@ -345,13 +352,16 @@ class NodeState:
         self._hard_state_changed = self.repair.unsaved = False
         return self.in_flight
 
-    def _answer(self, to: NodeId, message: Message) -> None:
+    def _reply(self, to: NodeId, message: Message) -> None:
         """Send a reply that depends on no log entry. It is held back only until the current term and incarnation are synced."""
-        dirty = self._hard_state_changed or self.repair.unsaved or (self.in_flight is not None and self.in_flight.has_promise)
-        (self._send_after_sync if dirty else self._send_now).append(Outbound(to, message))
+        is_being_written = self.in_flight is not None and self.in_flight.holds_back_replies
+        if self._hard_state_changed or self.repair.unsaved or is_being_written:
+            self._send_after_sync.append(Outbound(to, message))
+        else:
+            self._send_now.append(Outbound(to, message))
 
     def _take_memory(self) -> StartRecord | None:
-        confirmed = min(self.log.commit_index, self.log.persisted_index)
+        confirmed = self.confirmed_index
         return self.memory.take(self.membership.members, self.repair.incarnation, confirmed, self.log.term_at(confirmed) or 0)
 
     def check_invariants(self) -> None:
@@ -364,7 +374,7 @@ class NodeState:
         assert not (self.damaged and self.role is not Role.FOLLOWER), self
         assert self.last_term <= self.current_term, self
         assert self.membership_index <= self.last_index, self
-        assert (self.role is Role.CANDIDATE) <= (self._poll is not None), self
+        assert self.role is not Role.CANDIDATE or self._poll is not None, self
         if self.leadership is not None:
             assert self.leadership.term == self.current_term and self.leadership.membership == self.membership, self
             self.leadership.check_invariants()

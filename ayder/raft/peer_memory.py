@@ -1,10 +1,11 @@
 """Records the highest start count, term and confirmed index that this node has seen from each peer.
 
-A peer uses these values to detect that it was started on a stale data directory (``rollback.py``). Values from a peer's
-current process are kept separate from earlier ones, because the peer compares the earlier ones with the log that it started
-on.
+A *confirmed* entry is one that the peer has synced and knows to be committed. If the peer is later started on an old copy of its
+data directory, these values exceed those on its disk, which is how it detects that (``rollback.py``). Values from the peer's
+current process are kept separate from earlier ones, because only the earlier ones can be compared with the disk at its start.
 
-Invariant: the values recorded for a peer never decrease within one of its incarnations. See guarantee R-16 and ADR 0030.
+Invariant: the values recorded for a peer never decrease, unless it reports a loss of data (a new *incarnation*). See guarantee
+R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -35,7 +36,7 @@ class PeerMemory:
         """The incarnation that began when the data directory was found to be stale (see ``StartRecord``)."""
         self._interval_ticks = interval_ticks
         self._ticks_left = interval_ticks
-        self._told_index: LogIndex = 0
+        self._reported_index: LogIndex = 0
         """The highest synced and committed index that this node, as leader, last reported to its followers."""
         self.is_due = False
         """Whether the peer record must be written with the next batch. A restarted peer gets no reply until then."""
@@ -45,17 +46,18 @@ class PeerMemory:
         self._ticks_left -= 1
         return self._ticks_left <= 0 and self._start is not None
 
-    def tells(self, confirmed_index: LogIndex) -> bool:
-        """Return whether this synced and committed index is new and must be reported to the followers. Note it as reported."""
-        changed, self._told_index = confirmed_index > self._told_index, confirmed_index
-        return changed and self._start is not None
+    def should_report(self, confirmed_index: LogIndex) -> bool:
+        """Return whether the leader's confirmed index has risen since the last call, so that its followers must be told."""
+        has_risen = confirmed_index > self._reported_index
+        self._reported_index = confirmed_index
+        return has_risen and self._start is not None
 
     def hurry(self) -> None:
         """Schedule the peer record to be written with the next batch."""
         self.is_due = self._start is not None
         self._ticks_left = self._interval_ticks
 
-    def refused(self) -> None:
+    def write_failed(self) -> None:
         """Schedule the peer record to be written again, because the last attempt failed on a full disk."""
         self._written = None
         self.hurry()
@@ -63,7 +65,7 @@ class PeerMemory:
     def reported(self, report: PeerReport) -> None:
         """Update the record from a peer's report."""
         self.reports[report.sender] = report
-        known = self._peers.get(report.sender, PeerRecord())
+        known = self.of(report.sender)
         now = HighWater(report.incarnation, report.starts, report.term, report.confirmed_index)
         if report.run_id == known.run_id:
             if report.incarnation > known.seen.incarnation:
@@ -77,7 +79,7 @@ class PeerMemory:
         """Record the committed entries that each follower synced while this node was the leader of ``term``."""
         for follower in followers:
             confirmed = min(follower.match_index, commit_index)
-            known = self._peers.get(follower.peer, PeerRecord())
+            known = self.of(follower.peer)
             if confirmed and not follower.damaged and follower.incarnation >= known.seen.incarnation:
                 seen = known.seen.raised(HighWater(follower.incarnation, 0, term, confirmed))
                 self._peers[follower.peer] = attrs.evolve(known, seen=seen)

@@ -1,7 +1,9 @@
 """The exchange of ``PeerReport`` messages, in which peers describe their start and what they remember of each other.
 
-This module decides when a report is sent, what must be written first, and how a node gives up its vote when its data
-directory turns out to be stale. The detection itself is in ``rollback.py``. See guarantee R-16 and ADR 0030.
+The reports reveal a *stale* data directory: an old copy, such as a restored disk snapshot, that lacks votes or entries which the
+node has acknowledged since. ``rollback.py`` makes the comparison. This module decides when a report is sent and what must be
+written first. If this node turns out to be stale, it marks the node as *damaged*, so that it does not vote until it is repaired
+(``repair.py``). See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -24,8 +26,7 @@ class ReportingNode(NodeState):
     def begin_reports(self, start: StartRecord) -> None:
         """Start exchanging and recording reports, when a standalone node becomes a cluster member."""
         self.memory = PeerMemory(start, self._election_ticks)
-        last = self.node_id, self.current_term, self.last_index
-        self.rollback = RollbackCheck(start, *last, patience_ticks=self._election_ticks // 2)
+        self.rollback = RollbackCheck(start, self.node_id, self.current_term, self.last_index, self._election_ticks // 2)
         assert self.may_vote, self  # there are no peers to ask yet
 
     def report_to(self, peer: NodeId) -> PeerReport:
@@ -36,8 +37,8 @@ class ReportingNode(NodeState):
         known, check = self.memory.of(peer), self.rollback
         return PeerReport(
             self.log.durable_term, self.node_id, self.repair.incarnation, check.starts, check.run_id,
-            min(self.log.commit_index, self.log.persisted_index), self.last_index, self.last_term,
-            known.run_id, known.before, asks=check.wants_answer(peer), damaged=self.damaged, copied=self.is_stale,
+            self.confirmed_index, self.last_index, self.last_term,
+            known.run_id, known.before, asks=check.wants_reply(peer), damaged=self.damaged, copied=self.is_stale,
             marks=self.log.history.marks,
         )  # fmt: skip
 
@@ -67,10 +68,9 @@ class ReportingNode(NodeState):
             self.remember()
             if self.is_stale:
                 self._send_now += [Outbound(name, attrs.evolve(self.report_to(name), asks=True)) for name in self._other_voters]
-        if self.leadership is not None and self.leadership.now % self._heartbeat_ticks == 0:
-            confirmed = min(self.log.commit_index, self.log.persisted_index)
-            if self.memory.tells(confirmed):
-                self._send_now += [Outbound(name, self.report_to(name)) for name in self.leadership.progress]
+        lead = self.leadership
+        if lead is not None and lead.now % self._heartbeat_ticks == 0 and self.memory.should_report(self.confirmed_index):
+            self._send_now += [Outbound(name, self.report_to(name)) for name in lead.progress]
         ticks = self.rollback.tick()
         if ticks and ticks % self._heartbeat_ticks == 0 and not self.may_vote:
             unheard = self.rollback.unheard(self._other_voters)
@@ -94,9 +94,10 @@ class ReportingNode(NodeState):
         if self.log.history.excludes(message.marks):
             self.rollback.unrelated.add(message.sender)
         if message.asks:
-            answer = Outbound(message.sender, self.report_to(message.sender))
+            reply = Outbound(message.sender, self.report_to(message.sender))
             unwritten = self.memory.is_due or (self.in_flight is not None and self.in_flight.remembered is not None)
-            (self._send_after_sync if unwritten else self._send_now).append(answer)
+            outbox = self._send_after_sync if unwritten else self._send_now
+            outbox.append(reply)
         committed_term = self.log.term_at(self.log.commit_index) or 0
         reason = self.rollback.reported(message, self.repair.incarnation, committed_term)
         if reason:

@@ -6,6 +6,9 @@ A follower is in one of three states:
 * *replicate*: the logs match at ``match_index``. Appends are pipelined, within the window.
 * *snapshot*: the follower needs compacted entries, so it is only offered a snapshot.
 
+A follower that has lost synced data reports that it is *damaged*, in a new *incarnation*. The leader then sets a *barrier*: a new
+entry that the follower must reach before it may vote again (``repair.py``).
+
 Invariants: ``match_index < next_index``; ``match_index`` decreases only when the follower has lost synced data (a new
 incarnation); a damaged follower counts towards no quorum; ``inflight_bytes`` is the total size of the appends in the window.
 References: thesis 3.5, 10.2.1; guarantees R-8, R-16; ADR 0019.
@@ -83,14 +86,15 @@ class Progress:
     damaged: bool = False
     barrier: Barrier | None = None
     """The entry up to which a damaged follower must be repaired. It is proposed after the damage is seen."""
-    barrier_told: bool = False
+    has_sent_barrier: bool = False
+    """Whether the last append carried the barrier."""
     undamaged_incarnation: int = -1
     """The incarnation in which the follower reported being intact. Delayed damage reports for it are ignored."""
     acked_round: int = 0
     """The latest heartbeat round that the follower has acknowledged."""
-    commit_told: LogIndex = 0
+    sent_commit_index: LogIndex = 0
     """The commit index that the follower has learned from an append."""
-    moved: int = 0
+    last_activity: int = 0
     """The last tick at which an append was sent or answered. A long silence after it means that a message was lost."""
     waiting: bool = False
     """Whether a probe or a snapshot is in flight."""
@@ -116,7 +120,7 @@ class Progress:
 
     def _enter(self, state: ProgressState) -> None:
         self.state = state
-        self.waiting = self.barrier_told = False
+        self.waiting = self.has_sent_barrier = False
         self.inflight.clear()
         self.inflight_bytes = 0
         self.snapshot_index = 0
@@ -132,8 +136,9 @@ class Progress:
             return False
         self.last_contact = now
         if incarnation > self.incarnation:
-            before, self.incarnation = self.incarnation, incarnation
-            if before >= 0:
+            has_replied_before = self.incarnation >= 0
+            self.incarnation = incarnation
+            if has_replied_before:  # it has lost data since, so its earlier acknowledgements no longer count
                 self.match_index = 0
                 self.probe(self.next_index)
         if damaged and (self.barrier is None or self.barrier.incarnation != incarnation):
@@ -146,12 +151,13 @@ class Progress:
 
     def accepted(self, index: LogIndex, now: int) -> None:
         """Record that the follower has synced the leader's log up to ``index``."""
-        self.moved = now
+        self.last_activity = now
         self.match_index = max(self.match_index, index)
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
         self.next_index = max(self.next_index, self.match_index + 1)
-        if self.state is ProgressState.PROBE or self.match_index >= self.snapshot_index > 0:
+        has_installed_snapshot = 0 < self.snapshot_index <= self.match_index
+        if self.state is ProgressState.PROBE or has_installed_snapshot:
             self.replicate()
 
     # -- flow control ---------------------------------------------------------------------------------------------
@@ -163,7 +169,7 @@ class Progress:
 
     def sent(self, last_index: LogIndex, size: int, now: int) -> None:
         """Record that an append up to ``last_index`` was sent."""
-        self.moved = now
+        self.last_activity = now
         if self.state is ProgressState.REPLICATE:
             self.next_index = last_index + 1
             self.inflight.append((last_index, size))

@@ -43,18 +43,18 @@ def vote_won(voters: Collection[str], granted: Collection[str]) -> bool:
     return len(set(voters) & set(granted)) >= majority(len(voters))
 
 
-def vote_lost(voters: Collection[str], refused: Collection[str]) -> bool:
-    """Return whether so many voters refused that the rest cannot form a majority."""
-    return len(set(voters) - set(refused)) < majority(len(voters))
+def vote_lost(voters: Collection[str], rejected: Collection[str]) -> bool:
+    """Return whether so many voters rejected the candidate that the rest cannot form a majority."""
+    return len(set(voters) - set(rejected)) < majority(len(voters))
 
 
 def joint_vote(
-    incoming: Collection[str], outgoing: Collection[str], granted: Collection[str], refused: Collection[str]
+    incoming: Collection[str], outgoing: Collection[str], granted: Collection[str], rejected: Collection[str]
 ) -> VoteResult:
     """Return the result of an election. Winning needs a majority of ``incoming`` and, unless it is empty, of ``outgoing``."""
     halves = [incoming, outgoing] if outgoing else [incoming]
     if all(vote_won(half, granted) for half in halves):
         return VoteResult.WON
-    if any(vote_lost(half, refused) for half in halves):
+    if any(vote_lost(half, rejected) for half in halves):
         return VoteResult.LOST
     return VoteResult.PENDING

@@ -2,10 +2,10 @@
 
 This module never reads entries from disk. It looks up only their terms, which the log store keeps in memory.
 
-    first_index ........ persisted_index ........ handed out ........ last_index
+    first_index ........ persisted_index ........ _taken_index ....... last_index
     |--- on disk -------------||--- being written ----||--- waits for the next append ---|
 
-Invariants: ``commit_index <= last_index``, and it never decreases; ``persisted_index <= handed out <= last_index``; every
+Invariants: ``commit_index <= last_index``, and it never decreases; ``persisted_index <= _taken_index <= last_index``; every
 entry after ``persisted_index`` is in memory; nothing at or before ``commit_index`` is ever truncated; terms never decrease
 along the log. References: paper figure 2 (AppendEntries); thesis 3.5, 5.1 (snapshots).
 """
@@ -46,23 +46,23 @@ class RaftLog:
     ``start`` identifies an entry that was known to be committed when the node last ran.
     """
 
-    def __init__(
-        self, view: LogView, snapshot: SnapshotMeta | None, cache_bytes: int, start: StartRecord | None = None
-    ) -> None:  # fmt: skip
+    def __init__(self, view: LogView, snapshot: SnapshotMeta | None, cache_bytes: int, start: StartRecord | None = None) -> None:
         self._view = view
         self._snapshot_end = (snapshot.index, snapshot.term) if snapshot else (0, 0)
         """Index and term of the last entry in this node's snapshot. The entry may no longer be in the log."""
         self._offered_end = (0, 0)
         """Index and term of the last entry of the snapshot that was offered to a follower most recently."""
-        behind = snapshot is not None and snapshot.index > view.last_index
-        self._floor: LogIndex = self._snapshot_end[0] + 1 if behind else 0
+        self._floor: LogIndex = 0
         """Entries before this index were replaced by a snapshot; the log store may still have them."""
-        self.last_index: LogIndex = self._snapshot_end[0] if behind else view.last_index
-        self.last_term: Term = self._snapshot_end[1] if behind else view.term_at(view.last_index)
+        if snapshot is not None and snapshot.index > view.last_index:
+            self._floor = snapshot.index + 1
+            self.last_index, self.last_term = snapshot.index, snapshot.term
+        else:
+            self.last_index, self.last_term = view.last_index, view.term_at(view.last_index)
         self.persisted_index: LogIndex = self.last_index
         self.commit_index: LogIndex = self._snapshot_end[0]
         self.cache_bytes = cache_bytes
-        self._handed_out: LogIndex = self.last_index
+        self._taken_index: LogIndex = self.last_index
         """The index of the last entry that has been taken for writing to disk."""
         self._in_flight_last: LogIndex = self.last_index
         """The index of the last entry in the write in flight, excluding entries that were truncated in the meantime."""
@@ -91,7 +91,7 @@ class RaftLog:
     @property
     def unwritten(self) -> bool:
         """Whether any entries have not yet been taken for writing to disk."""
-        return self._handed_out < self.last_index
+        return self._taken_index < self.last_index
 
     def term_at(self, index: LogIndex) -> Term | None:
         """Return the term of an entry, or ``None`` if the entry was compacted or does not exist yet."""
@@ -125,12 +125,12 @@ class RaftLog:
 
         Such a conflict is possible only if a member has lost entries that it acknowledged.
         """
-        told = [(prev_index, prev_term)] if prev_index <= self.commit_index else []
+        claimed = [(prev_index, prev_term)] if prev_index <= self.commit_index else []
         for entry in entries:
             if entry.index > self.commit_index:
                 break
-            told.append((entry.index, entry.term))
-        return next((index for index, term in told if self.term_at(index) not in (None, term)), None)
+            claimed.append((entry.index, entry.term))
+        return next((index for index, term in claimed if self.term_at(index) not in (None, term)), None)
 
     def forked_before(self, prev_index: LogIndex, entries: Sequence[LogEntry]) -> LogIndex | None:
         """Return the index of an entry that differs from the leader's despite having the same term, or ``None``.
@@ -139,7 +139,9 @@ class RaftLog:
         same term because a member lost its vote record.
         """
         index, log_time_ms = self._newest_time
-        return index if index <= prev_index and entries and entries[0].log_time_ms < log_time_ms else None
+        if index <= prev_index and entries and entries[0].log_time_ms < log_time_ms:
+            return index
+        return None
 
     def is_up_to_date(self, last_index: LogIndex, last_term: Term) -> bool:
         """Return whether a log that ends with this entry is at least as up to date as this one (paper 5.4.1)."""
@@ -188,15 +190,15 @@ class RaftLog:
         Return the first truncated index, if any, and the new entries.
         """
         for position, entry in enumerate(entries):
-            if entry.index <= self.commit_index:
+            if entry.index <= self.commit_index or self.matches(entry.index, entry.term):
                 continue
-            if not self.matches(entry.index, entry.term):
-                truncated = entry.index if entry.index <= self.last_index else None
-                if truncated is not None:
-                    self.truncate(truncated)
-                fresh = entries[position:]
-                self.append(fresh)
-                return truncated, fresh
+            truncated = None
+            if entry.index <= self.last_index:
+                truncated = entry.index
+                self.truncate(truncated)
+            fresh = entries[position:]
+            self.append(fresh)
+            return truncated, fresh
         return None, ()
 
     def truncate(self, first_gone: LogIndex) -> None:
@@ -214,7 +216,7 @@ class RaftLog:
         self.history.truncated(first_gone)
         self.last_index, self.last_term = last, term
         self.persisted_index = min(self.persisted_index, last)
-        self._handed_out = min(self._handed_out, last)
+        self._taken_index = min(self._taken_index, last)
         self._in_flight_last = min(self._in_flight_last, last)
 
     def restore(self, meta: SnapshotMeta) -> None:
@@ -229,7 +231,7 @@ class RaftLog:
         self._newest_time = (meta.index, meta.log_time_ms)
         self._floor = self._recent_first = meta.index + 1
         self.last_index, self.last_term = meta.index, meta.term
-        self.commit_index = self._handed_out = meta.index
+        self.commit_index = self._taken_index = meta.index
 
     def installed(self) -> None:
         """Record that the snapshot is on disk. Entries in the segments that came with it can now be sent to followers."""
@@ -244,8 +246,8 @@ class RaftLog:
     # -- durability -----------------------------------------------------------------------------------------------
     def take(self) -> tuple[LogEntry, ...]:
         """Return the entries that have not yet been taken for writing to disk, and mark them as in flight."""
-        entries = tuple(self._recent[index] for index in range(self._handed_out + 1, self.last_index + 1))
-        self._handed_out = self._in_flight_last = self.last_index
+        entries = tuple(self._recent[index] for index in range(self._taken_index + 1, self.last_index + 1))
+        self._taken_index = self._in_flight_last = self.last_index
         return entries
 
     def written(self) -> None:
@@ -255,11 +257,11 @@ class RaftLog:
 
     def put_back(self) -> None:
         """Make the entries in flight available to ``take`` again, because their append wrote nothing."""
-        self._handed_out = self._in_flight_last = max(self.persisted_index, self._recent_first - 1)
+        self._taken_index = self._in_flight_last = max(self.persisted_index, self._recent_first - 1)
 
     def forget_unwritten(self, first_gone: LogIndex) -> None:
         """Drop the entries in flight, because their append wrote nothing and no other node has them."""
-        self._handed_out = self._in_flight_last = min(self._handed_out, first_gone - 1)
+        self._taken_index = self._in_flight_last = min(self._taken_index, first_gone - 1)
         self.truncate(first_gone)
 
     def _shrink(self) -> None:
@@ -270,15 +272,15 @@ class RaftLog:
 
     def check_invariants(self) -> None:
         """Raise ``AssertionError`` if an invariant is violated."""
-        assert self.persisted_index <= self._handed_out <= self.last_index, self
+        assert self.persisted_index <= self._taken_index <= self.last_index, self
         assert self.commit_index <= self.last_index, self
-        assert self._recent_first <= self._handed_out + 1, self
+        assert self._recent_first <= self._taken_index + 1, self
         assert list(self._recent) == list(range(self._recent_first, self.last_index + 1)), self
         terms = [entry.term for entry in self._recent.values()]
         assert terms == sorted(terms) and (not terms or terms[-1] == self.last_term), self
 
     def __repr__(self) -> str:
         return (
-            f"RaftLog(first={self.first_index} persisted={self.persisted_index} handed={self._handed_out}"
+            f"RaftLog(first={self.first_index} persisted={self.persisted_index} taken={self._taken_index}"
             f" last={self.last_index}@{self.last_term} commit={self.commit_index})"
         )

@@ -12,6 +12,8 @@ holds:
 * *Bootstrap*: every other initial member (founder) has told this incarnation that it has no term, vote or entry. There has
   then been no leader yet, unless more than a minority of the founders lost their disks.
 
+Until then the node is *damaged*. Each loss starts a new *incarnation*, a number that tells old replies from new ones.
+
 Invariant: the damaged flag is cleared only by a barrier of the current term and this incarnation, or by all nodes together.
 References: guarantee R-16; FAST'18; ADR 0019 has the full argument.
 """
@@ -19,9 +21,18 @@ References: guarantee R-16; FAST'18; ADR 0019 has the full argument.
 from __future__ import annotations
 
 from collections.abc import Collection
+from typing import NamedTuple
 
 from ayder.model.entries import LogIndex, NodeId, Term
 from ayder.raft.messages import Barrier
+
+
+class _ReceivedBarrier(NamedTuple):
+    """The leader of ``term`` has said that this log must be verified up to ``log_index``."""
+
+    term: Term
+    log_index: LogIndex
+    leader_id: NodeId
 
 
 class Repair:
@@ -36,8 +47,7 @@ class Repair:
         self.damaged = damaged
         self.unsaved = unsaved
         """Whether the damage was detected at run time and is not yet recorded on disk."""
-        self._barrier: tuple[Term, LogIndex, NodeId] | None = None
-        """The repair target from the leader, as (term, index up to which the log must be verified, leader), or ``None``."""
+        self._barrier: _ReceivedBarrier | None = None
         self._unheard = set(founders)
         self._may_found = bool(founders)
         self.resumes_after_restore = False
@@ -49,7 +59,7 @@ class Repair:
         """The initial members that have not yet confirmed that their disks are empty. Empty if this node is not damaged."""
         return sorted(self._unheard) if self.damaged and self._may_found else []
 
-    def is_blank(self, node_id: NodeId, incarnation: int) -> None:
+    def founder_is_blank(self, node_id: NodeId, incarnation: int) -> None:
         """Record that another initial member has no term, vote or entry. Replies to an earlier incarnation are ignored."""
         if incarnation == self.incarnation:
             self._unheard.discard(node_id)
@@ -60,10 +70,10 @@ class Repair:
         return self.damaged and self._may_found and not self._unheard
 
     # -- barrier --------------------------------------------------------------------------------------------------
-    def ordered(self, barrier: Barrier, term: Term, leader_id: NodeId) -> None:
+    def barrier_received(self, barrier: Barrier, term: Term, leader_id: NodeId) -> None:
         """Record a barrier (the entry up to which this log must be repaired) sent by the leader of ``term``."""
         if self.damaged and barrier.incarnation == self.incarnation:
-            self._barrier = (term, barrier.index, leader_id)
+            self._barrier = _ReceivedBarrier(term, barrier.index, leader_id)
 
     def is_due(self, term: Term, verified_index: LogIndex) -> bool:
         """Return whether this damaged node may vote again.
@@ -71,7 +81,7 @@ class Repair:
         That is the case once its log has reached the barrier sent in ``term``, the cluster turns out to be new, or all voters
         resume together after a restore.
         """
-        reached = self._barrier is not None and self._barrier[0] == term and verified_index >= self._barrier[1]
+        reached = self._barrier is not None and self._barrier.term == term and verified_index >= self._barrier.log_index
         return self.damaged and (reached or self.founds or self.resumes_after_restore)
 
     def vote(self, term: Term) -> NodeId | None:
@@ -80,7 +90,9 @@ class Repair:
         The caller records it as this node's vote, because the node may already have voted in that term and must not vote
         twice.
         """
-        return self._barrier[2] if self._barrier is not None and self._barrier[0] == term else None
+        if self._barrier is None or self._barrier.term != term:
+            return None
+        return self._barrier.leader_id
 
     def done(self) -> None:
         """Clear the damaged flag, now that the repair is recorded on disk."""

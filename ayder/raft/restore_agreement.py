@@ -38,10 +38,9 @@ def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerRepor
     if any(name not in reports for name in voters):
         return None
     voter_reports = [reports[name] for name in voters]
-    if membership.has_quorum([one.sender for one in voter_reports if not one.damaged]) or any(
-        one.damaged and not one.copied for one in voter_reports
-    ):
+    can_be_repaired = membership.has_quorum([report.sender for report in voter_reports if not report.damaged])
+    has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)
+    if can_be_repaired or has_lost_disk:
         return None
-    return RestoreAgreement(
-        max(one.term for one in voter_reports) + 1, max((one.last_term, one.last_index) for one in voter_reports)
-    )
+    newest_term = max(report.term for report in voter_reports)
+    return RestoreAgreement(newest_term + 1, max((report.last_term, report.last_index) for report in voter_reports))

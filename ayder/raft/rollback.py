@@ -2,8 +2,11 @@
 
 A restored disk snapshot contains a valid log, so the node cannot tell by itself that its latest votes and acknowledgements
 are missing. Its peers did receive them, so the node queries its peers at startup. It does not vote until it forms a majority
-with the peers that replied, and each remaining peer is unreachable or has had half an election timeout to reply. This module
-also records when stale directories have caused the cluster to lose entries.
+with the peers that replied, and each remaining peer is unreachable or has had half an election timeout to reply. A reply that
+shows the directory to be stale makes the node *damaged*, in a new *incarnation* (``repair.py``).
+
+If a majority was stale, nothing may reveal that in time, and the cluster loses entries. This node notices that later, when the
+leader's log conflicts with its own committed entries. It records the ``contradiction`` and stops participating.
 
 Invariants: a reply counts only if it is addressed to this process. What a peer saw before this process started is compared
 with what the disk held at startup. See guarantee R-16 and ADR 0030.
@@ -37,7 +40,7 @@ class RollbackCheck:
         self._ticks = 0
         self._reported: set[NodeId] = set()
         """The peers that have sent a report, and so can be expected to reply to a query."""
-        self._answered: set[NodeId] = set()
+        self._replied: set[NodeId] = set()
         self._unreachable: set[NodeId] = set()
         self._passed = start is None
         self.reason = ""
@@ -55,9 +58,9 @@ class RollbackCheck:
     def may_vote(self, membership: Membership) -> bool:
         """Return whether enough peers have been queried and nothing prevents this node from voting."""
         if not self._passed:
-            silent = set(membership.all_voters) - {self._node_id} - self._answered
-            complete = self._ticks >= self._patience_ticks or silent <= self._unreachable
-            self._passed = complete and membership.has_quorum([self._node_id, *self._answered])
+            silent = self.unheard(membership.all_voters)
+            has_waited_enough = self._ticks >= self._patience_ticks or self._unreachable.issuperset(silent)
+            self._passed = has_waited_enough and membership.has_quorum([self._node_id, *self._replied])
         return self._passed and not self.contradiction and not self.refused_by
 
     def tick(self) -> int:
@@ -69,24 +72,24 @@ class RollbackCheck:
 
     def unheard(self, voters: Iterable[NodeId]) -> list[NodeId]:
         """Return the other voters that have not replied."""
-        return [name for name in voters if name != self._node_id and name not in self._answered]
+        return [name for name in voters if name != self._node_id and name not in self._replied]
 
-    def wants_answer(self, peer: NodeId) -> bool:
+    def wants_reply(self, peer: NodeId) -> bool:
         """Return whether this peer should be asked what it remembers about this node."""
-        return self.run_id != 0 and peer not in self._answered
+        return self.run_id != 0 and peer not in self._replied
 
     # -- peers that cannot reply ----------------------------------------------------------------------------------
     def spoke(self, peer: NodeId) -> None:
-        """Count a peer as having replied to the stale-directory check if its first message is not a report.
+        """Note that a peer sent a message other than a report. If it has never sent a report, stop waiting for its reply.
 
-        Every release that records its peers starts each connection with a report, so this peer has nothing to tell.
+        Every release that records its peers starts each connection with a report, so this peer runs an older release.
         """
         if not self._passed and peer not in self._reported:
-            self._answered.add(peer)
+            self._replied.add(peer)
 
     def knows_nothing(self, peer: NodeId) -> None:
         """Count a peer as having replied, because it runs a release that does not record its peers."""
-        self._answered.add(peer)
+        self._replied.add(peer)
         self.unrelated.discard(peer)
 
     def cannot_reach(self, peer: NodeId) -> None:
@@ -105,7 +108,7 @@ class RollbackCheck:
         self._reported.add(report.sender)
         if not self.run_id or report.receiver_run_id != self.run_id:
             return ""
-        self._answered.add(report.sender)
+        self._replied.add(report.sender)
         seen = report.remembered
         if seen.incarnation < incarnation or (self._passed and committed_term > seen.term):
             return ""

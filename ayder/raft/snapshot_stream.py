@@ -90,6 +90,10 @@ class TransferCounts:
     """The number of abandoned transfers. The next offer resumes them."""
 
 
+def _meta_of(manifest: Manifest) -> SnapshotMeta:
+    return SnapshotMeta(manifest.index, manifest.term, Membership.decode(manifest.membership), manifest.log_time_ms)
+
+
 class SnapshotSender:
     """The leader's side of snapshot transfers. A former leader keeps serving the snapshot that it has offered."""
 
@@ -125,14 +129,13 @@ class SnapshotSender:
             return None
         self._used_at = trio.current_time()
         manifest = pinned.manifest
-        meta = SnapshotMeta(manifest.index, manifest.term, Membership.decode(manifest.membership), manifest.log_time_ms)
-        message = self._consensus.snapshot_message(plan, Snapshot(meta, manifest.encode()))
+        message = self._consensus.snapshot_message(plan, Snapshot(_meta_of(manifest), manifest.encode()))
         if message is not None and self._offered.get(plan.peer) != manifest.index:
             self._offered[plan.peer] = manifest.index
             logger.info("offering a snapshot", extra={"peer": plan.peer, "index": manifest.index, "bytes": manifest.size_bytes})
         return message
 
-    def asked(self, peer: NodeId, request: SnapshotRequest) -> None:
+    def queue_request(self, peer: NodeId, request: SnapshotRequest) -> None:
         """Queue a follower's request for a snapshot chunk. If more than ``2 * WINDOW`` are queued, the oldest are dropped."""
         self._used_at = trio.current_time()
         self._requests.setdefault(peer, deque(maxlen=2 * WINDOW)).append(request)
@@ -156,9 +159,7 @@ class SnapshotSender:
         data = await self._read(request)
         self._counts.sent_bytes += len(data)
         consensus = self._consensus
-        return SnapshotChunk(
-            consensus.current_term, consensus.node_id, request.index, request.part, request.offset, data
-        )  # fmt: skip
+        return SnapshotChunk(consensus.current_term, consensus.node_id, request.index, request.part, request.offset, data)
 
     async def _read(self, request: SnapshotRequest) -> bytes:
         pinned = self._pinned
@@ -176,9 +177,11 @@ class SnapshotSender:
     def _verify(self, part: Part, request: SnapshotRequest, data: bytes) -> None:
         """Checksum a part as it is sent, and give up the snapshot if the file has been damaged since it was pinned.
 
-        A follower would otherwise reject it and ask for it again, which keeps it pinned for ever.
+        A follower would otherwise reject it and ask for it again, which keeps it pinned forever.
         """
-        length, crc = self._checksums.get(request.part, (0, 0)) if request.offset else (0, 0)
+        length, crc = 0, 0
+        if request.offset and request.part in self._checksums:
+            length, crc = self._checksums[request.part]
         if request.offset != length:
             return
         length, crc = self._checksums[request.part] = length + len(data), crc32c(data, crc)
@@ -203,7 +206,7 @@ class SnapshotSender:
                 await self._replace(None)
 
     async def _recover(self) -> None:
-        """Use the pause after a failure to make the next snapshot possible, or else let another node send it (guarantee R-17).
+        """After ``pin`` failed, try to write a checkpoint, and pause before the next attempt (guarantee R-17).
 
         A checkpoint can only be written once the log is committed, and the quorum for that may depend on the very follower that
         needs the snapshot. So a leader that cannot commit its log during the pause transfers leadership.
@@ -246,7 +249,7 @@ class _TransferFailed(Exception):
 
 
 class SnapshotReceiver:
-    """The follower's side of snapshot transfers. It handles one transfer at a time."""
+    """The follower's side of snapshot transfers, one at a time. ``step`` passes a snapshot offer to consensus."""
 
     def __init__(
         self,
@@ -257,10 +260,6 @@ class SnapshotReceiver:
         counts: TransferCounts,
         step: Callable[[InstallSnapshot], None],
     ) -> None:
-        """Create the receiver. ``step`` passes a snapshot offer to consensus.
-
-        The driver calls ``installed`` once the snapshot has replaced the log.
-        """
         self._consensus = consensus
         self._holder = holder
         self._incoming = incoming
@@ -339,32 +338,27 @@ class SnapshotReceiver:
         assert self._offer is not None
         data = self._offer.snapshot.data
         manifest = await trio.to_thread.run_sync(Manifest.decode, data)
-        self._check(manifest, self._offer.snapshot.meta)
-        here = await trio.to_thread.run_sync(self._incoming.begin, manifest)
-        logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(here)})
+        meta = self._offer.snapshot.meta
+        if _meta_of(manifest) != meta:
+            raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
+        received = await trio.to_thread.run_sync(self._incoming.begin, manifest)
+        logger.info("receiving a snapshot", extra={"index": manifest.index, "bytes": manifest.size_bytes, "here": sum(received)})
         for number, part in enumerate(manifest.parts):
-            await self._receive_part(manifest, number, part, here[number])
-        refused = await trio.to_thread.run_sync(self._refusal, manifest)
-        if refused is not None:
+            await self._receive_part(manifest, number, part, received[number])
+        error = await trio.to_thread.run_sync(self._try_prepare, manifest)
+        if error is not None:
             await trio.to_thread.run_sync(self._incoming.discard)
-            raise refused
+            raise error
         await self._pass_to_consensus(data)
 
-    def _refusal(self, manifest: Manifest) -> CorruptLog | None:
-        """Verify and decode a fully received snapshot. Return the error if it is invalid, else ``None``. Runs in a thread."""
+    def _try_prepare(self, manifest: Manifest) -> CorruptLog | None:
+        """Verify and decode a fully received snapshot, in a worker thread. Return the error if it is invalid."""
         try:
             self._incoming.check(manifest)
             self._holder.prepare(self._incoming, manifest)
         except CorruptLog as error:
             return error
         return None
-
-    def _check(self, manifest: Manifest, meta: SnapshotMeta) -> None:
-        membership = Membership.decode(manifest.membership)
-        if (manifest.index, manifest.term, manifest.log_time_ms, membership) != (
-            meta.index, meta.term, meta.log_time_ms, meta.membership,
-        ):  # fmt: skip
-            raise CorruptLog(f"the manifest (index {manifest.index}) does not match the offer (index {meta.index})")
 
     async def _pass_to_consensus(self, data: bytes) -> None:
         """Pass the offer for a received snapshot to consensus, and wait until the log is replaced.
@@ -384,24 +378,25 @@ class SnapshotReceiver:
                 self._passed_to_consensus = False
                 logger.info("a snapshot was installed", extra={"index": message.snapshot.meta.index})
 
-    async def _receive_part(self, manifest: Manifest, number: int, part: Part, here: int) -> None:
+    async def _receive_part(self, manifest: Manifest, number: int, part: Part, received: int) -> None:
+        """Download the rest of a part whose first bytes are already on disk. If its checksum fails, start over once."""
         for _ in range(2):
             if await trio.to_thread.run_sync(self._incoming.is_complete, part):
                 return
-            await self._pull(manifest.index, number, part, here)
+            await self._pull(manifest.index, number, part, received)
             if await trio.to_thread.run_sync(self._incoming.complete, part):
                 return
             logger.error("a snapshot part failed its checksum", extra={"index": manifest.index, "part": part.name})
-            here = 0
+            received = 0
         await trio.to_thread.run_sync(self._incoming.discard)
         raise _TransferFailed(f"{part.name} failed its checksum twice")
 
     async def _pull(self, index: LogIndex, number: int, part: Part, start: int) -> None:
         """Download one snapshot file from byte ``start`` onwards, with at most ``WINDOW`` chunk requests in flight."""
-        here = requested = start
+        received = requested = start
         timeouts = 0
-        while here < part.size:
-            while requested < part.size and requested - here < WINDOW * CHUNK_BYTES:
+        while received < part.size:
+            while requested < part.size and requested - received < WINDOW * CHUNK_BYTES:
                 length = min(CHUNK_BYTES, part.size - requested)
                 self._request(index, number, requested, length)
                 requested += length
@@ -410,15 +405,15 @@ class SnapshotReceiver:
                 timeouts += 1
                 if timeouts == _MAX_TIMEOUTS:
                     raise _TransferFailed(f"no chunk arrived for {CHUNK_TIMEOUT_S * timeouts:g} s")
-                requested = here
+                requested = received
                 continue
-            if (chunk.index, chunk.part, chunk.offset) != (index, number, here):
+            if (chunk.index, chunk.part, chunk.offset) != (index, number, received):
                 continue  # a duplicate reply to a repeated request
-            if not chunk.data or here + len(chunk.data) > part.size:
+            if not chunk.data or received + len(chunk.data) > part.size:
                 raise _TransferFailed("the sender no longer has this snapshot")
             timeouts = 0
-            await trio.to_thread.run_sync(self._incoming.write, part, here, chunk.data)
-            here += len(chunk.data)
+            await trio.to_thread.run_sync(self._incoming.write, part, received, chunk.data)
+            received += len(chunk.data)
             self._counts.received_bytes += len(chunk.data)
 
     def _request(self, index: LogIndex, part: int, offset: int, length: int) -> None:
@@ -454,7 +449,7 @@ class SnapshotStreams:
         """Handle a transfer message. Return whether it was consumed or held back, and so must not go to consensus now."""
         match message:
             case SnapshotRequest():
-                self.sender.asked(peer, message)
+                self.sender.queue_request(peer, message)
             case SnapshotChunk():
                 self.receiver.chunk(message)
             case InstallSnapshot():

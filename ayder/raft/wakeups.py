@@ -1,9 +1,9 @@
 """Decides when to wake the driver, the log store and the streams to the followers, so that an idle node can sleep.
 
-Nearly all ticks on an idle node do nothing: a follower that hears from its leader ten times a second cannot campaign for at
-least half a timeout, and a leader whose followers are up to date only sends heartbeats. The ticker sleeps through such ticks,
-but they still count. Consensus receives every elapsed tick before a message is handled and at the next wake-up, so timeouts
-last as long as they would without skipping.
+Consensus counts time in *ticks*. Nearly all ticks on an idle node do nothing: a follower that hears from its leader ten times a
+second cannot campaign for at least half a timeout, and a leader whose followers are up to date only sends heartbeats. The
+driver's ticker task sleeps through such ticks, but they still count. Consensus receives every elapsed tick before a message is
+handled and at the next wake-up, so timeouts last as long as they would without skipping.
 
 Invariants: a tick at which something can happen (an election, a heartbeat, a lost quorum, a lost append) is never skipped,
 unless a message changes what can happen, and then for at most 100 ms. After a late wake-up the missed ticks are replayed,
@@ -47,7 +47,7 @@ class Ticks:
         self._election_ticks = election_ticks
         self._heartbeat_ticks = heartbeat_ticks
         self._max_late_ticks = election_ticks // 4
-        self._told = 0
+        self._delivered = 0
         """The number of the last tick delivered to consensus."""
         self._due = 0
         """The number of the tick at which to wake up."""
@@ -60,17 +60,17 @@ class Ticks:
     def heard(self, sender: NodeId) -> None:
         """Record a handled message. A message from the leader postpones the next election."""
         if sender == self._consensus.leader_id:
-            self._leader_heard = self._told
+            self._leader_heard = self._delivered
 
     def stop_skipping(self) -> None:
         """Deliver every tick on time until the leader is next heard from, because an election is imminent."""
-        self._leader_heard = self._told - self._election_ticks
+        self._leader_heard = self._delivered - self._election_ticks
 
     def plan(self, now: float, applied_index: LogIndex, *, may_skip: bool) -> float:
         """Return the time at which to wake up. ``may_skip`` means that nothing but consensus needs ticks at the moment."""
-        before, self._told = self._told, self._number(now)
-        self._leader_heard += self._told - before  # dropped ticks: the process was suspended and could not hear a leader
-        self._due = self._told + max(1, self._skippable(applied_index) if may_skip else 1)
+        before, self._delivered = self._delivered, self._number(now)
+        self._leader_heard += self._delivered - before  # dropped ticks: the process was suspended and could not hear a leader
+        self._due = self._delivered + (max(1, self._skippable(applied_index)) if may_skip else 1)
         return self._due * self._tick_s
 
     def catch_up(self, now: float) -> None:
@@ -78,27 +78,29 @@ class Ticks:
 
         The tick at which the ticker is due to wake up is left for ``woken``.
         """
-        self._tell(min(self._number(now), self._due - 1))
+        self._deliver(min(self._number(now), self._due - 1))
 
     def woken(self, now: float) -> None:
         """Deliver all elapsed ticks after a wake-up. If it was late, at most a quarter of an election timeout is made up."""
-        self._tell(min(self._number(now), self._due + self._max_late_ticks))
+        self._deliver(min(self._number(now), self._due + self._max_late_ticks))
 
-    def _tell(self, until: int) -> None:
-        while self._told < until:
-            self._told += 1
+    def _deliver(self, until: int) -> None:
+        while self._delivered < until:
+            self._delivered += 1
             self._consensus.tick()
 
     def _skippable(self, applied_index: LogIndex) -> int:
         """Return the number of ticks until the next one at which something can happen."""
         consensus = self._consensus
         if consensus.role is Role.LEADER:
-            return self._until_heartbeat(consensus, applied_index) if self._election_ticks else 1
+            return self._until_heartbeat(applied_index) if self._election_ticks else 1
         if consensus.role is not Role.FOLLOWER or consensus.leader_id is None or consensus.damaged:
             return 1
-        return self._leader_heard + self._election_ticks // 2 - self._told
+        return self._leader_heard + self._election_ticks // 2 - self._delivered
 
-    def _until_heartbeat(self, consensus: Consensus, applied_index: LogIndex) -> int:
+    def _until_heartbeat(self, applied_index: LogIndex) -> int:
+        """Return the number of ticks until a leader's next heartbeat, or 1 if it has other work in progress."""
+        consensus = self._consensus
         lead = consensus.leadership
         if lead is None or not lead.progress or consensus.transfer_to is not None or applied_index < consensus.last_index:
             return 1
@@ -137,10 +139,10 @@ class MaintenanceTimer:
         """Return whether the last append is old enough that maintenance no longer needs every tick."""
         return now - self._written_at > _SETTLING_S
 
-    def is_due(self, now: float) -> bool:
-        """Return whether maintenance is due. Called at each tick."""
-        self._is_due = self._is_due or not self.is_settled(now) or now - self._taken_at >= _REST_S
-        return self._is_due
+    def tick(self, now: float) -> None:
+        """Make maintenance due if the last append is recent, or if maintenance has not run for ``_REST_S``."""
+        if not self.is_settled(now) or now - self._taken_at >= _REST_S:
+            self._is_due = True
 
     def take(self, now: float) -> bool:
         """Return whether maintenance is due, and reset the flag. If it is due, the caller must run it now."""
@@ -191,4 +193,4 @@ def _may_need_append(consensus: Consensus, progress: Progress, commits: bool) ->
         return True  # only ``next_append`` can tell
     if progress.next_index <= consensus.last_index:
         return True
-    return commits and not progress.inflight and progress.commit_told < min(consensus.commit_index, progress.match_index)
+    return commits and not progress.inflight and progress.sent_commit_index < min(consensus.commit_index, progress.match_index)

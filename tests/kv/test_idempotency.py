@@ -102,7 +102,7 @@ def test_a_rejection_is_recorded_too(log: KvLog) -> None:
     ],
     ids=["value", "key", "condition", "ttl", "delete"],
 )
-def test_another_request_with_the_same_key_is_refused(log: KvLog, other: tuple[int, bytes]) -> None:
+def test_another_request_with_the_same_key_is_rejected(log: KvLog, other: tuple[int, bytes]) -> None:
     log.one(once(b"r", put(b"k", b"v")))
     before = log.store.stats[2:]
     assert refusal(log.one(once(b"r", other)), ErrorCode.IDEMPOTENCY_KEY_REUSED) == {"batch_id": 1}
@@ -121,7 +121,7 @@ def test_two_first_sends_in_one_block_have_one_effect(log: KvLog) -> None:
     assert log.apply(command, command) == [KvStored(1, 0), KvRepeated(KvStored(1, 0), 1)]
 
 
-def test_keys_that_only_share_a_hash_are_told_apart(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_keys_that_only_share_a_hash_are_distinguished(monkeypatch: pytest.MonkeyPatch) -> None:
     """Guarantee I-1: a request never receives another request's result."""
     monkeypatch.setattr(idempotency, "_hash", lambda identity: b"the same for all")
     log = KvLog(KvStateMachine(MemoryKv()))

@@ -283,7 +283,7 @@ async def test_writes_are_rejected_when_too_much_is_unflushed(tmp_path: Path, mo
         assert isinstance(await put(client, b"again", b""), KvStored)
 
 
-async def test_a_watcher_is_woken_and_told_what_changed(tmp_path: Path) -> None:
+async def test_a_watcher_is_woken_with_the_change(tmp_path: Path) -> None:
     async with living(tmp_path) as client:
         keys = keys_of(client)
         mine, other = keys.watch("ns", b"a/"), keys.watch("other")

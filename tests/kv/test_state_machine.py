@@ -84,7 +84,7 @@ def test_k3_zero_means_only_if_absent(log: KvLog) -> None:
     assert version(log.one(put(b"k", expected=0))) == 3
 
 
-def test_k4_a_failed_cas_changes_nothing_and_says_the_current_version(log: KvLog) -> None:
+def test_k4_a_failed_cas_changes_nothing_and_returns_the_current_version(log: KvLog) -> None:
     log.one(put(b"k", b"old"))
     before = (log.store.revision, log.store.state_hash, log.store.keys, log.store.live_bytes)
     assert mismatch(log.one(put(b"k", b"new", expected=7))) == (7, 1)
@@ -170,7 +170,7 @@ def test_an_expiry_before_its_time_does_nothing(log: KvLog) -> None:
     assert log.store.keys == 0 and log.store.ttl_keys == 0
 
 
-def test_ttl7_cas_sees_an_expired_key_as_absent_and_its_version_goes_on(log: KvLog) -> None:
+def test_ttl7_cas_sees_an_expired_key_as_absent_and_versions_keep_increasing(log: KvLog) -> None:
     log.one(put(b"k", ttl_ms=10))
     log.one(TICK, after_ms=10)
     assert mismatch(log.one(put(b"k", expected=1))) == (1, 0)

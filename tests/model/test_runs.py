@@ -190,7 +190,7 @@ def test_golden_erased_records_keep_their_sizes() -> None:
     assert Run((GOLDEN / "run-erased-without-keys.bin").read_bytes()).erased_sizes() == {0: 7}
 
 
-def test_another_version_is_refused() -> None:
+def test_another_version_is_rejected() -> None:
     data = bytearray(encode_values(1, 0, [b"a"]))
     data[4] = 2
     with pytest.raises(CorruptLog, match="version 2"):

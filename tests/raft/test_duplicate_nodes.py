@@ -36,7 +36,7 @@ async def ping(stream: trio.abc.Stream) -> None:
         await stream.send_all(PING)
 
 
-async def test_a_second_process_is_refused_while_the_first_is_alive(
+async def test_a_second_process_is_rejected_while_the_first_is_alive(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()
@@ -85,7 +85,7 @@ async def test_a_process_that_connects_again_replaces_its_connection_at_once(
     assert runs(listener) == [1, 1] and await closed(first)
 
 
-async def test_the_refused_process_knows_why_until_it_is_accepted(
+async def test_the_rejected_process_knows_why_until_it_is_accepted(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     pairs = [memory_pair() for _ in range(3)]

@@ -93,11 +93,11 @@ def test_an_append_counts_as_lost_after_a_timeout_or_a_broken_stream() -> None:
 
 
 # -- a full disk -------------------------------------------------------------------------------------------------------
-def test_a_refused_write_in_a_cluster_is_retried() -> None:
+def test_a_failed_write_in_a_cluster_is_retried() -> None:
     core = Group(*THREE)["b"]
     core.step(AppendEntries(1, "a", 0, 0, tuple(entries(1)), 0))
     first = core.take_ready()
-    core.refused()
+    core.write_failed()
     core.step(AppendEntries(1, "a", 1, 1, tuple(entries(1, 1)[1:]), 0))
     second = core.take_ready()
     assert first is not None and second is not None
@@ -105,12 +105,12 @@ def test_a_refused_write_in_a_cluster_is_retried() -> None:
     assert second.messages[: len(first.messages)] == first.messages
 
 
-def test_a_refused_write_on_a_single_node_is_dropped() -> None:
+def test_a_failed_write_on_a_single_node_is_dropped() -> None:
     group = Group("a")
     group.campaign("a")
     group["a"].propose(EntryKind.BLOCK, b"x", 0)
     assert group["a"].take_ready() is not None
-    group["a"].refused()
+    group["a"].write_failed()
     assert (group["a"].last_index, group["a"].role) == (1, Role.LEADER)
     assert group["a"].propose(EntryKind.BLOCK, b"y", 0).index == 2
 

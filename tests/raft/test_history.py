@@ -85,7 +85,7 @@ def test_replaced_entries_are_not_reported() -> None:
     [Heartbeat(1, B, 3, 1), AppendEntries(1, B, 3, 1, (entry(4, 1, 900),), 4), OFFER],
     ids=["heartbeat", "append", "snapshot"],
 )
-def test_a_leader_of_another_history_gets_no_answer_and_changes_nothing(
+def test_a_leader_of_another_history_gets_no_reply_and_changes_nothing(
     message: Heartbeat | AppendEntries | InstallSnapshot,
 ) -> None:
     group, node = follower()

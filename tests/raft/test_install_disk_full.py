@@ -70,7 +70,7 @@ def test_installing_uses_the_ballast_and_fails_without_it(tmp_path: Path, ballas
         return
     with pytest.raises(StorageFull):
         calls.append(ready, driver.snapshots, True)
-    assert driver.consensus.refused() == ()
+    assert driver.consensus.write_failed() == ()
     again = driver.consensus.take_ready()
     assert again is not None and again.snapshot is SNAPSHOT, "it is tried again"
     log.has_room = True

@@ -76,7 +76,7 @@ class Transcript:
                 self.disk.write(self.ready)
                 c.persisted()
             case "refused":
-                c.refused()
+                c.write_failed()
             case "restart":
                 self.consensus = self.started()
             case "observe":
@@ -146,7 +146,7 @@ def test_log_time_never_decreases() -> None:
     """)  # fmt: skip
 
 
-def test_entries_refused_by_a_full_disk_are_dropped() -> None:
+def test_entries_that_do_not_fit_on_the_disk_are_dropped() -> None:
     assert_goes_on(leading(), """
         propose 10 -> entry 2@10; leader term=1 last=2 disk=1 commit=1 reads
         take -> write block2; leader term=1 last=2 disk=1 commit=1 reads
@@ -204,7 +204,7 @@ def test_a_vote_that_did_not_reach_the_disk_does_not_count() -> None:
     assert transcript.ready == Ready((), HardState(1, "n"))
 
 
-def test_the_last_term_is_that_of_the_last_entry_also_after_a_refusal() -> None:
+def test_the_last_term_is_that_of_the_last_entry_after_a_failed_write() -> None:
     """Voting decisions depend on the last term."""
     transcript = leading()
     transcript.run("restart\n campaign\n take\n persisted")

@@ -153,7 +153,7 @@ def test_5_3_only_a_leader_takes_proposals_and_only_at_the_end_of_its_log() -> N
     assert [group["a"].propose(EntryKind.BLOCK, b"x", 0).index for _ in range(3)] == [2, 3, 4]
 
 
-def test_5_3_an_append_without_the_previous_entry_is_refused() -> None:
+def test_5_3_an_append_without_the_previous_entry_is_rejected() -> None:
     group = Group(*THREE, disks={"b": make_disk(1, 1)})
     for index, term in ((3, 1), (2, 2)):
         (reply,) = group.step("b", AppendEntries(2, "a", index, term, (), 0))

@@ -107,7 +107,7 @@ async def test_messages_are_attributed_to_the_peer_from_the_handshake(
         (Hello(CLUSTER, A, B, 98, 99), "node-a supports 98 to 99"),
     ],
 )
-async def test_a_refused_peer_is_told_the_reason(
+async def test_a_rejected_peer_receives_the_reason(
     hello: Hello, reason: str, autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()
@@ -154,7 +154,7 @@ async def test_concurrent_handshakes_are_limited(autojump_clock: trio.testing.Mo
     await listener.connect(nursery)
 
 
-async def test_refusals_do_not_fill_the_log(
+async def test_rejected_connections_do_not_fill_the_log(
     autojump_clock: trio.testing.MockClock, nursery: trio.Nursery, caplog: pytest.LogCaptureFixture
 ) -> None:
     listener = Listener()

@@ -400,6 +400,6 @@ async def test_an_exception_from_next_append_propagates(error: Exception, autoju
     assert leaves(caught.value) == [error]
 
 
-def test_limits_that_contradict_each_other_are_refused() -> None:
+def test_limits_that_contradict_each_other_are_rejected() -> None:
     with pytest.raises(ValueError, match="three times"):
         attrs.evolve(PeerLimits(), ping_interval_s=5.0)

@@ -46,12 +46,12 @@ async def test_three_nodes_all_exchange_messages(nursery: trio.Nursery) -> None:
         assert one.counters.sent_bytes > 100_000 < one.counters.received_bytes
 
 
-async def test_a_peer_is_refused_once_its_protocol_versions_are_no_longer_accepted(
+async def test_a_peer_is_rejected_once_its_protocol_versions_are_no_longer_accepted(
     nursery: trio.Nursery, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     a, b, old = (Node(name) for name in (A, B, C))
     monkeypatch.setattr(old.network, "_add", partial(add_with_hello, old.network, Hello(CLUSTER, C, "?", 1, 2)))
-    monkeypatch.setattr(old.network._inbound, "_answer", lambda hello: Hello(CLUSTER, C, hello.sender, 1, 2))
+    monkeypatch.setattr(old.network._inbound, "_reply_to", lambda hello: Hello(CLUSTER, C, hello.sender, 1, 2))
     await start(nursery, a, b, old)
     await until(lambda: a.connected(B, C) and old.connected(A, B))
     peers = a.network.status().peers

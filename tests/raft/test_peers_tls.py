@@ -67,7 +67,7 @@ async def test_nodes_with_matching_certificates_exchange_messages(nursery: trio.
         ([B], False, "cannot connect to node-b: [SSL: CERTIFICATE_VERIFY_FAILED]"),
     ],
 )
-async def test_the_dialer_refuses_a_wrong_certificate(
+async def test_the_dialer_rejects_a_wrong_certificate(
     names: list[str],
     trusted: bool,
     complaint: str,
@@ -90,7 +90,7 @@ async def test_the_dialer_refuses_a_wrong_certificate(
         ([B], False, "CERTIFICATE_VERIFY_FAILED"),
     ],
 )
-async def test_the_listener_refuses_a_wrong_certificate(
+async def test_the_listener_rejects_a_wrong_certificate(
     names: list[str],
     trusted: bool,
     complaint: str,

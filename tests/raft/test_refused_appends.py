@@ -46,7 +46,7 @@ def test_entries_that_another_node_may_hold_are_never_dropped() -> None:
     group, leader, block = left_alone_with_an_append_under_way()
     held = group["b"].log.recent(block.index, max_entries=1, max_bytes=1 << 20)
     assert held == (block,), "b was removed, and has it"
-    assert leader.refused() == ()
+    assert leader.write_failed() == ()
     leader.check_invariants()
     write(group, "a")
     leader.check_invariants()
@@ -60,7 +60,7 @@ def test_a_node_that_never_had_peers_drops_and_returns_unwritten_entries() -> No
     leader = group["a"]
     first = leader.propose(EntryKind.BLOCK, b"no room", 0)
     assert leader.take_ready() is not None
-    assert leader.refused() == (first,)
+    assert leader.write_failed() == (first,)
     second = leader.propose(EntryKind.BLOCK, b"room", 0)
     assert (second.index, second.term) == (first.index, first.term), "nobody else can have seen the first"
     group.work("a")
@@ -73,6 +73,6 @@ def test_an_added_member_counts_as_a_peer_before_its_entry_is_written() -> None:
     leader = group["a"]
     added = leader.add_learner("b", 0)
     assert leader.take_ready() is not None
-    assert leader.refused() == () and leader.membership.learners == ("b",)
+    assert leader.write_failed() == () and leader.membership.learners == ("b",)
     group.work("a")
     assert leader.commit_index == added.index

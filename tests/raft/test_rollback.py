@@ -183,7 +183,7 @@ def test_a_peer_does_not_reply_while_a_full_disk_prevents_recording_the_new_star
     peer.step(PeerReport(7, A, 5, 4, 44, 100, 100, 7, 0, HighWater(), asks=True))
     refused = peer.take_ready()
     assert refused is not None and refused.remembered is not None
-    peer.refused()
+    peer.write_failed()
     ready = peer.take_ready()
     assert ready is not None and ready.remembered == refused.remembered
     assert ready.messages == refused.messages != ()

@@ -212,8 +212,8 @@ def test_a_log_is_maintained_at_each_tick_for_a_second_then_once_a_second() -> N
     taken = []
     for n in range(1, 100):
         now = 100 + n * TICK_S
-        if care.is_due(now):
-            assert care.take(now)
+        care.tick(now)
+        if care.take(now):
             taken.append(now)
         assert not care.take(now), "once"
     early = [at for at in taken if at <= 101.001]

@@ -135,14 +135,20 @@ class Frames:
             return 0
         length = int.from_bytes(data[start : start + _LENGTH_BYTES], "little")
         size = _PREFIX_BYTES + length
-        if length < _TYPE_BYTES or (size > self.limit and not self._is_exempt(size, bytes(data[start : start + _PEEK_BYTES]))):
+        is_too_large = size > self.limit and not self._is_exempt(size, bytes(data[start : start + _PEEK_BYTES]))
+        if length < _TYPE_BYTES or is_too_large:
             raise ProtocolError(f"invalid frame length of {length} bytes; at most {self.limit - _PREFIX_BYTES} are allowed")
         return start + size
 
     def _decode(
-        self, view: memoryview, start: int, end: int, decode: Callable[[int, memoryview], _Decoded | None], results: list[_Decoded]
+        self,
+        view: memoryview,
+        start: int,
+        end: int,
+        decode: Callable[[int, memoryview], _Decoded | None],
+        results: list[_Decoded],
     ) -> None:
-        """Verify the frame at ``start`` and decode its body."""
+        """Verify the frame at ``start``, and add its decoded body to ``results``."""
         _, crc, kind, version = _HEADER.unpack_from(view, start)
         if crc32c(view[start + _PREFIX_BYTES : end], crc32c(view[start : start + _LENGTH_BYTES])) != crc:
             raise ProtocolError("a frame has an incorrect checksum")
@@ -175,8 +181,7 @@ class Body:
 
     def text(self, max_bytes: int) -> str:
         """Read a length-prefixed UTF-8 string of 1 to ``max_bytes`` bytes."""
-        length = self.take(2)
-        size = length[0] | length[1] << 8
+        size = int.from_bytes(self.take(2), "little")
         if not 0 < size <= max_bytes:
             raise ProtocolError(f"a string field has {size} bytes, but must have 1 to {max_bytes}")
         try:

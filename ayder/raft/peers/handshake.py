@@ -24,7 +24,7 @@ OLDEST_VERSION = 1
 NEWEST_VERSION = 5
 """The range of protocol versions that this release supports. Two peers use the newest version they have in common."""
 FIRST_WITH_REPORTS = 3
-"""The first protocol version in which a connection starts with a ``PeerReport``, and can be refused after that report."""
+"""The first protocol version in which a connection starts with a ``PeerReport``, and can be rejected after that report."""
 
 _MAGIC = b"AYPR"
 _MAX_NAME_BYTES = 128
@@ -46,7 +46,7 @@ class Hello:
         assert len(self.cluster_id) == CLUSTER_ID_BYTES and 0 < self.oldest <= self.newest, self
 
     def refusal_reason(self, *, cluster_id: bytes, node_id: NodeId, oldest: int = OLDEST_VERSION) -> str | None:
-        """Return the reason why node ``node_id`` of cluster ``cluster_id`` must refuse this hello, or ``None``.
+        """Return the reason why node ``node_id`` of cluster ``cluster_id`` must reject this hello, or ``None``.
 
         ``oldest`` is the oldest protocol version that the node still accepts.
         """

@@ -1,10 +1,13 @@
 """Incoming peer connections: handshake, authentication, and in-order delivery of messages.
 
-``receive`` is called with one message at a time. To apply backpressure it returns an async function, which is awaited before
-the connection is read again. A new connection from a peer replaces its previous one, which the peer has abandoned.
-Undelivered messages of the old connection are dropped, and a delivery in progress finishes before the new connection is read.
+A connection passes through these states, and an error or a timeout ends it in any of them:
 
-The poller reads each connection, with or without TLS, together with the client sockets, while the connection's task sleeps.
+* *Handshake*: the peer's hello is checked and either accepted or rejected. A second process with the same node id is rejected.
+* *Waiting*: the connection has replaced the peer's previous one, whose undelivered messages are dropped. It waits until a
+  delivery in progress on that one has finished.
+* *Reading*: the poller reads the socket, with or without TLS, while the connection's task sleeps. Each decoded message is
+  passed to the ``receive`` callback.
+* *Paused*: ``receive`` has returned an async function, to apply backpressure. Reading resumes once that has been awaited.
 
 Invariants: for each peer, at most one connection is being read and at most one is waiting; a message is always attributed to
 the peer that the handshake identified; only exceptions raised by ``receive`` propagate from this module.
@@ -41,7 +44,7 @@ from ayder.raft.peers.wire import FrameReader
 from ayder.runtime.poller import Poller
 from ayder.runtime.tls import TlsStream
 
-_REFUSALS_LOGGED_EVERY_S = 1.0
+_REJECTION_LOG_INTERVAL_S = 1.0
 _MIN_GROWTH_BYTES = 64 << 10
 """Minimum number of bytes by which an incomplete frame must grow within the silence timeout. Pings add far less."""
 logger = logging.getLogger("ayder.raft.peer_inbound")
@@ -125,11 +128,11 @@ class InboundPeers:
         poller: Poller | None = None,
     ) -> None:
         self.refused = 0
-        """The number of refused connections."""
+        """The number of rejected connections."""
         self._oldest_version = OLDEST_VERSION
         self._node_id = node_id
         self.cluster_id = cluster_id
-        """This node's cluster id. Peers with a different one are refused."""
+        """This node's cluster id. Peers with a different one are rejected."""
         self._limits = limits
         self._counters = counters
         self._receive = receive
@@ -143,8 +146,8 @@ class InboundPeers:
         """The newest connection of each peer."""
         self._read_locks: dict[NodeId, trio.Lock] = {}
         """For each peer, a lock held by the connection that is being read."""
-        self._next_refusal_log = 0.0
-        self._unlogged_refusals = 0
+        self._next_rejection_log = 0.0
+        self._unlogged_rejections = 0
 
     def is_connected(self, peer: NodeId) -> bool:
         """Return whether ``peer`` has a connection to this node."""
@@ -181,7 +184,7 @@ class InboundPeers:
                 connection.origin = origin
                 await self._read_exclusively(connection)
         except (LinkLost, ProtocolError) as error:
-            self._log_refusal(origin, str(error))
+            self._log_rejection(origin, str(error))
         finally:
             await trio.aclose_forcefully(stream)
 
@@ -195,20 +198,20 @@ class InboundPeers:
                 if isinstance(stream, TlsStream):
                     await stream.tls.handshake()
                 hello = await read_hello(stream)
-                refusal_reason = self._refusal_reason(hello, stream)
-                if refusal_reason:
-                    await stream.send_all(encode_refusal(refusal_reason))
-                    raise ProtocolError(refusal_reason)
-                await stream.send_all(encode_hello(self._answer(hello)))
+                reason = self._rejection_reason(hello, stream)
+                if reason:
+                    await stream.send_all(encode_refusal(reason))
+                    raise ProtocolError(reason)
+                await stream.send_all(encode_hello(self._reply_to(hello)))
             reader = FrameReader(hello.sender, max_frame_bytes=self._limits.max_frame_bytes)
             growth = _FrameGrowth(self._limits.silence_timeout_s)
             connection = _Connection(hello.sender, stream, hello.newest, reader, growth)
-            await self._refuse_duplicate(connection)
+            await self._reject_duplicate(connection)
         finally:
             self._handshakes -= 1
         return self._register(connection) if hello.sender in self._counters else None
 
-    async def _refuse_duplicate(self, connection: _Connection) -> None:
+    async def _reject_duplicate(self, connection: _Connection) -> None:
         """Raise ``ProtocolError`` if another live process with the same node id is already connected.
 
         After a restart, the connection of the previous process may still be open. Such a connection closes soon or stays
@@ -223,11 +226,11 @@ class InboundPeers:
         first = connection.unhandled[0]
         if not isinstance(first, PeerReport) or first.run_id == older.run_id:
             return
-        half_s = self._limits.duplicate_timeout_s / 2
-        halfway = trio.current_time() + half_s
-        with trio.move_on_after(2 * half_s):
+        halfway = trio.current_time() + self._limits.duplicate_timeout_s / 2
+        with trio.move_on_after(self._limits.duplicate_timeout_s):
             await older.ended.wait()
-        if self._current.get(connection.sender) is older and not older.has_ended() and older.heard_at >= halfway:
+        is_alive = not older.has_ended() and older.heard_at >= halfway
+        if is_alive and self._current.get(connection.sender) is older:
             reason = (
                 f"another process runs as {connection.sender} and is already connected; one of them was started from a "
                 "copy of the data directory"
@@ -238,28 +241,29 @@ class InboundPeers:
                     await read_some(connection.stream)
             raise ProtocolError(reason)
 
-    def _answer(self, hello: Hello) -> Hello:
+    def _reply_to(self, hello: Hello) -> Hello:
         return Hello(self.cluster_id, self._node_id, hello.sender, self._oldest_version)
 
-    def _refusal_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
+    def _rejection_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
         if hello.cluster_id != self.cluster_id:
-            if self._member_refusal_reason(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
+            if self._member_rejection_reason(attrs.evolve(hello, cluster_id=self.cluster_id), stream) is None:
                 self._foreign_cluster(hello.sender, hello.cluster_id)  # the callback may make this node join that cluster
             if hello.cluster_id != self.cluster_id:
                 return f"cluster id mismatch: received {hello.cluster_id.hex()}, expected {self.cluster_id.hex()}"
-        return self._member_refusal_reason(hello, stream)
+        return self._member_rejection_reason(hello, stream)
 
-    def _member_refusal_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
-        """Return the reason to refuse a peer whose cluster id matches, or ``None``."""
-        refusal_reason = hello.refusal_reason(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
-        if refusal_reason is None and hello.sender not in self._counters:
-            refusal_reason = f"{hello.sender} is not a member of the cluster"
-        if refusal_reason is None:
-            try:
-                require_peer_name(stream, hello.sender)
-            except ProtocolError as error:
-                refusal_reason = str(error)
-        return refusal_reason
+    def _member_rejection_reason(self, hello: Hello, stream: trio.abc.Stream) -> str | None:
+        """Return the reason to reject a peer whose cluster id matches, or ``None``."""
+        reason = hello.refusal_reason(cluster_id=self.cluster_id, node_id=self._node_id, oldest=self._oldest_version)
+        if reason is not None:
+            return reason
+        if hello.sender not in self._counters:
+            return f"{hello.sender} is not a member of the cluster"
+        try:
+            require_peer_name(stream, hello.sender)
+        except ProtocolError as error:
+            return str(error)
+        return None
 
     def _register(self, connection: _Connection) -> _Connection:
         older = self._current.get(connection.sender)
@@ -269,18 +273,21 @@ class InboundPeers:
         self._heard(connection.sender)
         return connection
 
-    def _log_refusal(self, origin: str, reason: str) -> None:
-        """Count a refusal and log it, at most once per second, so that repeated attempts do not fill the disk."""
+    def _log_rejection(self, origin: str, reason: str) -> None:
+        """Count a rejected connection and log it, at most once per second, so that retries do not fill the disk."""
         self.refused += 1
         now = trio.current_time()
-        if now < self._next_refusal_log:
-            self._unlogged_refusals += 1
+        if now < self._next_rejection_log:
+            self._unlogged_rejections += 1
             return
-        self._next_refusal_log = now + _REFUSALS_LOGGED_EVERY_S
+        self._next_rejection_log = now + _REJECTION_LOG_INTERVAL_S
         logger.warning(
-            "refused a peer connection from %s: %s (%d earlier refusals were not logged)", origin, reason, self._unlogged_refusals
+            "refused a peer connection from %s: %s (%d earlier refusals were not logged)",
+            origin,
+            reason,
+            self._unlogged_rejections,
         )
-        self._unlogged_refusals = 0
+        self._unlogged_rejections = 0
 
     # -- messages ------------------------------------------------------------------------------------------------
     async def _read_exclusively(self, connection: _Connection) -> None:

@@ -92,14 +92,16 @@ def _reporting_loss() -> Iterator[None]:
 
 def _innermost(error: BaseException) -> str:
     """Return the message of the root cause. Streams wrap socket and TLS errors, and Trio groups failed connection attempts."""
-    while isinstance(error, BaseExceptionGroup) or error.__cause__ is not None:
-        error = error.exceptions[0] if isinstance(error, BaseExceptionGroup) else error.__cause__ or error
+    if isinstance(error, BaseExceptionGroup):
+        return _innermost(error.exceptions[0])
+    if error.__cause__ is not None:
+        return _innermost(error.__cause__)
     return str(error) or type(error).__name__
 
 
 @contextmanager
 def deadline(seconds: float, what: str) -> Iterator[trio.CancelScope]:
-    """Run a ``with`` block with a timeout. Raises ``LinkLost`` on a network error or timeout; ``what`` describes the latter."""
+    """Raise ``LinkLost`` if the block has a network error or times out. The message of a timeout is "``what`` for N s"."""
     with trio.move_on_after(seconds) as scope, _reporting_loss():
         yield scope
     if scope.cancelled_caught:
@@ -166,8 +168,9 @@ def _joined(pieces: list[bytes]) -> Iterator[bytes]:
 async def read_hello(stream: trio.abc.ReceiveStream) -> Hello:
     """Read the peer's hello. Raises ``LinkLost`` or ``ProtocolError``, such as ``Refused``. The caller sets the deadline."""
     reader = HandshakeReader()
-    while (answer := reader.receive_data(await read_some(stream, HANDSHAKE_BYTES))) is None:
-        pass
-    if isinstance(answer, Refusal):
-        raise Refused(answer.reason)
-    return answer
+    message = None
+    while message is None:
+        message = reader.receive_data(await read_some(stream, HANDSHAKE_BYTES))
+    if isinstance(message, Refusal):
+        raise Refused(message.reason)
+    return message

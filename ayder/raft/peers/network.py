@@ -61,9 +61,9 @@ class PeerStatus:
     queued_bytes: int
     counters: PeerCounters
     refusal: str = ""
-    """The reason why the peer refuses this node. Empty if the peer accepted the connection or did not reply."""
+    """The reason why the peer rejects this node. Empty if the peer accepted the connection or did not reply."""
     has_duplicate: bool = False
-    """Whether the peer refuses this node because another process with the same node id is connected to it."""
+    """Whether the peer rejects this node because another process with the same node id is connected to it."""
     newest_version: int = 0
     """The newest protocol version that the peer announced in its latest handshake, or 0 if unknown."""
     clocks: PeerClocks | None = None
@@ -82,21 +82,8 @@ class NetworkStatus:
     """The number of messages addressed to nodes that are not members."""
 
 
-def _ignore_loss(_peer: NodeId) -> None:
-    """Do nothing. This is the default callback."""
-
-
-def _ignore_foreign_cluster(_peer: NodeId, _cluster_id: bytes) -> None:
-    """Do nothing. This is the default callback."""
-
-
-def _no_greeting(_peer: NodeId, _version: int) -> None:
-    """Do nothing. This is the default callback."""
-
-
-def _nothing() -> int:
-    """Return 0. This is the default for ``log_time_ms`` and ``erased_index``."""
-    return 0
+def _ignore(*_args: object) -> None:
+    """Do nothing. This is the default for optional callbacks."""
 
 
 class PeerNetwork:
@@ -114,7 +101,7 @@ class PeerNetwork:
     * ``lost`` is called when an outgoing connection ends. Messages in flight may have been lost.
     * ``unreachable`` is called when a connection attempt fails.
     * ``log_time_ms`` returns the log time, and ``erased_index`` the latest erasure that is complete in this node's files.
-    * ``foreign_cluster`` is called with a peer and its cluster id if that id is the only reason to refuse the peer. The
+    * ``foreign_cluster`` is called with a peer and its cluster id if that id is the only reason to reject the peer. The
       callback may call ``join`` before it returns.
 
     Raises ``ValueError`` if the cluster id is not 16 bytes long or a connection without TLS would leave this machine, and
@@ -132,13 +119,13 @@ class PeerNetwork:
         limits: PeerLimits,
         receive: Callable[[NodeId, Message], Callable[[], Awaitable[None]] | None],
         next_append: Callable[[NodeId], Message | Callable[[], Awaitable[Message | None]] | None],
-        lost: Callable[[NodeId], None] = _ignore_loss,
-        greet: Callable[[NodeId, int], Message | None] = _no_greeting,
-        unreachable: Callable[[NodeId], None] = _ignore_loss,
-        receiving: Callable[[NodeId], None] = _ignore_loss,
-        log_time_ms: Callable[[], int] = _nothing,
-        erased_index: Callable[[], LogIndex] = _nothing,
-        foreign_cluster: Callable[[NodeId, bytes], None] = _ignore_foreign_cluster,
+        lost: Callable[[NodeId], None] = _ignore,
+        greet: Callable[[NodeId, int], Message | None] = _ignore,
+        unreachable: Callable[[NodeId], None] = _ignore,
+        receiving: Callable[[NodeId], None] = _ignore,
+        log_time_ms: Callable[[], int] = lambda: 0,
+        erased_index: Callable[[], LogIndex] = lambda: 0,
+        foreign_cluster: Callable[[NodeId, bytes], None] = _ignore,
         jitter: Callable[[], float] = random.SystemRandom().random,
         poller: Poller | None = None,
     ) -> None:
@@ -363,8 +350,8 @@ class PeerNetwork:
     async def _dial(self, peer: NodeId) -> trio.abc.Stream:
         """Connect to a peer and verify its certificate. Raises ``OSError`` or ``ProtocolError``."""
         host, port = self._addresses[peer]
-        stream: trio.abc.Stream
-        stream = plain = await trio.open_tcp_stream(host, port)
+        plain = await trio.open_tcp_stream(host, port)
+        stream: trio.abc.Stream = plain
         try:
             _limit_unacknowledged(plain, self._limits.write_timeout_s)
             stream = _over_tls(plain, self._contexts.dialling if self._contexts else None, server_side=False)

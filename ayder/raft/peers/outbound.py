@@ -1,12 +1,15 @@
 """The outgoing connection to one peer. It reconnects with backoff and sends queued messages and appends.
 
+The ``run`` task cycles through three states: *connecting* (dial and handshake), *connected*, and *backing off* after either has
+failed. The backoff doubles with each failure, and is cut short when the peer connects to this node.
+
 Small messages wait in a queue with limits on bytes and count. When the queue is full, the oldest are dropped: Raft retries
 whatever matters, and the newest message is the most useful. The queue is also cleared when the peer is unreachable, because
 its messages would be stale. Appends are never queued. The next one is requested only after the previous one has been written,
 so a slow peer delays only its own appends.
 
-A task owns the connection. While that task is idle, ``send`` and ``wake`` write to the socket directly, which saves a task
-switch per message. The task sends whatever the socket does not accept immediately.
+While the task is connected and idle, ``send`` and ``wake`` write to the socket directly, which saves a task switch per message.
+The task sends whatever the socket does not accept immediately.
 
 Invariants: there is at most one connection; ``send`` and ``wake`` never block; every wait in the task has a deadline, except
 reading an append from disk; the task and ``send`` never write at the same time.
@@ -56,7 +59,7 @@ class OutboundPeer:
     """The connection from this node to one peer.
 
     ``dial`` returns a stream to the peer after verifying its certificate. ``jitter`` returns a random number from 0 to 1.
-    ``PeerNetwork`` describes the other callbacks.
+    ``PeerNetwork`` describes the other callbacks, and ``PeerStatus`` the public attributes.
     """
 
     def __init__(
@@ -75,13 +78,9 @@ class OutboundPeer:
         self.peer = hello.receiver
         self.connected = False
         self.rtt_s: float | None = None
-        """Round-trip time of the latest handshake, in seconds, or ``None`` if there has been none."""
         self.refusal = ""
-        """The reason why the peer refuses this node. Empty if the peer accepted the connection or did not reply."""
         self.has_duplicate = False
-        """Whether the peer refuses this node because another process with the same node id is connected to it."""
         self.newest_version = 0
-        """The newest protocol version that the peer announced in its latest handshake, or 0 if unknown."""
         self.queued_bytes = 0
         self.counters = counters
         self._hello = hello
@@ -200,8 +199,8 @@ class OutboundPeer:
             while True:
                 began = trio.current_time()
                 await self._connect_once()
-                lasted = trio.current_time() - began
-                if self._reachable.is_set() or (not self._logged_failure and lasted >= self._limits.max_backoff_s):
+                was_stable = not self._logged_failure and trio.current_time() - began >= self._limits.max_backoff_s
+                if was_stable or self._reachable.is_set():
                     backoff = self._limits.min_backoff_s
                 await self._pause(backoff * (1 + self._jitter()) / 2)
                 backoff = min(2 * backoff, self._limits.max_backoff_s)
@@ -235,21 +234,23 @@ class OutboundPeer:
             try:
                 began = trio.current_time()
                 await stream.send_all(encode_hello(self._hello))
-                answer = await read_hello(stream)
+                reply = await read_hello(stream)
                 self.rtt_s = trio.current_time() - began
-                said = self._hello
-                refusal_reason = answer.refusal_reason(cluster_id=said.cluster_id, node_id=said.sender, oldest=said.oldest)
-                if answer.sender != self.peer:
-                    refusal_reason = f"expected to reach {self.peer}, but {answer.sender} replied"
-                else:
-                    self.newest_version = answer.newest
-                if refusal_reason:
-                    raise ProtocolError(refusal_reason)
-                self._version = min(self._hello.newest, answer.newest)
+                self._accept_hello(reply)
             except BaseException:
                 await trio.aclose_forcefully(stream)
                 raise
         return stream
+
+    def _accept_hello(self, reply: Hello) -> None:
+        """Check the peer's hello and choose the protocol version. Raises ``ProtocolError``."""
+        if reply.sender != self.peer:
+            raise ProtocolError(f"expected to reach {self.peer}, but {reply.sender} replied")
+        self.newest_version = reply.newest
+        own = self._hello
+        if reason := reply.refusal_reason(cluster_id=own.cluster_id, node_id=own.sender, oldest=own.oldest):
+            raise ProtocolError(reason)
+        self._version = min(own.newest, reply.newest)
 
     def _connecting_failed(self, reason: str) -> None:
         if reason != self._logged_failure:
@@ -301,13 +302,13 @@ class OutboundPeer:
 
     async def _await_end(self, stream: trio.abc.Stream) -> None:
         """Wait for the connection to end. The only thing the peer may send on it is a refusal."""
-        said = HandshakeReader().receive_data(await read_some(stream, HANDSHAKE_BYTES))
-        if isinstance(said, Refusal) and self._version >= FIRST_WITH_REPORTS:
-            raise Refused(said.reason)
+        message = HandshakeReader().receive_data(await read_some(stream, HANDSHAKE_BYTES))
+        if isinstance(message, Refusal) and self._version >= FIRST_WITH_REPORTS:
+            raise Refused(message.reason)
         raise ProtocolError("the peer sent unexpected data on an outgoing connection")
 
     async def _until_accepted(self) -> None:
-        """Clear the duplicate-process flag once the connection has lasted longer than the peer would need to refuse it."""
+        """Clear the duplicate-process flag once the connection has lasted longer than the peer would need to reject it."""
         await trio.sleep(2 * self._limits.duplicate_timeout_s)
         self.has_duplicate, self.refusal = False, ""
 

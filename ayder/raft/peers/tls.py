@@ -20,7 +20,7 @@ from ayder.model.entries import NodeId
 from ayder.raft.peers.frames import ProtocolError
 from ayder.runtime.tls import TlsStream
 
-_FLIGHTS: Final = 3
+_ROUND_TRIPS: Final = 3
 """The number of round trips that is enough to complete an in-memory TLS 1.3 handshake."""
 
 
@@ -56,7 +56,7 @@ class PeerTls:
         to_listener, to_dialler = ssl.MemoryBIO(), ssl.MemoryBIO()
         listener = contexts.listening.wrap_bio(to_listener, to_dialler, server_side=True)
         dialler = contexts.dialling.wrap_bio(to_dialler, to_listener)
-        for _ in range(_FLIGHTS):
+        for _ in range(_ROUND_TRIPS):
             for side in (dialler, listener):
                 with suppress(ssl.SSLWantReadError):
                     side.do_handshake()

@@ -1,4 +1,7 @@
-"""Encoding of peer messages. Each message class has one frame type, an encoder and a decoder.
+"""Encoding of peer messages, as specified in ``docs/internals/peer-protocol.md``.
+
+Each message class has one frame type. Infrequent messages that consist only of numbers and flags are described by the table
+``_PLAIN_MESSAGES``. Each of the others has its own encoder and decoder.
 
 Messages do not contain their sender, which the handshake has established, so a node cannot impersonate another. Entries do
 not contain their index, because they follow ``prev_index`` without gaps.
@@ -10,7 +13,8 @@ decoded and not at all when encoded.
 from __future__ import annotations
 
 import struct
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from typing import Any
 
 import attrs
 
@@ -58,23 +62,17 @@ PING = b"".join(frame(FrameType.PING, b""))
 
 # -- bodies --------------------------------------------------------------------------------------------------------------
 
-_TERM = struct.Struct("<Q")
-_VOTE = struct.Struct("<QQQB")
-_VOTE_REPLY = struct.Struct("<QQB")
 _APPEND = struct.Struct("<QQQQIB")
 _BARRIER = struct.Struct("<QQ")
 _ENTRY = struct.Struct("<QqIB")
 _APPEND_REPLY = struct.Struct("<QQQQQB")
 _HEARTBEAT = struct.Struct("<QQQ")
 _HEARTBEAT_REPLY = struct.Struct("<QQQQB")
-_FOUNDING_QUERY = struct.Struct("<QQ")
-_FOUNDING_REPLY = struct.Struct("<QQB")
 _MEMBERS_REPLY = struct.Struct("<QQ")
 _PEER_REPORT = struct.Struct("<QQQQQQQqqQQQQQQB")
 _MARK_COUNT = struct.Struct("<B")
 _MARK = struct.Struct("<QQq")
 _SNAPSHOT = struct.Struct("<QQQqI")
-_SNAPSHOT_REQUEST = struct.Struct("<QQQQQ")
 _SNAPSHOT_CHUNK = struct.Struct("<QQQQI")
 
 _FIRST, _SECOND, _THIRD, _FOURTH = 1, 2, 4, 8
@@ -96,33 +94,48 @@ def _unpack(layout: struct.Struct, view: memoryview, *, known_flags: int = 0) ->
     return fields
 
 
-def _encode_request_vote(message: RequestVote) -> list[bytes]:
-    flags = _flags(message.pre_vote, message.transfer)
-    return frame(FrameType.REQUEST_VOTE, _VOTE.pack(message.term, message.last_index, message.last_term, flags))
+class _PlainMessage:
+    """The codec of a message class whose body is a u64 for each of ``numbers``, then one byte with a bit for each of ``flags``.
+
+    Both are lists of field names. A message without flags has no flags byte.
+    """
+
+    def __init__(self, kind: FrameType, message_class: type[Message], numbers: list[str], flags: Sequence[str] = ()) -> None:
+        self.kind = kind
+        self.message_class = message_class
+        self._numbers = numbers
+        self._flags = flags
+        self._layout = struct.Struct("<" + "Q" * len(numbers) + ("B" if flags else ""))
+
+    def encode(self, message: Message) -> list[bytes]:
+        values = [getattr(message, name) for name in self._numbers]
+        if self._flags:
+            values.append(_flags(*(getattr(message, name) for name in self._flags)))
+        return frame(self.kind, self._layout.pack(*values))
+
+    def decode(self, sender: NodeId, view: memoryview) -> Message:
+        values = _unpack(self._layout, view, known_flags=(1 << len(self._flags)) - 1)
+        fields: dict[str, Any] = dict(zip(self._numbers, values, strict=False))
+        for bit, name in enumerate(self._flags):
+            fields[name] = bool(values[-1] & (1 << bit))
+        return self.message_class(sender=sender, **fields)
 
 
-def _decode_request_vote(sender: NodeId, view: memoryview) -> RequestVote:
-    term, last_index, last_term, flags = _unpack(_VOTE, view, known_flags=_FIRST | _SECOND)
-    return RequestVote(term, sender, last_index, last_term, pre_vote=bool(flags & _FIRST), transfer=bool(flags & _SECOND))
-
-
-def _encode_vote_reply(message: VoteReply) -> list[bytes]:
-    flags = _flags(message.granted, message.pre_vote)
-    return frame(FrameType.VOTE_REPLY, _VOTE_REPLY.pack(message.term, message.poll_term, flags))
-
-
-def _decode_vote_reply(sender: NodeId, view: memoryview) -> VoteReply:
-    term, poll_term, flags = _unpack(_VOTE_REPLY, view, known_flags=_FIRST | _SECOND)
-    return VoteReply(term, sender, poll_term, granted=bool(flags & _FIRST), pre_vote=bool(flags & _SECOND))
+_PLAIN_MESSAGES = (
+    _PlainMessage(FrameType.REQUEST_VOTE, RequestVote, ["term", "last_index", "last_term"], flags=["pre_vote", "transfer"]),
+    _PlainMessage(FrameType.VOTE_REPLY, VoteReply, ["term", "poll_term"], flags=["granted", "pre_vote"]),
+    _PlainMessage(FrameType.TIMEOUT_NOW, TimeoutNow, ["term"]),
+    _PlainMessage(FrameType.FOUNDING_QUERY, FoundingQuery, ["term", "incarnation"]),
+    _PlainMessage(FrameType.FOUNDING_REPLY, FoundingReply, ["term", "incarnation"], flags=["blank"]),
+    _PlainMessage(FrameType.MEMBERS_QUERY, MembersQuery, ["term"]),
+    _PlainMessage(FrameType.SNAPSHOT_REQUEST, SnapshotRequest, ["term", "index", "part", "offset", "length"]),
+)
 
 
 def _encode_append_entries(message: AppendEntries) -> list[bytes]:
     entries, barrier = message.entries, message.barrier
-    head = [
-        _APPEND.pack(
-            message.term, message.prev_index, message.prev_term, message.commit_index, len(entries), _flags(barrier is not None)
-        )
-    ]
+    flags = _flags(barrier is not None)
+    head = [_APPEND.pack(message.term, message.prev_index, message.prev_term, message.commit_index, len(entries), flags)]
     if barrier is not None:
         head.append(_BARRIER.pack(barrier.incarnation, barrier.index))
     for index, entry in enumerate(entries, message.prev_index + 1):
@@ -136,10 +149,7 @@ def _decode_append_entries(sender: NodeId, view: memoryview) -> AppendEntries:
     term, prev_index, prev_term, commit_index, count, flags = body.unpack(_APPEND)
     if flags & ~_FIRST:
         raise ProtocolError(f"a message has unknown flags {flags:#x}")
-    barrier = None
-    if flags:
-        incarnation, index = body.unpack(_BARRIER)
-        barrier = Barrier(incarnation, index)
+    barrier = Barrier(*body.unpack(_BARRIER)) if flags else None
     if count * _ENTRY.size > body.left:
         raise ProtocolError(f"an append cannot hold {count} entries in {body.left} bytes")
     heads = body.take(count * _ENTRY.size)
@@ -153,7 +163,7 @@ def _decode_append_entries(sender: NodeId, view: memoryview) -> AppendEntries:
 
 
 def _may_be_single_entry(size: int, start: bytes) -> bool:
-    """Whether a frame of ``size`` bytes that begins with ``start`` can be an append of exactly one entry.
+    """Return whether a frame of ``size`` bytes that begins with ``start`` can be an append of exactly one entry.
 
     The entry's own length must agree with the frame's, so a corrupted length is rejected before the body is buffered.
     """
@@ -163,9 +173,10 @@ def _may_be_single_entry(size: int, start: bytes) -> bool:
         return False
     entry_at = FRAME_HEADER_BYTES + _APPEND.size
     if len(start) < entry_at + _BARRIER.size + _ENTRY.size:
-        return True
+        return True  # too few bytes have arrived to tell
     *_, count, flags = _APPEND.unpack_from(start, FRAME_HEADER_BYTES)
-    entry_at += _BARRIER.size if flags & _FIRST else 0
+    if flags & _FIRST:
+        entry_at += _BARRIER.size
     _, _, payload_bytes, _ = _ENTRY.unpack_from(start, entry_at)
     return bool(count == 1 and entry_at + _ENTRY.size + payload_bytes == size)
 
@@ -228,42 +239,6 @@ def _decode_install_snapshot(sender: NodeId, view: memoryview) -> InstallSnapsho
     return InstallSnapshot(term, sender, Snapshot(meta, bytes(body.take(body.left))))
 
 
-def _encode_timeout_now(message: TimeoutNow) -> list[bytes]:
-    return frame(FrameType.TIMEOUT_NOW, _TERM.pack(message.term))
-
-
-def _decode_timeout_now(sender: NodeId, view: memoryview) -> TimeoutNow:
-    (term,) = _unpack(_TERM, view)
-    return TimeoutNow(term, sender)
-
-
-def _encode_founding_query(message: FoundingQuery) -> list[bytes]:
-    return frame(FrameType.FOUNDING_QUERY, _FOUNDING_QUERY.pack(message.term, message.incarnation))
-
-
-def _decode_founding_query(sender: NodeId, view: memoryview) -> FoundingQuery:
-    term, incarnation = _unpack(_FOUNDING_QUERY, view)
-    return FoundingQuery(term, sender, incarnation)
-
-
-def _encode_founding_reply(message: FoundingReply) -> list[bytes]:
-    return frame(FrameType.FOUNDING_REPLY, _FOUNDING_REPLY.pack(message.term, message.incarnation, _flags(message.blank)))
-
-
-def _decode_founding_reply(sender: NodeId, view: memoryview) -> FoundingReply:
-    term, incarnation, flags = _unpack(_FOUNDING_REPLY, view, known_flags=_FIRST)
-    return FoundingReply(term, sender, incarnation, bool(flags))
-
-
-def _encode_members_query(message: MembersQuery) -> list[bytes]:
-    return frame(FrameType.MEMBERS_QUERY, _TERM.pack(message.term))
-
-
-def _decode_members_query(sender: NodeId, view: memoryview) -> MembersQuery:
-    (term,) = _unpack(_TERM, view)
-    return MembersQuery(term, sender)
-
-
 def _encode_members_reply(message: MembersReply) -> list[bytes]:
     return frame(FrameType.MEMBERS_REPLY, _MEMBERS_REPLY.pack(message.term, message.index) + message.membership.encode())
 
@@ -296,30 +271,21 @@ def _decode_marks(body: Body) -> tuple[EntryMark, ...]:
 
 def _decode_peer_report(sender: NodeId, view: memoryview) -> PeerReport:
     body = Body(view)
-    term, incarnation, starts, run_id, confirmed, last_index, last_term, wall_ms, log_ms, known, *before, erased, flags = _unpack(
-        _PEER_REPORT, body.take(_PEER_REPORT.size), known_flags=_FIRST | _SECOND | _THIRD | _FOURTH
-    )
+    fields = _unpack(_PEER_REPORT, body.take(_PEER_REPORT.size), known_flags=_FIRST | _SECOND | _THIRD | _FOURTH)
+    term, incarnation, starts, run_id, confirmed_index, last_index, last_term = fields[:7]
+    wall_clock_ms, log_time_ms, receiver_run_id, *remembered, erased_index, flags = fields[7:]
     marks = _decode_marks(body) if flags & _FOURTH else ()
     body.end()
     return PeerReport(
-        term, sender, incarnation, starts, run_id, confirmed, last_index, last_term, known, HighWater(*before),
-        bool(flags & _FIRST), bool(flags & _SECOND), bool(flags & _THIRD), wall_ms, log_ms, erased, marks,
+        term, sender, incarnation, starts, run_id, confirmed_index, last_index, last_term, receiver_run_id,
+        HighWater(*remembered), asks=bool(flags & _FIRST), damaged=bool(flags & _SECOND), copied=bool(flags & _THIRD),
+        wall_clock_ms=wall_clock_ms, log_time_ms=log_time_ms, erased_index=erased_index, marks=marks,
     )  # fmt: skip
 
 
-def _encode_snapshot_request(message: SnapshotRequest) -> list[bytes]:
-    body = _SNAPSHOT_REQUEST.pack(message.term, message.index, message.part, message.offset, message.length)
-    return frame(FrameType.SNAPSHOT_REQUEST, body)
-
-
-def _decode_snapshot_request(sender: NodeId, view: memoryview) -> SnapshotRequest:
-    term, index, part, offset, length = _unpack(_SNAPSHOT_REQUEST, view)
-    return SnapshotRequest(term, sender, index, part, offset, length)
-
-
 def _encode_snapshot_chunk(message: SnapshotChunk) -> list[bytes]:
-    place = (message.term, message.index, message.part, message.offset)
-    return frame(FrameType.SNAPSHOT_CHUNK, _SNAPSHOT_CHUNK.pack(*place, len(message.data)), message.data)
+    head = _SNAPSHOT_CHUNK.pack(message.term, message.index, message.part, message.offset, len(message.data))
+    return frame(FrameType.SNAPSHOT_CHUNK, head, message.data)
 
 
 def _decode_snapshot_chunk(sender: NodeId, view: memoryview) -> SnapshotChunk:
@@ -331,36 +297,24 @@ def _decode_snapshot_chunk(sender: NodeId, view: memoryview) -> SnapshotChunk:
 
 
 _DECODERS: dict[int, Callable[[NodeId, memoryview], Message]] = {
-    FrameType.REQUEST_VOTE: _decode_request_vote,
-    FrameType.VOTE_REPLY: _decode_vote_reply,
+    **{plain.kind: plain.decode for plain in _PLAIN_MESSAGES},
     FrameType.APPEND_ENTRIES: _decode_append_entries,
     FrameType.APPEND_REPLY: _decode_append_reply,
     FrameType.HEARTBEAT: _decode_heartbeat,
     FrameType.HEARTBEAT_REPLY: _decode_heartbeat_reply,
     FrameType.INSTALL_SNAPSHOT: _decode_install_snapshot,
-    FrameType.TIMEOUT_NOW: _decode_timeout_now,
-    FrameType.SNAPSHOT_REQUEST: _decode_snapshot_request,
     FrameType.SNAPSHOT_CHUNK: _decode_snapshot_chunk,
-    FrameType.FOUNDING_QUERY: _decode_founding_query,
-    FrameType.FOUNDING_REPLY: _decode_founding_reply,
-    FrameType.MEMBERS_QUERY: _decode_members_query,
     FrameType.MEMBERS_REPLY: _decode_members_reply,
     FrameType.PEER_REPORT: _decode_peer_report,
 }
 _ENCODERS: dict[type, Callable[..., list[bytes]]] = {
-    RequestVote: _encode_request_vote,
-    VoteReply: _encode_vote_reply,
+    **{plain.message_class: plain.encode for plain in _PLAIN_MESSAGES},
     AppendEntries: _encode_append_entries,
     AppendReply: _encode_append_reply,
     Heartbeat: _encode_heartbeat,
     HeartbeatReply: _encode_heartbeat_reply,
     InstallSnapshot: _encode_install_snapshot,
-    TimeoutNow: _encode_timeout_now,
-    SnapshotRequest: _encode_snapshot_request,
     SnapshotChunk: _encode_snapshot_chunk,
-    FoundingQuery: _encode_founding_query,
-    FoundingReply: _encode_founding_reply,
-    MembersQuery: _encode_members_query,
     MembersReply: _encode_members_reply,
     PeerReport: _encode_peer_report,
 }

@@ -141,7 +141,7 @@ def _refuse_without_term(self: Consensus, message: RequestVote) -> None:
         and not self.damaged
         and not self._leader_is_alive()
     )
-    self._answer(message.sender, VoteReply(message.term - 1, self.node_id, message.term, granted, pre_vote=True))
+    self._reply(message.sender, VoteReply(message.term - 1, self.node_id, message.term, granted, pre_vote=True))
 
 
 def _pre_vote_takes_term(self: Consensus, message: RequestVote) -> None:

@@ -448,7 +448,7 @@ class SimNode:
 
         A standalone node discards the entries. In a cluster, peers may already hold them, so the write is retried.
         """
-        forgotten = core.refused()
+        forgotten = core.write_failed()
         if forgotten:
             self.world.oracle.forgot(self, core)
         if any(entry.kind is EntryKind.BLOCK for entry in forgotten):
