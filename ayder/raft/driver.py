@@ -132,6 +132,8 @@ class Driver:
     """Called when a new configuration takes effect."""
     entry_received: Callable[[int], None] | None
     """Called with the log time of the newest entry received from a leader."""
+    poller: Poller
+    """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
     applying: trio.Lock
     """Held while entries are read from disk and applied, and while a snapshot replaces the log."""
     ready: bool
@@ -163,8 +165,7 @@ class Driver:
         self.membership_listeners = []
         self.entry_received = None
         self.applying = trio.Lock()
-        self.ready = False
-        self.refuse_until_ns = 0
+        self.ready, self.refuse_until_ns = False, 0
         self.tick_lateness_s = 0.0
         self._log = log
         self._write_calls = WriteCalls(log, starts)
@@ -180,8 +181,7 @@ class Driver:
         self._maintenance = MaintenanceTimer()
         self._replication = ReplicationTimer()
         self._writer = BatchWriter(log, self, self._maintenance)
-        self.poller: Poller = self._writer.poller
-        """The socket poller, which runs as long as the driver. An iteration that receives records starts the next write."""
+        self.poller = self._writer.poller
         self.poller.report = callbacks.report
         self._probing_for_space = False
         """Whether the latest batch exists only to test if the disk has free space again."""
