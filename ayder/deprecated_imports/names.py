@@ -140,10 +140,15 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.http.cluster", "ayder.http.handlers.admin.membership"): "MemberBody",
     ("ayder.http.connection", "ayder.http.connection.http1"): "Connection MAX_READ_BYTES",
+    ("ayder.http.connection.answered_streams", "ayder.http.asgi"): "AnsweredStreams",
+    ("ayder.http.connection.answered_streams", "ayder.http.connection.http1"): "MAX_DISCARDED_BYTES=MAX_LINGER_BYTES",
     ("ayder.http.connection.asgi_requests", "ayder.http.connection.asgi_requests"): "answer_request=handle_request",
     ("ayder.http.connection.head_reader", "ayder.http.connection.head_reader"): "Refusal=RequestError",
     ("ayder.http.connection.listener", "ayder.http.connection.listener"): "turn_away=reject_client",
-    ("ayder.http.connection.server_state", "ayder.http.connection.server_state"): "FrontProcesses=Frontends",
+    (
+        "ayder.http.connection.server_state",
+        "ayder.http.connection.server_state",
+    ): "FrontProcesses=Frontends TaskOwner=ManagedConnection",
     ("ayder.http.connection.undeclared_body", "ayder.http.connection.undeclared_body"): (
         "BEHIND_BODY=ALLOWED_AFTER_BODY refuse_longer_body=reject_truncated_body"
     ),

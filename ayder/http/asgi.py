@@ -25,10 +25,11 @@ import socket
 import threading
 import warnings
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, Protocol, cast
 
+import attrs
 import hypercorn.protocol
 import hypercorn.trio.run
 import trio
@@ -44,9 +45,8 @@ from hypercorn.utils import LifespanFailureError
 
 from ayder.config import launch
 from ayder.config.settings import HttpConfig
-from ayder.http.connection.answered_streams import AnsweredStreams
 from ayder.http.connection.asgi_requests import Receive, Scope, Send, handle_request
-from ayder.http.connection.http1 import MAX_READ_BYTES
+from ayder.http.connection.http1 import MAX_LINGER_BYTES, MAX_READ_BYTES
 from ayder.http.connection.listener import ClientCounter, accept_tls, reject_client
 from ayder.http.connection.server_state import ServerState
 from ayder.http.connection.transport import serve_socket
@@ -105,7 +105,8 @@ class AsgiLaunch:
         self._open_node = open_node
         self._node: RunningNode | None = None
         self._tasks: trio.Nursery | None = None
-        self._hypercorn_connections: set[GuardedServer] = set()
+        self.hypercorn_connections: set[GuardedServer] = set()
+        """The open connections that hypercorn's own protocols serve."""
         self._stopping = False
         self._worker: trio.CancelScope | None = None
         self.server: ServerState | None = None
@@ -187,16 +188,8 @@ class AsgiLaunch:
             await trio.sleep_forever()  # cancelled when hypercorn's own connections close and the lifespan ends
         for connection in tuple(server.connections):
             connection.lost()
-        for guarded in tuple(self._hypercorn_connections):
-            guarded.cut()
-
-    def enter(self, server: GuardedServer) -> None:
-        """Register a connection that hypercorn's own protocols serve."""
-        self._hypercorn_connections.add(server)
-
-    def leave(self, server: GuardedServer) -> None:
-        """Unregister a connection that has closed."""
-        self._hypercorn_connections.discard(server)
+        for guarded in tuple(self.hypercorn_connections):
+            guarded.disconnect()
 
 
 class GuardedServer(TCPServer):
@@ -236,16 +229,13 @@ class GuardedServer(TCPServer):
         except (OSError, IndexError):
             peer = ""  # already disconnected, or a UNIX socket
         if not launch.clients.admit(peer, launch.server.member_addresses):
-            await self._reject(launch.server)
+            if not isinstance(self.stream, trio.SSLStream):
+                await reject_client(launch.server, self._take_socket())
             return
         try:
             await self._serve(launch, launch.server, peer)
         finally:
             launch.clients.leave(peer)
-
-    async def _reject(self, server: ServerState) -> None:
-        if not isinstance(self.stream, trio.SSLStream):
-            await reject_client(server, self._take_socket())
 
     async def _serve(self, launch: AsgiLaunch, server: ServerState, peer: str) -> None:
         """Detect the protocol (by ALPN over TLS, otherwise from the first bytes) and serve the connection."""
@@ -259,16 +249,16 @@ class GuardedServer(TCPServer):
             self.stream = _NegotiatedTls(tls)
         else:
             sock = self._take_socket()
-            left = await serve_socket(server, sock, peer, takes_over=True)
-            if left is None:
+            stopped = await serve_socket(server, sock, peer, takes_over=True)
+            if stopped is None:
                 return
-            self.stream = _Prefixed(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), left.handover or b"")
-        launch.enter(self)
+            self.stream = _Prefixed(trio.SocketStream(trio.socket.from_stdlib_socket(sock)), stopped.handover or b"")
+        launch.hypercorn_connections.add(self)
         try:
             with server.poller.task_reads():
                 await super().run()
         finally:
-            launch.leave(self)
+            launch.hypercorn_connections.discard(self)
 
     async def _read_data(self) -> None:
         """Read like hypercorn, but close after ``idle_timeout_ms`` without a request, even if bytes trickle in."""
@@ -308,7 +298,7 @@ class GuardedServer(TCPServer):
             return
         async with self.send_lock:
             if not await self._send_chunks(event.data, launch.server.write_stall_timeout):
-                self.cut()
+                self.disconnect()
                 await self.protocol.handle(Closed())
 
     async def _send_chunks(self, data: bytes, seconds: float) -> bool:
@@ -324,12 +314,10 @@ class GuardedServer(TCPServer):
             return False
         return True
 
-    def cut(self) -> None:
-        """Disconnect the client, so that pending reads and writes fail."""
-        try:
+    def disconnect(self) -> None:
+        """Shut down the socket, so that pending reads and writes fail."""
+        with suppress(OSError):
             self._socket().shutdown(socket.SHUT_RDWR)
-        except OSError:
-            pass
 
     def _socket(self) -> trio.socket.SocketType:
         stream = self.stream.transport_stream if isinstance(self.stream, trio.SSLStream) else self.stream
@@ -360,10 +348,50 @@ class GuardedH2Protocol(H2Protocol):
             await unsent.drain()  # hypercorn does not wait while the flow-control window is closed
 
     def _reset(self, number: int, code: ErrorCodes = ErrorCodes.NO_ERROR) -> None:
-        try:
+        with suppress(ProtocolError):  # the client has already closed the stream
             self.connection.reset_stream(number, code)
-        except ProtocolError:
-            pass  # the client has already closed the stream
+
+
+class AnsweredStreams(dict[int, Any]):
+    """Hypercorn's table of HTTP/2 streams by ID, changed to discard data that arrives after a stream's response.
+
+    A response may be sent before the request body is complete, for example if the token is missing. Hypercorn 0.18 then forgets
+    the stream, fails to find it when the rest of the body arrives, and closes the whole connection (its issues 197 and 329).
+    Discarding is better than resetting the stream at once, because many clients would report the reset instead of the response
+    (RFC 9113 section 8.1).
+    """
+
+    def __init__(self, reset: Callable[[int], None]) -> None:
+        super().__init__()
+        self.discarded = 0
+        """Bytes discarded since the last discarded body ended."""
+        self._reset = reset
+
+    def __missing__(self, number: int) -> _ClosedStream:
+        return _ClosedStream(self, number)
+
+    def discard(self, number: int, data: bytes | None) -> None:
+        """Count discarded body data (``None`` marks its end), and reset the stream after ``MAX_LINGER_BYTES``."""
+        if data is None:
+            self.discarded = 0
+            return
+        self.discarded += len(data)
+        if self.discarded > MAX_LINGER_BYTES:
+            self.discarded = 0
+            self._reset(number)
+
+
+@attrs.frozen
+class _ClosedStream:
+    """A placeholder for a stream that hypercorn has forgotten."""
+
+    streams: AnsweredStreams
+    number: int
+
+    async def handle(self, event: Any) -> None:
+        """Discard a body or end-of-body event. Implements hypercorn's stream interface."""
+        self.streams.discard(self.number, getattr(event, "data", None))
+        await trio.lowlevel.checkpoint()  # otherwise a client that keeps sending would starve the others
 
 
 class _NegotiatedTls(TlsStream):
@@ -411,8 +439,8 @@ class _Prefixed:
 def _expected_causes(error: Exception) -> list[Exception]:
     """Return the causes of a startup failure if all are ayder or OS errors, which need no traceback; otherwise ``[]``."""
     if isinstance(error, ExceptionGroup):
-        found = [_expected_causes(part) for part in error.exceptions]
-        return [cause for causes in found for cause in causes] if all(found) else []
+        causes_by_part = [_expected_causes(part) for part in error.exceptions]
+        return [cause for causes in causes_by_part for cause in causes] if all(causes_by_part) else []
     return [error] if isinstance(error, OSError) or type(error).__module__.partition(".")[0] == "ayder" else []
 
 

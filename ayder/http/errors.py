@@ -95,9 +95,9 @@ def _bounded(value: Any) -> Any:
     if isinstance(value, str):
         return abbreviated(value)
     if isinstance(value, dict):
-        return {name: _bounded(one) for name, one in value.items()}
+        return {name: _bounded(member) for name, member in value.items()}
     if isinstance(value, list | tuple) and len(_encode(value)) > _SMALL_ELEMENT_BYTES * len(value):
-        return [_bounded(one) for one in value]
+        return [_bounded(element) for element in value]
     return value
 
 

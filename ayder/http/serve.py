@@ -72,7 +72,7 @@ class ServedNode:
         supply("ayder_http_active_connections", lambda: sum(server.clients for server in servers))
         supply("ayder_http_frontend_exits", lambda: sum(server.frontend_exits for server in servers))
         supply("ayder_http_bodies_in_flight_bytes", lambda: self.application.bodies.held)
-        supply("ayder_http_answers_in_flight_bytes", lambda: sum(server.held_answer_bytes for server in servers))
+        supply("ayder_http_answers_in_flight_bytes", lambda: sum(server.held_response_bytes for server in servers))
 
     def _make_application(self) -> HttpApplication:
         node, config, broker = self._node, self._node.config, self._node.broker

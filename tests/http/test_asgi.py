@@ -22,7 +22,7 @@ import trustme
 from hypercorn.trio.tcp_server import TCPServer
 
 from ayder.http import asgi
-from ayder.http.connection.answered_streams import AnsweredStreams
+from ayder.http.asgi import AnsweredStreams
 from ayder.storage.directory_lock import DirectoryLock
 from tests.http.corpus import CASES
 from tests.http.sockets import GET, read_all, read_some

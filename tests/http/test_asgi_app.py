@@ -47,7 +47,7 @@ async def call(
         "http_version": "2",
     }
     await handle_request(server, base | {"client": ("192.0.2.1", 1)} | scope, receive, send)
-    assert server.held_body_bytes == 0
+    assert server.bodies.held == 0
     return sent
 
 

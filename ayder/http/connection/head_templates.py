@@ -2,8 +2,8 @@
 
 A client library sends the same headers in the same order with every request. A *template* is a pattern for such heads. The
 method, the header names and the values of ``KEY_HEADERS`` are literal. The path, the query and all other values are capture
-groups that accept printable ASCII only. A head that matches therefore has the framing of the head that both strict parsers
-checked, and contains no byte that they would reject. Any other head goes to ``HeadReader``.
+groups that accept printable ASCII only. A head that matches therefore has the framing of the head that the strict
+``HeadReader`` checked, and contains no byte that it would reject. Any other head goes to ``HeadReader``.
 
 All connections of a server share the templates. The token is a capture group, so no pattern contains a secret.
 """
@@ -67,11 +67,14 @@ class _Pool:
     def learn(self, signature: Signature, head: bytes, method: str, *, keep_alive: bool) -> None:
         if hash(signature) not in self._candidates:
             self._candidates.add(hash(signature), None)
-        elif self.budget and sum(map(len, signature)) <= _MAX_SIGNATURE_BYTES and (parts := _pattern_of(head, method)):
+            return
+        if not self.budget or sum(map(len, signature)) > _MAX_SIGNATURE_BYTES:
+            return
+        if template := _compile(head, method, keep_alive=keep_alive):
             self.budget -= 1
             if len(self.templates) >= self._max_templates:
                 del self.templates[next(iter(self.templates))]
-            self.templates[signature] = HeadTemplate(parts[0], method, parts[1], keep_alive=keep_alive)
+            self.templates[signature] = template
 
 
 class HeadTemplates:
@@ -98,8 +101,8 @@ class HeadTemplates:
         pool.learn(signature, head, request.method, keep_alive=keep_alive)
 
 
-def _pattern_of(head: bytes, method: str) -> tuple[bytes, dict[bytes, int]] | None:
-    """Return the pattern for a head and the group number of each header, or ``None`` if the head cannot have a template."""
+def _compile(head: bytes, method: str, *, keep_alive: bool) -> HeadTemplate | None:
+    """Return the template for heads like this one, or ``None`` if its headers are too unusual to have one."""
     lines, groups = [_REQUEST_LINE % re.escape(method.encode())], dict[bytes, int]()
     for line in head.split(b"\r\n")[1:-2]:
         spelling, _, value = line.partition(b": ")
@@ -107,6 +110,9 @@ def _pattern_of(head: bytes, method: str) -> tuple[bytes, dict[bytes, int]] | No
         if name in groups or name in _UNSUPPORTED_HEADERS or b":" in name or value != value.strip(b" \t"):
             return None
         groups[name] = len(groups) + 3
-        group = re.escape(value) if name in KEY_HEADERS else _LENGTH if name == b"content-length" else _VALUE
+        if name in KEY_HEADERS:
+            group = re.escape(value)
+        else:
+            group = _LENGTH if name == b"content-length" else _VALUE
         lines.append(b"%b: (%b)" % (re.escape(spelling), group))
-    return b"\r\n".join(lines) + b"\r\n\r\n", groups
+    return HeadTemplate(b"\r\n".join(lines) + b"\r\n\r\n", method, groups, keep_alive=keep_alive)

@@ -33,7 +33,7 @@ class Slot(msgspec.Struct, eq=False):
     deferred: Deferred | None = None
     response: Response | None = None
     held_bytes: int = 0
-    """Bytes of this response that are counted in ``ServerState.held_answer_bytes`` while it waits for earlier responses."""
+    """Bytes of this response that are counted in ``ServerState.held_response_bytes`` while it waits for earlier responses."""
     scope: trio.CancelScope | None = None
     streaming: bool = False
 
@@ -45,17 +45,18 @@ class Slot(msgspec.Struct, eq=False):
     def resolved(self) -> None:
         """Take the response of the resolved ``Deferred``, or start a task if it resolved to a ``Work``."""
         assert self.deferred is not None
-        answer, self.deferred = self.deferred.response, None
-        if isinstance(answer, Work):
-            self.queue.work_on(self, answer)
+        result, self.deferred = self.deferred.response, None
+        if isinstance(result, Work):
+            self.queue.work_on(self, result)
         else:
-            self.response = answer
+            self.response = result
             self.queue.slot_ready(self)
 
     def hang_up(self) -> None:
         """Cancel a long poll whose client has closed its side of the connection, before it leases records to that client.
 
-        A client that half-closes right after sending its request still reads the response, so a new request gets a moment.
+        A client that half-closes right after sending its request still reads the response, so the poll may run until it
+        is ``_HALF_CLOSE_SECONDS`` old.
         """
         request = self.request
         if self.scope is not None and request is not None and request.route is not None and request.route.route.long_poll:

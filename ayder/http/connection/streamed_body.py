@@ -1,4 +1,7 @@
-"""Sends the body of a streamed response, by itself or as a member of a subscriber group."""
+"""Sends the body of a streamed HTTP/1 response through the connection's response queue.
+
+An event stream that has caught up may join a subscriber group, in which one task writes to many streams (``fan_out/groups.py``).
+"""
 
 from __future__ import annotations
 

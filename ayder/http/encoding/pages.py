@@ -139,7 +139,7 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
         return None
     if _excess_bytes(page) > _MAX_EXCESS_BYTES:
         return None
-    found: list[bytes] = []
+    chunks: list[bytes] = []
     for piece in page.slices:
         cached = piece.cached
         for begin in range(piece.first - piece.first % _CHUNK_RECORDS, piece.last, _CHUNK_RECORDS):
@@ -155,8 +155,8 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
                 lines = lines.rsplit(b"\n", end - piece.last)[0]
             if begin < piece.first:
                 lines = lines.split(b"\n", piece.first - begin)[-1]
-            found.append(lines)
-    return b"\n".join(found)
+            chunks.append(lines)
+    return b"\n".join(chunks)
 
 
 def _excess_bytes(page: Page) -> int:

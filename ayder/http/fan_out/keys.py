@@ -99,9 +99,9 @@ class Watchers:
 
         Raises ``AyderError``: revision_compacted, invalid_request (``since`` is in the future) or storage_damaged.
         """
-        found = self._cache.get((hub.target, since))
-        if found is not None:
-            return found
+        cached = self._cache.get((hub.target, since))
+        if cached is not None:
+            return cached
         namespace, prefix, one_key = hub.target
         changes = self._kv.changes(namespace, since, prefix, limit=MAX_BATCH_CHANGES, max_bytes=MAX_BATCH_BYTES)
         chosen = [change for change in changes.changes if not one_key or change.key == prefix]

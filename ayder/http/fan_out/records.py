@@ -55,16 +55,16 @@ class Unencoded(NamedTuple, Generic[S]):
     reached: S
 
 
-async def _encode(found: Unencoded[S], *, b64: bool) -> EventBatch[S]:
+async def _encode(records: Unencoded[S], *, b64: bool) -> EventBatch[S]:
     """Encode records as server-sent events. Waits only if they are large."""
-    slices, ids = [piece for part in found.parts for piece in part.slices], found.ids
+    slices, ids = [piece for part in records.parts for piece in part.slices], records.ids
     if is_slow(slices, b64=b64):
         endings = [*[b"}\n\nid: %b\ndata: " % following for following in ids[1:]], b"}\n\n"]
         data = await join_messages(slices, b"id: %b\ndata: " % ids[0], endings, b64=b64)
     else:
-        messages = [message for part in found.parts for message in encode_messages(part, b64=b64)]
+        messages = [message for part in records.parts for message in encode_messages(part, b64=b64)]
         data = b"".join([b"id: %b\ndata: %b\n\n" % event for event in zip(ids, messages, strict=True)])
-    return EventBatch(data, len(ids), found.reached)
+    return EventBatch(data, len(ids), records.reached)
 
 
 class Hub(Pacer[T], ABC, Generic[T, S]):
@@ -156,10 +156,10 @@ class FanOut:
         Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
         key = (hub.uid, hub.epoch, start, limit_bytes, b64)
-        while (found := self._cache.get(key)) is None and key in self._reading:
+        while (cached := self._cache.get(key)) is None and key in self._reading:
             await self._reading[key].wait()
-        if found is not None:
-            return found
+        if cached is not None:
+            return cached
         self._reading[key] = trio.Event()  # read and encode once for all subscribers that need the same batch
         try:
             while True:

@@ -68,7 +68,7 @@ class _Frontend:
         self.relay.report()
 
     def _replied(self, ping: wire.Ping) -> None:
-        self._state.held_answer_bytes += ping.held_bytes - self._held_bytes
+        self._state.held_response_bytes += ping.held_bytes - self._held_bytes
         self.has_started, self.silent_ticks, self._held_bytes = True, 0, ping.held_bytes
 
     async def run(self) -> None:
@@ -79,7 +79,7 @@ class _Frontend:
                 await self.channel.run()
                 nursery.cancel_scope.cancel()
         finally:
-            self._state.held_answer_bytes -= self._held_bytes
+            self._state.held_response_bytes -= self._held_bytes
             for transport in self.relay.transports.values():
                 transport.is_over.set()
 

@@ -52,9 +52,9 @@ def invalid(parameter: str, message: str) -> AyderError:
 
 def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
     """Parse a raw query string. Short ones are cached: a client tends to send the same one again."""
-    found = _cached_queries.get(raw)
-    if found is not None:
-        return found
+    cached = _cached_queries.get(raw)
+    if cached is not None:
+        return cached
     parameters: dict[bytes, bytes] = {}
     for part in raw.split(b"&"):
         if part:
@@ -209,8 +209,8 @@ def _weights(accept: bytes) -> dict[bytes, float]:
     weights: dict[bytes, float] = {}
     for part in accept.split(b","):
         kind, *parameters = part.split(b";")
-        found = next(filter(None, map(_WEIGHT.fullmatch, parameters)), None)
-        weights[kind.strip().lower()] = 1.0 if found is None else float(found[1])
+        weight = next(filter(None, map(_WEIGHT.fullmatch, parameters)), None)
+        weights[kind.strip().lower()] = 1.0 if weight is None else float(weight[1])
     return weights
 
 
@@ -242,8 +242,8 @@ def decode_json(decode: Callable[[bytes], Any], body: bytes, in_steps: Callable[
 def refused_field(message: str, kind: Any = None) -> AyderError:
     """Convert a msgspec validation message to an ``AyderError`` that names the field. ``kind`` is the decoded type."""
     message = abbreviated(message)  # it may quote a field name of several megabytes
-    found = _PATH_SUFFIX.search(message)
-    path, message = (found[1], message[: found.start()]) if found else ("", message)
+    location = _PATH_SUFFIX.search(message)
+    path, message = (location[1], message[: location.start()]) if location else ("", message)
     field = _FIELD_MESSAGE.fullmatch(message)
     if field is None:
         return invalid(path or "body", describe_field_error(message, kind, path))

@@ -102,10 +102,10 @@ def _fingerprints(files: Sequence[str]) -> object:
 
 def _fingerprint(path: str) -> object:
     try:
-        found = os.stat(path)
+        status = os.stat(path)
     except OSError as error:
         return error.errno
-    return found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns
+    return status.st_dev, status.st_ino, status.st_size, status.st_mtime_ns, status.st_ctime_ns
 
 
 class CredentialReloader:
@@ -116,7 +116,7 @@ class CredentialReloader:
         self._parts: list[Credential] = []
         self._poked = trio.Event()
         self._reads_all = False
-        metrics.supply("ayder_renewals_failing", lambda: sum(bool(one.error) for one in self._parts))
+        metrics.supply("ayder_renewals_failing", lambda: sum(bool(credential.error) for credential in self._parts))
 
     def add(self, part: Credential) -> None:
         """Start monitoring a credential."""
@@ -167,16 +167,16 @@ class Tokens(Credential):
         return [*filter(None, [self._started_with.file]), launch.token_path(self._config)]
 
     def read(self) -> Callable[[], bool]:
-        found = launch.reload_config(self._started_with)
-        return lambda: self._use(found)
+        config = launch.reload_config(self._started_with)
+        return lambda: self._use(config)
 
-    def _use(self, found: Config) -> bool:
-        waiting = [path for path in _changed(self._config, found) if path not in _RELOADED]
+    def _use(self, config: Config) -> bool:
+        waiting = [path for path in _changed(self._config, config) if path not in _RELOADED]
         if waiting:
             logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(waiting)})
         for listener in self.listeners:
-            listener(found)
-        return self._authenticator.reload(found.auth, local_only=found.dev_is_local)
+            listener(config)
+        return self._authenticator.reload(config.auth, local_only=config.dev_is_local)
 
 
 def _changed(before: Config, now: Config) -> list[str]:

@@ -183,7 +183,7 @@ async def test_a_reset_releases_the_resources_of_the_client() -> None:
             await stream.aclose()
         await until(lambda: server.clients.total == 0)
         assert not server.state.connections
-        assert server.state.held_body_bytes == 0
+        assert server.state.bodies.held == 0
         assert [deferred.abandoned for deferred in application.deferred] == [True] * 5
 
 

@@ -238,12 +238,12 @@ def test_a_disconnect_frees_all_resources() -> None:
     client = Client.open()
     client.send(request("/later", "POST", b"x") * 3)
     client.send(b"POST / HTTP/1.1\r\nHost: a\r\nContent-Length: 900\r\n\r\n" + b"x" * 500)
-    assert client.server.held_body_bytes == 500
+    assert client.server.bodies.held == 500
     client.transport.gone = True
     client.application.deferred[0].resolve(Response(200, b"done"))
     client.server.run_due()
     assert client.transport.closed
-    assert client.server.held_body_bytes == 0
+    assert client.server.bodies.held == 0
     assert not client.server.connections
     assert [deferred.abandoned for deferred in client.application.deferred[1:]] == [True, True]
     client.application.deferred[1].resolve(Response(200, b"too late"))
@@ -263,11 +263,11 @@ def test_body_memory_is_bounded_across_all_connections(chunked: bool) -> None:
     assert first.transport.output == b""
     assert second.statuses() == [503]
     assert second.ended
-    assert server.held_body_bytes == 1_500_000
+    assert server.bodies.held == 1_500_000
     third.send(request("/"))
     assert third.statuses() == [200]  # a request that needs no body memory is still served
     first.connection.lost()
-    assert server.held_body_bytes == 0
+    assert server.bodies.held == 0
 
 
 def test_the_fixed_server_headers_are_in_every_response() -> None:

@@ -27,7 +27,7 @@ async def test_responses_buffered_for_slow_clients_share_one_limit(autojump_cloc
         for client in clients:
             client.transport.room = 0
             client.send(request("/large"))
-        assert 2 * LARGE <= server.held_answer_bytes < 2 * LARGE + 5000, "two wait, three are refused in a few bytes"
+        assert 2 * LARGE <= server.held_response_bytes < 2 * LARGE + 5000, "two wait, three are refused in a few bytes"
         other = Client.open(server)
         other.send(request("/") + request("/large") + request("/large", "POST", b"x"))
         assert other.statuses() == [200, 503, 200], "small ones are answered, and what may have changed something is"
@@ -36,7 +36,7 @@ async def test_responses_buffered_for_slow_clients_share_one_limit(autojump_cloc
             client.transport.give_room(None)
         await trio.testing.wait_all_tasks_blocked()
         assert [client.statuses() for client in clients[1:]] == [[200], [503], [503], [503]]
-        assert server.held_answer_bytes == 0
+        assert server.held_response_bytes == 0
         other.send(request("/large"))
         assert other.statuses()[3:] == [200]
         nursery.cancel_scope.cancel()
@@ -48,7 +48,7 @@ async def test_a_small_response_from_a_task_is_never_rejected(autojump_clock: tr
 
     client = Client.open(max_answers_in_flight_bytes=MIB)
     client.application.work = work
-    client.server.held_answer_bytes = 2 * MIB
+    client.server.held_response_bytes = 2 * MIB
     async with trio.open_nursery() as nursery:
         await nursery.start(client.server.run)
         client.send(request("/work"))
@@ -95,10 +95,10 @@ async def test_responses_queued_after_an_earlier_one_are_counted_too(autojump_cl
         ready.set()
         hasty.connection.lost()  # the cancelled tasks already have their responses
         await trio.testing.wait_all_tasks_blocked()
-        assert 3 * LARGE <= client.server.held_answer_bytes < 3 * MIB
+        assert 3 * LARGE <= client.server.held_response_bytes < 3 * MIB
         client.application.deferred[0].resolve(Response(200, b"first"))
         await trio.testing.wait_all_tasks_blocked()
-        assert client.server.held_answer_bytes == 0
+        assert client.server.held_response_bytes == 0
         assert sorted(client.statuses()) == [200, 200, 200, 200, 503, 503]
         nursery.cancel_scope.cancel()
 
@@ -129,6 +129,6 @@ async def test_data_streamed_to_a_disconnected_client_is_not_counted() -> None:
         left.set()
         await ended.wait()
         await trio.testing.wait_all_tasks_blocked()
-        assert server.held_answer_bytes == 0
+        assert server.held_response_bytes == 0
         nursery.cancel_scope.cancel()
     theirs.close()

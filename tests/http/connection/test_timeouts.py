@@ -66,7 +66,7 @@ async def test_a_body_must_reach_the_minimum_rate_after_a_grace_period(
     client.send(b"x" * 200)
     assert await seconds_until_ended(client, 2 + SLACK) >= 1
     assert client.statuses() == [408]
-    assert client.server.held_body_bytes == 0
+    assert client.server.bodies.held == 0
 
 
 async def test_a_body_at_the_minimum_rate_times_out_after_a_minute(

@@ -39,7 +39,7 @@ async def accepted(application, context=None, **settings):
             nursery.start_soon(serve)
             yield server, theirs
             nursery.cancel_scope.cancel()
-    assert ours.fileno() == -1 and server.held_answer_bytes == 0
+    assert ours.fileno() == -1 and server.held_response_bytes == 0
 
 
 @contextlib.asynccontextmanager
@@ -82,7 +82,7 @@ async def test_a_slow_reader_gets_every_response_and_its_next_request_waits():
     async with connected(application) as (server, client):
         await client.send(request("/large"))
         await client.send(post(b"next"))
-        assert len(application.seen) == 1 and server.held_answer_bytes > 800_000
+        assert len(application.seen) == 1 and server.held_response_bytes > 800_000
         assert await bodies(client) == [b"x" * 1_000_000, b"next"]
 
 

@@ -47,10 +47,10 @@ async def test_connection_limits_and_the_body_budget_hold_across_frontends():
         async with await node.connect() as first, await node.connect() as second, await node.connect() as third:
             assert (await read_some(third, 1))[0].status == 503
             await first.send_all(produce(b"x" * 900_000)[:-1])
-            await until(lambda: node.server.state.held_body_bytes == 899_999)
+            await until(lambda: node.server.state.bodies.held == 899_999)
             await second.send_all(produce(b"x" * 900_000)[:1000])
             assert (await read_some(second, 1))[0].status == 503
-        await until(lambda: node.server.clients.total == node.server.state.held_body_bytes == 0)
+        await until(lambda: node.server.clients.total == node.server.state.bodies.held == 0)
 
 
 @pytest.mark.slow
@@ -87,7 +87,7 @@ async def test_only_idle_and_stalled_connections_time_out():
                 await trio.sleep(0.02)
             assert await read_all(idle) == b""
             assert (await exchange(busy, produce()))[0].status == 200
-        await until(lambda: not node.server.state.held_answer_bytes)
+        await until(lambda: not node.server.state.held_response_bytes)
 
 
 async def test_a_write_that_is_not_committed_times_out_with_an_unknown_outcome(merged, monkeypatch):

@@ -92,7 +92,7 @@ async def test_connections_and_handlers_share_one_budget():
         server = ServerState(served.application, client.node.config.http)
         served.add_server(server)
         served.application.bodies.add(5)
-        assert server.held_body_bytes == 5
+        assert server.bodies.held == 5
 
 
 async def test_csv_conversion_stops_at_the_size_that_can_be_stored(memory_peak):
