@@ -1,10 +1,8 @@
 """One end of the Unix stream socket between a node and a frontend.
 
 The messages of one poller iteration are sent together, as a length followed by a MessagePack array. Sending never waits: what
-does not fit into the socket is buffered, and the callers' windows bound that buffer.
+does not fit into the socket is buffered, so the callers limit what they send (``wire.WINDOW_BYTES``).
 """
-
-from __future__ import annotations
 
 import socket
 import struct

@@ -1,17 +1,17 @@
 """A client's connection in a frontend.
 
-At any time either the frontend or the node handles the connection's requests:
+After the TLS handshake, if any, a connection starts as *local* and alternates between the first two states:
 
 * **Local.** The node's ``Connection`` is between requests. The frontend takes the produce requests at the start of the input,
   and enforces the idle timeout. It takes no more until they all have their responses.
 * **Relaying.** Begins with input that the frontend does not take, or with a request that the node did not accept. All input then
   goes to the node unparsed, until the node reports that it has consumed everything and is between requests again.
+* **Closing.** Begins when the node closes its ``Connection``, or at the idle timeout. Nothing more is read, and the socket is
+  closed once the output is written. After a socket error or a write stall it is closed at once.
 
 Invariants: requests take effect, and responses are written, in the order of the input. The requests that are pending here are
 all in one block, so none is stored ahead of an earlier one that has to be relayed.
 """
-
-from __future__ import annotations
 
 import socket
 import ssl
@@ -39,7 +39,7 @@ from ayder.runtime.tls import TlsSocket
 
 @attrs.define(eq=False)
 class Services:
-    """What the clients of a frontend share. ``now`` is Trio's clock at the last tick."""
+    """The objects that all clients of a frontend share. ``now`` is Trio's clock at the last tick."""
 
     config: HttpConfig
     poller: Poller
@@ -90,7 +90,7 @@ class Client:
             self._services.channel.send(wire.Input(self._number, is_closed=True))
 
     async def _write_unsent(self) -> bool:
-        """Write the buffered output and the end of the output, if that has come. Return whether to close."""
+        """Write the buffered output, then close the sending side if ``_ending`` is set. Return whether to close the socket."""
         while self.unsent:
             await trio.lowlevel.wait_writable(self._tcp)
             with suppress(BlockingIOError):
@@ -116,7 +116,7 @@ class Client:
         self._scope.cancel()
 
     def tick(self) -> None:
-        """Enforce the timeouts of the states that the node cannot see."""
+        """Relay a request whose body is late, and enforce the write stall and idle timeouts. The node enforces the others."""
         services, config = self._services, self._services.config
         quiet_s = services.now - self._active_at - TICK_SECONDS
         is_drained = services.is_draining and quiet_s >= DRAIN_QUIET_SECONDS
@@ -173,7 +173,7 @@ class Client:
         self._watch(not self._has_eof and len(self._input) < MAX_BUFFERED_BYTES)
 
     def _take(self) -> bool:
-        """Take the produce requests at the start of the input. Return whether the first lacks only the rest of a short body."""
+        """Take the produce requests at the start of the input. Return ``True`` if the first is waiting for its short body."""
         producer, data, start, pending = self._services.producer, self._input, 0, self._pending
         while start < len(data) and len(pending) < self._services.config.max_pipelined_requests:
             template, limit = self._template, start + producer.max_head_bytes

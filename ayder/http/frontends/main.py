@@ -1,7 +1,5 @@
 """Entry point of a frontend process. It has no state of its own and no timers, and exits when its channel to the node closes."""
 
-from __future__ import annotations
-
 import pickle
 import signal
 import socket

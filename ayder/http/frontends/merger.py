@@ -1,4 +1,4 @@
-"""Merges a frontend's blocks into the node's pending block, and keeps the frontend's view up to date.
+"""Merges a frontend's blocks of records into the node's next log entry, and keeps the frontend's view of the node up to date.
 
 One rule makes a stale view harmless: a block states everything that its requests were validated against, and the node accepts
 it only if all of that is true *now*, and if its rate limits and write queue admit all of the requests. An accepted request is

@@ -1,11 +1,9 @@
 """Starts the frontend processes, assigns clients to them, and replaces one that exits or hangs.
 
-A frontend is *starting* until its first reply to a ping, and *responsive* while it keeps replying. Only a responsive one gets
-new clients; if there is none, the node serves them itself. A frontend that stays silent is killed. Its connections are closed,
-and no acknowledged write is lost, because a frontend acknowledges only what the node has reported as committed.
+A frontend is *starting* until its first reply to a ping, and then *responsive*. After a second of silence it is *unresponsive*,
+until it replies again. Only a responsive one gets new clients; if there is none, the node serves them itself. A frontend that
+stays silent for five seconds (two minutes while starting) is killed. When one exits, its clients are disconnected.
 """
-
-from __future__ import annotations
 
 import logging
 import socket

@@ -7,8 +7,6 @@ A block is sent at the end of a poller iteration. While earlier records are stil
 moment, because each message costs the node as much as dozens of records.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from time import monotonic_ns, perf_counter
@@ -52,9 +50,9 @@ class Producer:
         self._topics: dict[bytes, TopicView] = {}
         self._known_partitions = 0
         self._unserved_topics: set[bytes] = set()
-        """Topics that were asked for, or that only the node serves. They are asked for again after the next tick."""
+        """Topics whose facts have been requested, or that only the node serves. Cleared at each tick, to request them again."""
         self._throttled_tokens: set[str] = set()
-        """Tokens over their limits. Until the next tick their requests are relayed, so that they cannot spoil more blocks."""
+        """Tokens over their limits. Until the next tick their requests are relayed, or the node would reject more blocks."""
         self._next_number = 0
         self._unanswered: dict[int, OpenBlock] = {}  # the blocks that have no verdict yet, by number
         self._waiters: dict[int, list[Any]] = {}  # by the number of the result that they wait for
@@ -86,7 +84,7 @@ class Producer:
 
     # -- requests -------------------------------------------------------------------------------------------------
     def template_for(self, data: bytes, start: int) -> HeadTemplate | None:
-        """Return the template for the head at ``start``, if that is a complete head of a produce request that has one."""
+        """Return the template for the head at ``start``, or ``None`` unless it is a complete produce head with a template."""
         if not (self._accepts_writes and _PRODUCE_LINE.match(data, start)):
             return None
         end = data.find(b"\r\n\r\n", start, start + self.max_head_bytes)
@@ -138,17 +136,17 @@ class Producer:
         """Run the handler of an admitted request with its body. Return ``None`` if the request has to be relayed."""
         match, block = request.route, self._shared.block
         try:
-            answer = match.route.handler(topic.context, request, match.parameters)
+            result = match.route.handler(topic.context, request, match.parameters)
         except Exception:  # the node raises it again, and knows how to respond
             return None
-        if not isinstance(answer, Deferred):
+        if not isinstance(result, Deferred):
             return None
         if not block.requests:
             self._poller.end_iteration()
         block.requests.append(request)
         block.topics[topic.facts.name] = topic.facts
-        answer.request = request
-        return answer
+        result.request = request
+        return result
 
     # -- blocks ---------------------------------------------------------------------------------------------------
     def send_if_full(self) -> None:

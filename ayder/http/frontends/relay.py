@@ -1,8 +1,8 @@
 """The node's side of a frontend's connections. Each has an ordinary ``Connection`` here, whose transport is the channel.
 
-The node therefore parses, limits, times and handles relayed requests exactly as it does without frontends. The windows of
-``wire`` take the place of a socket's buffers. Each ``Output`` says whether the connection is between requests, which is when the
-frontend may handle the next request itself.
+The node therefore parses, limits, times and handles relayed requests exactly as it does without frontends. Flow control
+(``wire.WINDOW_BYTES``) takes the place of a socket's buffers. Each ``Output`` says whether the connection is between requests,
+which is when the frontend may handle the next request itself.
 """
 
 from __future__ import annotations

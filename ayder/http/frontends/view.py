@@ -1,10 +1,8 @@
-"""What the produce handlers see in a frontend: a ``Context`` whose broker knows one topic and collects records into a block.
+"""A stand-in ``Context`` for the produce handlers in a frontend. Its broker knows one topic and collects records into a block.
 
 Only the attributes that those handlers use are provided. Whatever depends on other state of the node raises an exception
 before anything is added to the block, and the request is then relayed.
 """
-
-from __future__ import annotations
 
 from contextlib import suppress
 from types import SimpleNamespace

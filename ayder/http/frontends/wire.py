@@ -1,7 +1,5 @@
 """The messages between a node and a frontend. A node starts its own frontends, so the protocol needs no versions."""
 
-from __future__ import annotations
-
 from typing import Any, Final, Literal
 
 import msgspec
@@ -14,7 +12,7 @@ WINDOW_BYTES: Final = 256 << 10
 RESUBMITTED: Final = frozenset({ErrorCode.NOT_LEADER, ErrorCode.NO_QUORUM, ErrorCode.REMOVED, ErrorCode.TOPIC_NOT_FOUND})
 """Errors that stored nothing, and after which a node may redirect, forward or wait. The request is then relayed to the node."""
 Ending = Literal["", "shutdown", "close", "abort"]
-"""What follows a connection's output: nothing yet, closing the sending side, or closing with or without ``close_notify``."""
+"""How a connection's output ends: not yet, by closing the sending side, or by closing with or without ``close_notify``."""
 
 
 class _Message(msgspec.Struct, array_like=True, tag=True, gc=False):
@@ -22,7 +20,7 @@ class _Message(msgspec.Struct, array_like=True, tag=True, gc=False):
 
 
 class View(_Message):
-    """What a frontend must know apart from topics. ``config`` is the pickled ``Config`` with the current tokens."""
+    """The node's state that a frontend needs, apart from topics. ``config`` is the pickled ``Config`` with the current tokens."""
 
     version: int
     config: bytes
@@ -57,7 +55,7 @@ class TopicFacts(_Message):
 
 
 class TopicUpdate(_Message):
-    """A topic's facts, with the number and the encoded content of its schema's version. A frontend sends one to ask for them."""
+    """A topic's facts and schema, from the node. A frontend requests them by sending one with only the topic's name."""
 
     facts: TopicFacts
     schema_version: int = 0
@@ -71,7 +69,7 @@ class Open(_Message):
 
 
 class Input(_Message):
-    """News from a client's socket. Empty ``data`` means the end of the input. ``written`` counts further output that was sent."""
+    """One event on a client's socket: ``data`` was read (empty at the end of input), bytes were ``written``, or it closed."""
 
     client: int
     data: bytes | None = None
@@ -99,7 +97,7 @@ class Command(_Message):
 
 
 class Block(_Message):
-    """Records that a frontend has validated, with what it relied on. Their results are numbered from ``number``."""
+    """Records that a frontend has validated against this view and these topics. Their results are numbered from ``number``."""
 
     number: int
     view_version: int
