@@ -7,24 +7,17 @@ import trio
 from ayder.http.messages import Answer, Deferred, Response, Work
 
 
-async def response_of(answer: Answer) -> Response:
+async def response_of(result: Answer) -> Response:
     """Wait for the response and return it. If the caller is cancelled, a ``Deferred`` is abandoned."""
-    if isinstance(answer, Response):
-        return answer
-    if isinstance(answer, Work):
-        return await answer.run()
-    found = await _resolved(answer)
-    return await found.run() if isinstance(found, Work) else found
-
-
-async def _resolved(deferred: Deferred) -> Response | Work:
-    if deferred.response is None:
-        resolved = trio.Event()
-        deferred.when_resolved = resolved.set
-        try:
-            await resolved.wait()
-        except trio.Cancelled:
-            deferred.abandon()
-            raise
-    assert deferred.response is not None
-    return deferred.response
+    if isinstance(result, Deferred):
+        if result.response is None:
+            resolved = trio.Event()
+            result.when_resolved = resolved.set
+            try:
+                await resolved.wait()
+            except trio.Cancelled:
+                result.abandon()
+                raise
+        assert result.response is not None
+        result = result.response
+    return await result.run() if isinstance(result, Work) else result

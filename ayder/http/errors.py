@@ -108,7 +108,7 @@ def error_response(error: AyderError, *, retry_after_s: int = 1) -> Response:
     headers: list[tuple[bytes, bytes]] = [(b"cache-control", b"no-store")]
     if status == 503 or status == 429:
         headers.append((b"retry-after", b"%d" % error.details.get("retry_after", retry_after_s)))
-        headers += [(header, b"%d" % error.details[fact]) for fact, header in _RATE_HEADERS if fact in error.details]
+        headers += [(header, b"%d" % error.details[field]) for field, header in _RATE_HEADERS if field in error.details]
     elif status == 401:
         headers.append((b"www-authenticate", b'Bearer realm="Ayder", error="invalid_token"'))
     elif status == 405:

@@ -42,12 +42,12 @@ def non_local_reason(headers: Mapping[bytes, bytes], origins: frozenset[bytes]) 
     if not _names_this_machine(host):
         return f"this request is for host {host!r}" if host else "this request has no Host header"
     for field, value in headers.items():
-        is_proxys = field in _PROXY_FIELDS or field.startswith(_PROXY_PREFIX)
-        if is_proxys and not (field == b"via" and _FOLLOWER_VIA.fullmatch(value)):
+        is_proxy_header = field in _PROXY_FIELDS or field.startswith(_PROXY_PREFIX)
+        if is_proxy_header and not (field == b"via" and _FOLLOWER_VIA.fullmatch(value)):
             return f"this request came through a proxy (it has the header {field.decode('latin-1')!r})"
     origin = headers.get(b"origin")
     if origin is None or origin in origins or b"*" in origins:
         return ""
     shown = origin.decode("latin-1")
-    own = shown.lower().partition("://")[2] == host.lower()
-    return "" if own else f"this request comes from a page at {shown!r}, which is not listed in http.cors_origins"
+    is_same_origin = shown.lower().partition("://")[2] == host.lower()
+    return "" if is_same_origin else f"this request comes from a page at {shown!r}, which is not listed in http.cors_origins"

@@ -31,10 +31,17 @@ from ayder.http.frontends.pool import FrontendPool
 from ayder.http.middleware.follower_reads import FollowerReads
 from ayder.http.middleware.leader_probe import Leader, LeaderProbe
 from ayder.http.middleware.rate_limits import RateLimiter
-from ayder.http.reload.access_keys import AccessKeys
-from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate, Tokens
-from ayder.http.reload.sighup import handle_sighup, has_terminal, sighup_receiver
-from ayder.http.reload.webhooks import WebhookSecrets
+from ayder.http.reload import (
+    AccessKeys,
+    ClientCertificate,
+    CredentialReloader,
+    PeerCertificate,
+    Tokens,
+    WebhookSecrets,
+    handle_sighup,
+    has_terminal,
+    sighup_receiver,
+)
 from ayder.http.webhooks.registry import Webhooks
 from ayder.http.webhooks.secret_files import read_hooks
 from ayder.node.logs import set_up_logging
@@ -65,8 +72,8 @@ class ServedNode:
         node.warning_sources.append(self.reloader.warnings)
         self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
         self.poller = node.driver.poller
-        node.role_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.moved]
-        node.driver.answerable_listeners.append(self.application.leader_wait.moved)
+        node.role_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.leader_changed]
+        node.driver.answerable_listeners.append(self.application.leader_wait.leader_changed)
         supply, servers = node.metrics.supply, self._servers
         supply("ayder_stream_subscribers", lambda: self._fan_out.subscribers)
         supply("ayder_http_active_connections", lambda: sum(server.clients for server in servers))
@@ -189,17 +196,14 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
             await served.wait_ready()
             supervisor.start_soon(nursery, Task("gc_freeze", Policy.RESTART, freeze_survivors))
             task_status.started(server.urls)
-            async for number in signals:
-                logger.info("stopping", extra={"signal": signal.Signals(number).name})
-                break
+            logger.info("stopping", extra={"signal": signal.Signals(await anext(signals)).name})
             await served.begin_stop()
-            nursery.start_soon(partial(_second_signal, signals, nursery.cancel_scope))
+            nursery.start_soon(_second_signal, signals, nursery.cancel_scope)
             await server.drain()
             nursery.cancel_scope.cancel()
 
 
 async def _second_signal(signals: AsyncIterator[int], scope: trio.CancelScope) -> None:
     """Cancel the wait for clients to finish if a second shutdown signal arrives."""
-    async for _ in signals:
-        scope.cancel()
-        return
+    await anext(signals)
+    scope.cancel()

@@ -4,7 +4,8 @@ This work holds the GIL, so more threads would not finish it sooner and the even
 work therefore gets one thread, which pauses regularly. A thread cannot be interrupted inside a C function, so parsers also keep
 each such call short.
 
-Work that needs the node's state stays on the event loop. It is written as a generator of steps, with other tasks in between.
+Work that needs the node's state stays on the event loop. It is written as a generator of short steps, between which other
+tasks can run (``run_steps``).
 """
 
 from __future__ import annotations
@@ -90,6 +91,8 @@ class _TooSlow(Exception):
 
 
 class _InlineMeter(WorkMeter):
+    """Stops a parser that runs on the event loop for too long."""
+
     __slots__ = ("_spent_us",)
 
     def __init__(self) -> None:
@@ -114,6 +117,8 @@ class _Abandoned(Exception):
 
 
 class _ThreadMeter(WorkMeter):
+    """Pauses a parser's thread regularly, stops it when its request is cancelled, and reserves the memory that it reports."""
+
     __slots__ = ("_is_stopped", "_next_pause", "_reservation", "_unchecked_us", "_unreserved")
 
     def __init__(self, reservation: ReservedMemory | None) -> None:

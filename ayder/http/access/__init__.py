@@ -1,1 +1,1 @@
-"""Authorization of routes: the scope that each requires, a cache of accepted checks, and what is open without a token."""
+"""Access control for endpoints: required scopes, stream tickets, a cache of accepted requests, and the audit log."""

@@ -39,7 +39,7 @@ _UNKNOWN_OUTCOMES: Final = (500, 504)
 
 
 def audited(route: Route) -> Route:
-    """Return ``route``, with a handler that attaches an entry if all of its requests are logged."""
+    """Wrap the handler of an ``Audit.ALWAYS`` route, so that its requests are logged. Return any other route unchanged."""
     if route.audit is not Audit.ALWAYS:
         return route
 
@@ -51,7 +51,7 @@ def audited(route: Route) -> Route:
 
 
 def audit_request(request: Request, action: str, details: object = None) -> None:
-    """Have a request to an ``Audit.BY_HANDLER`` route logged. ``details``, if given, replaces the fields of the body."""
+    """Mark a request to an ``Audit.BY_HANDLER`` route for logging. ``details`` is logged instead of the body's fields."""
     request.audit = action, details
 
 

@@ -37,7 +37,7 @@ def _warning(prefix: str, exposed: dict[Route, str]) -> str:
 
 
 def exposed_routes(prefix: str, routes: Sequence[Route]) -> dict[Route, str]:
-    """Return the protected routes that a path starting with ``prefix`` can reach, each with the names that it covers."""
+    """Return the protected routes that paths with ``prefix`` reach, each with a phrase for the topics or other names exposed."""
     if "?" in prefix:  # the query is not part of the path
         return {}
     *whole, partial = _UNFINISHED_ESCAPE.sub("", prefix).split("/")
@@ -62,14 +62,16 @@ def _names(given: list[tuple[str, bool]], template: list[str], templates: list[l
             return None
         segment = template[at]
         if not segment.startswith("{"):
-            if not (segment == text if is_whole else segment.startswith(text)):
+            matches = segment == text if is_whole else segment.startswith(text)
+            if not matches:
                 return None
             continue
         parameter = segment.strip("{*}")
         noun = _NOUNS.get(parameter, parameter)
         if segment.endswith("*}"):
             start = "/".join(text for text, _ in given[at:])
-            return [*names, f'{noun} "{start}" and every {noun} below it' if given[-1][1] else _starting_with(noun, start)]
+            _, ends_with_slash = given[-1]
+            return [*names, f'{noun} "{start}" and every {noun} below it' if ends_with_slash else _starting_with(noun, start)]
         is_shadowed = is_whole and any(other[: at + 1] == [*template[:at], text] for other in templates)  # literals win
         if is_shadowed or (parameter in _NUMBERS and not text.isdigit()):
             return None

@@ -2,18 +2,23 @@
 
 Most routes name their resource in the path. The others name it in the query or the body, and their handlers check it. A token
 with no scope at all for such a route's action never reaches the handler, but its 403 should still say ``consume:orders`` rather
-than ``consume``. So the request is refused by a stand-in handler that only looks up the name.
+than ``consume``. So a stand-in handler, which only looks up the name, rejects the request.
+
+There is one exception: a client that may read a topic may fetch that topic's schema without ``schemas:read``, so that it can
+decode the values.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any, Final
 
 import attrs
 import msgspec
 
 from ayder.http.auth import DESCRIBE, Principal
+from ayder.http.context import Context
 from ayder.http.messages import Answer, Request
 from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Match
@@ -23,6 +28,7 @@ _NAMED_IN_BODY: Final = ("consume", "read", "produce", "transact")
 """Actions whose routes name a topic or namespace in the body if they name none in the path."""
 _OPERATIONS: Final = {"produce": "produce", "put": "kv", "delete": "kv", "commit": "consume", "ack": "consume", "nack": "consume"}
 """The action that each kind of transaction operation requires."""
+_MAX_ID_DIGITS: Final = 18
 
 
 def required_scope(match: Match) -> tuple[str, str | None]:
@@ -39,7 +45,7 @@ def require_scope(principal: Principal, match: Match) -> None:
 
 
 def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
-    """Return ``match`` if the request has the route's scope. Otherwise raise, or return a match whose handler refuses it.
+    """Return ``match`` if the request has the route's scope. Otherwise raise, or return a match whose handler rejects it.
 
     A body is read for the sake of the error message only if the token is valid and the body is at most ``max_body_bytes`` long.
     """
@@ -49,26 +55,23 @@ def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
         if scope.action == DESCRIBE:
             raise principal.refusal(DESCRIBE, Query(request.query).text("topic") or None)
         if scope.action in _NAMED_IN_BODY and int(request.headers.get(b"content-length", b"0")) <= max_body_bytes:
-            return Match(attrs.evolve(match.route, handler=_refuse, body=Body.CONTROL), match.parameters)
+            return Match(attrs.evolve(match.route, handler=_reject, body=Body.CONTROL), match.parameters)
     require_scope(principal, match)
     return match
 
 
-def _refuse(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def _reject(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Raise ``AyderError`` (forbidden), naming the resource from the body if there is one."""
     assert isinstance(request.route, Match) and request.route.route.scope is not None
     try:
         body = msgspec.json.decode(request.body)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         body = None
-    raise _refusal(request.principal, request.route.route.scope.action, body)
-
-
-def _refusal(principal: Principal, action: str, body: Any) -> AyderError:
+    action = request.route.route.scope.action
     for needed, name in _candidates(action, _first(body)):
         if isinstance(name, str):
-            return principal.refusal(needed, name)
-    return principal.refusal(action)
+            raise request.principal.refusal(needed, name)
+    raise request.principal.refusal(action)
 
 
 def _candidates(action: str, body: Any) -> Iterator[tuple[str, Any]]:
@@ -88,3 +91,26 @@ def _first(value: Any) -> Any:
 
 def _field(value: Any, name: str) -> Any:
     return value.get(name) if isinstance(value, dict) else None
+
+
+def reads_topic_schema(context: Context, principal: Principal, match: Match) -> bool:
+    """Return whether a request fetches a version of the schema of a topic that the principal may read."""
+    route = match.route
+    if not (route.method == "GET" and route.template.startswith("/schemas/") and principal.allows("read")):
+        return False
+    name = _schema_name(context, match)
+    return any(
+        topic.schema is not None and topic.schema.name == name and principal.allows("read", topic.name)
+        for topic in context.broker.state.catalogue.by_id.values()
+    )
+
+
+def _schema_name(context: Context, match: Match) -> str | None:
+    parameter = match.parameters[0]
+    if not match.route.template.endswith("{id}"):
+        return parameter.decode("utf-8", "replace")
+    if parameter.isdigit() and len(parameter) <= _MAX_ID_DIGITS:
+        with suppress(AyderError):
+            if (registered := context.schemas.with_id(int(parameter))) is not None:
+                return registered.name
+    return None

@@ -2,7 +2,7 @@
 
 A ticket is ``u64 expiry | u8[8] token fingerprint | u8[20] signature`` in base64url. The signature covers the other two fields,
 the token's hash, the path and the parameters that select data, so a ticket opens one stream with the rights of the token that
-requested it, and dies with that token.
+requested it, and becomes invalid when that token is removed.
 
 Tickets are not stored. The signing key is random and lives in the replicated KV store, so every node accepts every ticket, and
 the token hashes in a configuration file are not enough to forge one.

@@ -23,7 +23,7 @@ def require_group(context: Context, principal: Principal, topic: str, group: str
 
 
 def require_queue_route(context: Context, principal: Principal, match: Match) -> None:
-    """Raise ``AyderError`` (unauthorized) for an anonymous request that does more with a webhook's queue than describe it."""
+    """Raise ``AyderError`` (unauthorized) if an anonymous request uses a webhook's queue. Only describing it is allowed."""
     route = match.route
     if route.template.startswith(_QUEUE) and not (route.template == _QUEUE and route.read_only):
         topic, group = (parameter.decode("utf-8", "replace") for parameter in match.parameters[:2])

@@ -18,11 +18,7 @@ class DurabilityClaims:
             fields: dict[str, bool | str | None] = {"sealed": True, "durable": True, "mode": "sealed", "synced": True}
         else:
             fields = {"sealed": False, "durable": False, "mode": "memory", "synced": None}
-        self.committed = _encode(fields)
+        self.committed = msgspec.json.encode(fields)[1:-1]
         """The fields for a committed write."""
-        self.written = _encode({**fields, "durable": False})
+        self.written = msgspec.json.encode({**fields, "durable": False})[1:-1]
         """The fields for a write that is only on the leader's disk."""
-
-
-def _encode(fields: dict[str, bool | str | None]) -> bytes:
-    return msgspec.json.encode(fields)[1:-1]

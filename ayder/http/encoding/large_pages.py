@@ -50,7 +50,8 @@ def cost_us(slices: list[Slice], count: int, body_bytes: int, *, binary: bool = 
 
 def is_slow(slices: list[Slice], *, b64: bool, binary: bool = False) -> bool:
     """Return whether encoding these records would block the event loop for too long."""
-    if sum([piece.cached.length for piece in slices]) <= (_MANY_BINARY_BYTES if binary else _MANY_HEADER_BYTES):
+    always_quick_bytes = _MANY_BINARY_BYTES if binary else _MANY_HEADER_BYTES
+    if sum([piece.cached.length for piece in slices]) <= always_quick_bytes:
         return False  # the common case, decided without inspecting the runs
     header_bytes = record_bytes = 0
     for piece in slices:
@@ -89,7 +90,7 @@ def _has_many_escapes(slices: list[Slice]) -> bool:
 
 
 async def render_in_thread(slices: list[Slice], content_type: bytes, *, b64: bool, fields: bytes = b"") -> bytes:
-    """Encode a non-empty page in a worker thread, with the same result as ``page_formats.render``."""
+    """Encode a non-empty page in a worker thread, with the same result as ``pages.render``."""
     if content_type == BINARY:
         return await parse_in_thread(partial(_join_frames, slices), None, Threads.ENCODING)
     if content_type == NDJSON:

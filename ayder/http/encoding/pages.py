@@ -1,5 +1,7 @@
 """Encodes pages of records as JSON (text or base64), NDJSON or binary frames.
 
+A page is a list of *slices*. Each is a range of one *run*, a group of a partition's records that is stored in columns.
+
 JSON needs one object per record, which is encoded in C. If a partition has several readers, its JSON is cached with the runs
 (``broker/run_cache.py``) and shared by pages and event streams. A binary page needs no work per record, because its frames
 are slices of the runs' columns. These encoders run on the event loop; ``large_pages.py`` handles pages that would block it.
@@ -73,8 +75,8 @@ def render(parts: Sequence[Page], content_type: bytes, *, b64: bool, fields: byt
         return b"".join([render_ndjson(part, b64=b64) for part in parts])
     if len(parts) != 1:
         lines = render(parts, NDJSON, b64=b64)[:-1]
-    elif (kept := _cached_lines(parts[0], b64=b64)) is not None:
-        lines = kept
+    elif (cached := _cached_lines(parts[0], b64=b64)) is not None:
+        lines = cached
     else:
         return b"".join((b'{"messages":', _encoder.encode(_messages(parts[0].slices, b64=b64)), b",", fields))
     return b"".join((b'{"messages":[', lines.replace(b"\n", b","), b"],", fields))
@@ -103,8 +105,8 @@ def render_json(page: Page, *, b64: bool, committed: int | None, extra: bytes = 
 
 def render_ndjson(page: Page, *, b64: bool) -> bytes:
     """Encode a page as NDJSON, with one record per line."""
-    kept = _cached_lines(page, b64=b64)
-    return _encoder.encode_lines(_messages(page.slices, b64=b64)) if kept is None else kept + b"\n"
+    lines = _cached_lines(page, b64=b64)
+    return _encoder.encode_lines(_messages(page.slices, b64=b64)) if lines is None else lines + b"\n"
 
 
 def encode_messages(page: Page, *, b64: bool) -> list[bytes]:
@@ -189,10 +191,9 @@ def _base64_messages(slices: list[Slice]) -> list[_Base64Message]:
             offsets = range(base + first, base + last)
             messages += map(_Base64Message, offsets, repeat(partition), values, timestamps_of(piece))
             continue
-        for i, (value, key, headers, stamp) in enumerate(
-            zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True), base + first
-        ):
-            messages.append(_Base64Message(i, partition, value, stamp, key, record_headers(headers)))
+        records = zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True)
+        for offset, (value, key, headers, stamp) in enumerate(records, base + first):
+            messages.append(_Base64Message(offset, partition, value, stamp, key, record_headers(headers)))
     return messages
 
 
@@ -213,10 +214,9 @@ def _text_messages(slices: list[Slice]) -> list[_TextMessage]:
                 continue
             except UnicodeDecodeError:
                 pass  # some values in this run are not UTF-8, so check each one
-        for i, (value, key, headers, stamp) in enumerate(
-            zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True), base + first
-        ):
-            messages.append(_text_message(i, partition, value, key, headers, stamp))
+        records = zip(values, run.keys(first, last), run.headers(first, last), timestamps_of(piece), strict=True)
+        for offset, (value, key, headers, stamp) in enumerate(records, base + first):
+            messages.append(_text_message(offset, partition, value, key, headers, stamp))
     return messages
 
 
@@ -269,12 +269,14 @@ def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
         blobs: list[bytes | memoryview] = []
         keys_start = headers_start = 0
         if run.flags:
-            for flag in (KEYS, HEADERS):
-                if run.flags & flag:
-                    ends, blob, start = run.blob_columns(flag, first, last)
-                    columns.append(ends)
-                    blobs.append(blob)
-                    keys_start, headers_start = (start, headers_start) if flag == KEYS else (keys_start, start)
+            if run.flags & KEYS:
+                ends, blob, keys_start = run.blob_columns(KEYS, first, last)
+                columns.append(ends)
+                blobs.append(blob)
+            if run.flags & HEADERS:
+                ends, blob, headers_start = run.blob_columns(HEADERS, first, last)
+                columns.append(ends)
+                blobs.append(blob)
             columns.append(run.timestamp_column(first, last))
         body = [*columns, *blobs, values]
         length = _FRAME.size - 4 + sum(map(len, body))

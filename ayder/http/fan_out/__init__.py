@@ -1,6 +1,7 @@
 """Fan-out of records and KV changes to many subscribers.
 
-``records.py``, ``topics.py`` and ``keys.py`` keep one hub per partition, topic or watched prefix. A hub wakes its subscribers
-together (``pacing.py``), so that they can share one encoded batch of events. ``feeds.py`` sends the events to each
-subscriber, and ``limiter.py`` limits the number of open streams.
+A *subscriber* is an open stream of server-sent events. All subscribers of one partition or topic (``records.py``), or of one
+watched prefix (``keys.py``), share a *hub*. The hub wakes them together (``pacing.py``), so that they can share one encoded batch
+of events. Each subscriber reads from a *feed*, which holds its position (``feeds.py``). ``groups.py`` lets one task write to all
+subscribers that have caught up, and ``limiter.py`` limits the number of open streams.
 """

@@ -1,9 +1,9 @@
 """The send loop of a server-sent event stream, and the ``Feed`` interface that supplies its events.
 
-A lagging subscriber reads one portion at a time, at its own pace. Subscribers that have caught up are written together
+A lagging subscriber reads one chunk at a time, at its own pace. Subscribers that have caught up are written together
 (``groups.py``).
 
-Invariants: a stream holds one portion at a time, and its position advances in the same synchronous step in which the portion
+Invariants: a stream holds one chunk at a time, and its position advances in the same synchronous step in which the chunk
 is passed on for sending.
 
 Reference: HTML Living Standard 9.2 (server-sent events).
@@ -21,7 +21,7 @@ import trio
 
 from ayder.http.fan_out.limiter import StreamSlot
 from ayder.http.fan_out.pacing import HEARTBEAT_S, POLL_S, Pacer
-from ayder.http.messages import ChunkSender, Response
+from ayder.http.messages import EVENT_STREAM, ChunkSender, Response
 from ayder.model.errors import AyderError
 
 _RETRY: Final = b"retry: 1000\n"
@@ -43,10 +43,7 @@ class Feed(ABC, Generic[S]):
     """The source of one subscriber's events, starting at ``position``."""
 
     kind: Hashable
-    """Identifies the feed's content: feeds with equal ``kind`` and position produce the same bytes.
-
-    Set by ``join``, like ``pacer``.
-    """
+    """Identifies the content: feeds with equal ``kind`` and position produce the same bytes. ``join`` sets it and ``pacer``."""
     pacer: Pacer[Any]
 
     def __init__(self, position: S) -> None:
@@ -68,9 +65,9 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     async def read(self) -> FeedChunk[S] | None:
-        """Return the next portion of events, or ``None`` if there is nothing to read until subscribers are next woken.
+        """Return the next chunk of events, or ``None`` if there is nothing to read until subscribers are next woken.
 
-        A portion without data only advances the position; this method yields to the event loop before it returns one. Raises
+        A chunk without data only advances the position; this method yields to the event loop before it returns one. Raises
         ``AyderError``.
         """
 
@@ -84,7 +81,7 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     def count(self, chunk: FeedChunk[S], streams: int) -> None:
-        """Update the metrics for a portion of events that is sent to ``streams`` subscribers."""
+        """Update the metrics for a chunk of events that is sent to ``streams`` subscribers."""
 
     async def next(self) -> FeedChunk[S] | None:
         """Return the result of ``read``, or a heartbeat if there is no data and one is due. Raises ``AyderError``."""
@@ -110,7 +107,10 @@ class GroupSender(Protocol):
         """Send one chunk of the response body."""
 
     async def wait_for_events(self, feed: Feed[Any]) -> None:
-        """Wait like ``feed.wait``, or follow the feed in a group for a while, which advances it. Raises ``AyderError``."""
+        """Wait until ``feed`` may have more to read. Raises ``AyderError``.
+
+        The stream may be in a group meanwhile, which sends it events and advances its position.
+        """
 
 
 def event(kind: str, details: Mapping[str, object]) -> bytes:
@@ -125,39 +125,30 @@ def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"", *, st
     then misses nothing. The id is sent without data, because scripts take every ``data:`` line for a record. ``start_event``
     sends it in a ``start`` event instead, for clients that ignore an id without data.
     """
-    opening = _RETRY + (b"id: %b\n" % start_id if start_id else b"") + (event("start", {}) if start_id and start_event else b"\n")
-    return Response(200, b"", b"text/event-stream", _HEADERS, stream=_Subscriber(feed, slot, opening).run)
+    opening = _RETRY
+    if start_id:
+        opening += b"id: %b\n" % start_id
+    opening += event("start", {}) if start_id and start_event else b"\n"
+    return Response(200, b"", EVENT_STREAM, _HEADERS, stream=partial(_send_events, feed, slot, opening))
 
 
-class _Subscriber:
-    """The send loop of one event stream."""
-
-    def __init__(self, feed: Feed[Any], slot: StreamSlot, opening: bytes) -> None:
-        self._opening = opening
-        self._feed = feed
-        self._slot = slot
-
-    async def run(self, send: ChunkSender) -> None:
-        """Send events until the stream must end or the client disconnects."""
-        feed = self._feed
-        wait = partial(send.wait_for_events, feed) if isinstance(send, GroupSender) else feed.wait
-        feed.join()
-        try:
-            await self._send(send, self._opening)
-            while not (reason := feed.end_reason):
-                chunk = await feed.next()
-                if chunk is not None:
-                    if data := feed.take(chunk):
-                        await self._send(send, data)
-                else:
-                    await wait()
-            await send(event("end", {"reason": reason}))
-        except AyderError as error:
-            await send(event("error", {"error": error.code.wire, "message": error.message, **error.details}))
-        finally:
-            feed.leave()
-            self._slot.release()
-
-    async def _send(self, send: ChunkSender, data: bytes) -> None:
-        await send(data)
-        self._feed.sent_at = trio.current_time()
+async def _send_events(feed: Feed[Any], slot: StreamSlot, opening: bytes, send: ChunkSender) -> None:
+    """Send ``opening``, then the feed's events until the stream must end or the client disconnects."""
+    wait = partial(send.wait_for_events, feed) if isinstance(send, GroupSender) else feed.wait
+    feed.join()
+    try:
+        await send(opening)
+        feed.sent_at = trio.current_time()
+        while not (reason := feed.end_reason):
+            chunk = await feed.next()
+            if chunk is None:
+                await wait()
+            elif data := feed.take(chunk):
+                await send(data)
+                feed.sent_at = trio.current_time()
+        await send(event("end", {"reason": reason}))
+    except AyderError as error:
+        await send(event("error", {"error": error.code.wire, "message": error.message, **error.details}))
+    finally:
+        feed.leave()
+        slot.release()

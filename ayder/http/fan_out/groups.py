@@ -83,7 +83,7 @@ class SubscriberGroups:
         return group is None or group.writer.feed.position == feed.position
 
     async def follow(self, feed: Feed[Any], send_now: Callable[[bytes], bool]) -> None:
-        """Join a group that ``admits`` the stream, and return when it has to continue on its own. Raises ``AyderError``."""
+        """Keep a stream in its feed's group until it has to leave. Call ``admits`` first. Raises ``AyderError``."""
         subscriber, kind = _Subscriber(feed, send_now), feed.kind
         group = self._groups.get(kind)
         if group is not None:

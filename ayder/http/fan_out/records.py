@@ -1,7 +1,7 @@
 """Fan-out of records to tail subscribers. Records are encoded once for all subscribers of a partition or topic.
 
 The subscribers of a hub are woken together (``pacing.py``) and share encoded batches, so a wake-up costs one task switch and
-one send per subscriber.
+one send per subscriber. Between two wake-ups, they all read up to the same position, the *frontier*.
 
 Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """
@@ -12,31 +12,35 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
+import attrs
 import trio
 
 from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
+from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
 from ayder.http.encoding.large_pages import is_slow, join_messages
 from ayder.http.encoding.pages import encode_messages
 from ayder.http.fan_out.pacing import BatchCache, Pacer, T
+from ayder.http.parsing.cursors import TopicCursors
+from ayder.model.records import TopicPosition, partition_of, whole_topic
 
 MAX_BATCH_RECORDS: Final = 1000
+_MAX_ID_BYTES: Final = 256 << 10
+"""Maximum total size of the event ids in a batch. With 1,000 partitions, a cursor is longer than most records."""
 
 S = TypeVar("S", bound=Hashable)
 """The position of a subscriber."""
 
 
+@attrs.define(eq=False)
 class EventBatch(Generic[S]):
     """Records encoded as events, and the position after them. ``count`` is 0 if retention has deleted the records."""
 
-    __slots__ = ("count", "data", "reached")
-
-    def __init__(self, data: bytes, count: int, reached: S) -> None:
-        self.data = data
-        self.count = count
-        self.reached = reached
+    data: bytes
+    count: int
+    reached: S
 
 
 class Skip(NamedTuple, Generic[S]):
@@ -211,3 +215,52 @@ class PartitionHub(Hub[int, int]):
             return Unencoded([], [], start)
         ids = [b"%b%d" % (self._id_prefix, offset) for offset in range(start, page.next_offset)]
         return Unencoded([page], ids, page.next_offset)
+
+
+class TopicHub(Hub[tuple[int, ...], TopicPosition]):
+    """Serves the subscribers of one topic. The frontier holds each partition's end offset, and event ids are cursors."""
+
+    def __init__(self, broker: Broker, fetcher: Fetcher, cursors: TopicCursors) -> None:
+        partitions = cursors.partitions
+        super().__init__(broker, fetcher, partitions[0], whole_topic(partitions[0].uid), lambda: end_of(partitions))
+        self._cursors = cursors
+
+    def has_more(self, position: TopicPosition) -> bool:
+        return position.is_before(self.frontier)
+
+    def id_before(self, position: TopicPosition) -> bytes:
+        return self._cursors.cursor(position)
+
+    def skip(self, position: TopicPosition) -> Skip[TopicPosition] | None:
+        """Return the gap in the first partition in which retention deleted unsent records, if any."""
+        offsets = position.within(len(self._cursors.partitions))
+        for number, partition in enumerate(self._cursors.partitions):
+            start = partition.log_start_offset
+            if offsets[number] < start:
+                details = {"partition": number, "from": offsets[number], "log_start_offset": start}
+                offsets[number] = start
+                reached = TopicPosition(tuple(offsets), position.turn)
+                return Skip(reached, self._cursors.cursor(reached), details)
+        return None
+
+    def from_memory(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition] | None:
+        page = self._read(start, limit_bytes).from_memory(self.fetcher)
+        return None if page is None else self._with_ids(page, start)
+
+    async def fetch(self, start: TopicPosition, limit_bytes: int) -> Unencoded[TopicPosition]:
+        return self._with_ids(await self._read(start, limit_bytes).fetch(self.fetcher), start)
+
+    def _read(self, start: TopicPosition, limit_bytes: int) -> TopicRead:
+        records = min(MAX_BATCH_RECORDS, max(1, _MAX_ID_BYTES // len(self._cursors.cursor(start))))
+        return TopicRead(self._cursors.partitions, start, self.frontier, records, limit_bytes)
+
+    def _with_ids(self, page: TopicPage, start: TopicPosition) -> Unencoded[TopicPosition]:
+        if page.skipped:
+            return Unencoded([], [], start)
+        offsets = start.within(len(self._cursors.partitions))
+        ids: list[bytes] = []
+        for part in page.parts:
+            number = partition_of(part.uid)
+            ids += self._cursors.after_each(offsets, number, range(part.start_offset, part.next_offset))
+            offsets[number] = part.next_offset
+        return Unencoded(page.parts, ids, page.reached)

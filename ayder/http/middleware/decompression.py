@@ -45,8 +45,9 @@ class BodyFormats:
         if request.method not in ("POST", "PUT", "PATCH"):
             return match
         headers, route = request.headers, match.route
-        drops_type = route.body is not Body.CONTROL and route.scope is not None  # a webhook stores it, so a form stays readable
-        if drops_type and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
+        # A webhook accepts forms, because it stores the Content-Type header, whose boundary is needed to read one.
+        stores_bare_body = route.body is not Body.CONTROL and route.scope is not None
+        if stores_bare_body and headers.get(b"content-type", b"")[: len(_FORM)].lower() == _FORM:
             raise AyderError(
                 ErrorCode.UNSUPPORTED_MEDIA_TYPE,
                 "multipart/form-data is not supported, because the form's framing would be stored with the data; send "

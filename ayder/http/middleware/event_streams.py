@@ -1,4 +1,4 @@
-"""Rules that apply to every event stream: when it is ended from outside, and how a browser is told to try again."""
+"""Ends event streams when their token is revoked or the node is cut off, and makes browsers retry after a temporary error."""
 
 from __future__ import annotations
 
@@ -9,12 +9,11 @@ from typing import Final
 
 from ayder.http.auth import TokenValidity
 from ayder.http.fan_out.feeds import event
-from ayder.http.messages import ChunkSender, Response
+from ayder.http.messages import EVENT_STREAM, ChunkSender, Response
 from ayder.http.middleware.isolation import Isolation
 from ayder.http.middleware.revocation import until_revoked
 from ayder.model.errors import AyderError
 
-EVENT_STREAM: Final = b"text/event-stream"
 TEMPORARY_STATUSES: Final = frozenset((429, 503))
 _HEADERS: Final = ((b"cache-control", b"no-store"),)
 
@@ -45,13 +44,13 @@ async def _run_guarded(
         await send(event("end", {"reason": error.code.wire}))
 
 
-def retry_stream(refusal: Response) -> Response:
-    """Return an empty event stream in place of a temporary refusal.
+def retry_stream(rejection: Response) -> Response:
+    """Return an empty event stream in place of a temporary rejection.
 
     A browser's ``EventSource`` gives up for good after any status but 200, whereas it reconnects after a stream that ends (HTML
     Living Standard 9.2.3). The connection is closed, so that a load balancer can choose another node.
     """
-    retry_after = dict(refusal.headers).get(b"retry-after", b"")
+    retry_after = dict(rejection.headers).get(b"retry-after", b"")
     retry_s = int(retry_after) if retry_after.isdigit() else 1
-    body = b"retry: %d\nevent: retry\ndata: %b\n\n" % (max(1, retry_s) * 1000, refusal.body.replace(b"\n", b" "))
+    body = b"retry: %d\nevent: retry\ndata: %b\n\n" % (max(1, retry_s) * 1000, rejection.body.replace(b"\n", b" "))
     return Response(200, body, EVENT_STREAM, _HEADERS, close=True)

@@ -1,16 +1,17 @@
 """Tells the leader which consumer groups read from this follower, so that it does not delete them as idle.
 
 A read with ``consistency=local`` never reaches the leader. The follower therefore forwards a read of its own in the background,
-for the same group and with the client's token, which starts at the end of the topic and so returns next to nothing.
+for the same group and with the client's token. That read starts at the end of the topic, so it returns next to nothing.
 
-A group's first read is reported at once. Later ones are reported at the end of each interval, so the time of the last use
-that the leader ends up with is never too early.
+A group's first read is reported at once, and later ones at the end of each interval. The last report therefore follows the last
+read, so the leader never takes a group to have been idle for longer than it has.
 """
 
 from __future__ import annotations
 
 import logging
 from contextlib import suppress
+from http import HTTPStatus
 from typing import Final
 
 import attrs
@@ -30,8 +31,6 @@ _REPORTS_PER_TIMEOUT: Final = 4
 _CHECK_S: Final = 0.5
 _FAILURES_TO_WARN: Final = 20
 """Enough to outlast an election."""
-_TOO_MANY_REQUESTS: Final = 429
-_SERVER_ERROR: Final = 500
 
 
 @attrs.define(slots=True)
@@ -45,7 +44,7 @@ class _Reader:
 
 
 class FollowerReads:
-    """The groups whose reads the leader has yet to hear of. Does nothing unless ``topics.group_idle_ms`` is set."""
+    """Reports the groups that read from this follower to the leader. Does nothing unless ``topics.group_idle_ms`` is set."""
 
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
@@ -89,13 +88,13 @@ class FollowerReads:
                     self._readers.pop(group, None)
                     continue
             status = await self._send(forwarder, reader.request)
-            if status is None or status >= _SERVER_ERROR:
+            if status is None or status >= HTTPStatus.INTERNAL_SERVER_ERROR:
                 self._failures += 1
                 if self._failures == _FAILURES_TO_WARN:
                     logger.warning("cannot report local reads to the leader, which may delete their groups as idle")
                 return
             self._failures = 0
-            if status != _TOO_MANY_REQUESTS:
+            if status != HTTPStatus.TOO_MANY_REQUESTS:
                 reader.reported_ns = now_ns
 
     async def _send(self, forwarder: Forwarder, request: Request) -> int | None:

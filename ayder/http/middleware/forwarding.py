@@ -31,7 +31,7 @@ from ayder.http.awaiting import response_of
 from ayder.http.errors import error_response
 from ayder.http.fan_out.feeds import event
 from ayder.http.local_requests import via_entry
-from ayder.http.messages import JSON, Answer, ChunkSender, Deferred, Request, Response, Work
+from ayder.http.messages import EVENT_STREAM, JSON, Answer, ChunkSender, Deferred, Request, Response, Work
 from ayder.http.middleware.repeats import ResponseLost, is_repeatable
 from ayder.http.parsing.params import Query, wants_stream
 from ayder.http.upstream.connection import Exchange, UpstreamError
@@ -53,14 +53,13 @@ _CONNECT_S: Final = 2.0
 _STALL_S: Final = 60.0
 """Maximum silence, in seconds, within an event stream, which sends a heartbeat every ten seconds."""
 _DOWNLOAD_STALL_S: Final = 3600.0
-"""The same for a download from the current leader. An export is silent while its filter matches nothing."""
+"""Maximum silence, in seconds, within a download from the leader. An export is silent while its filter matches nothing."""
 _FORMER_LEADER_S: Final = 1.0
 """Seconds that a former leader has to report the outcome of a write. One that is alive needs a few milliseconds."""
 _FORMER_LEADER_STALL_S: Final = 3.0
 """Maximum silence, in seconds, within a download from a former leader."""
 _FETCH_S: Final = 5.0
 _SWEEP_S: Final = 0.1
-_EVENT_STREAM: Final = b"text/event-stream"
 _TIMED_OUT: Final = "the request timed out; a larger timeout_ms allows more time"
 _LEADER_CHANGED: Final = "another node has become the leader"
 _SHUTTING_DOWN: Final = "this node is shutting down"
@@ -94,7 +93,7 @@ class Forwarder:
         """Makes the headers of every request unique. Release 0.2.0 applies the options of a KV put, such as ``cas`` and
         ``ttl_ms``, to later puts on the same connection whose headers are the same."""
         self.is_needed = config.cluster.forward or bool(config.webhooks.in_)
-        """Whether clients depend on forwarding, going by the configuration and the requests so far."""
+        """Whether the configuration relies on forwarding or a request has used it, so that a failure deserves a warning."""
         self._is_stopping = False
         self._pools: dict[tuple[str, bool], ConnectionPool] = {}
         """The pools by URL. Requests that wait for records have their own, so that writes never queue behind them."""
@@ -140,13 +139,13 @@ class Forwarder:
         the outcome is unknown.
         """
         self.is_needed = True
-        if self._is_stopping and _is_event_stream(request):
+        if self._is_stopping and opens_event_stream(request):
             raise AyderError(ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
         waits = _waits(request)
         pool = self._pool(leader_url, waits=waits)
         call = _Call(leader_url, request, self._calls[waits], is_exclusive=True)
         call.deadline = trio.current_time() + time_limit_s(self._config.http, request) + _GRACE_S
-        if len(call.peers) >= self._limit:
+        if len(call.in_progress) >= self._limit:
             raise AyderError(
                 ErrorCode.OVERLOADED, "too many requests are being forwarded to the leader; retry later", retry_after=1
             )
@@ -215,11 +214,19 @@ class Forwarder:
 
 
 class _Call(Deferred):
-    """One forwarded request. It is in ``peers`` from when it is sent until its response has been read."""
+    """One forwarded request. It adds itself to ``in_progress`` from when it is sent until its response has been read.
+
+    A call is in one of three states:
+
+    * *sending*, with no ``exchange`` yet. It may have to connect first. A pipelined call skips this state.
+    * *waiting*, with an ``exchange`` but no ``response``. It is resolved by a complete response or by a failure.
+    * *relaying*, if it was resolved early, by the head of a large or chunked response. The body is passed on as it arrives, and
+      ``deadline`` now limits the leader's silence to ``stall_s``.
+    """
 
     leader_url: str
     forwarded: Request
-    peers: set[_Call]
+    in_progress: set[_Call]
     deadline: float = math.inf
     deadline_reason: str = _TIMED_OUT
     stall_s: float = _STALL_S
@@ -247,33 +254,33 @@ class _Call(Deferred):
 
     async def send(self, pool: ConnectionPool, head: bytes) -> Response:
         """Send the request, connecting first if necessary, and wait for the response."""
-        self.peers.add(self)
+        self.in_progress.add(self)
         try:
             with trio.move_on_at(self.deadline) as self.sending:
                 exchange = await pool.start(head, self.forwarded.body, MAX_RESPONSE_BYTES)
         except UpstreamError as error:
             raise self._failure(error) from error
         finally:
-            self.peers.discard(self)
+            self.in_progress.discard(self)
         if self.sending.cancelled_caught:
             raise self._failure(UpstreamError(self.deadline_reason, was_sent=False))
         self.follow(exchange)
         self._progress()
-        if self.deadline_reason == _LEADER_CHANGED and self in self.peers:  # the request was sent just before the change
+        if self.deadline_reason == _LEADER_CHANGED and self in self.in_progress:  # the request was sent just before the change
             self.leave_former_leader()
         return await response_of(self)
 
     def follow(self, exchange: Exchange) -> _Call:
         """Resolve this call from the exchange's response."""
         self.exchange, exchange.changed = exchange, self._progress
-        self.peers.add(self)
+        self.in_progress.add(self)
         return self
 
     def stop(self, reason: str) -> None:
         """Fail the request, unless its response is complete."""
         if self.exchange is not None:
             self.exchange.abort(reason)
-            self.peers.discard(self)
+            self.in_progress.discard(self)
         elif self.sending is not None:
             self.sending.cancel()
 
@@ -284,6 +291,7 @@ class _Call(Deferred):
             self.stop("the client disconnected")
 
     def _progress(self) -> None:
+        """Resolve the call if the exchange has failed, or if enough of the response has arrived."""
         exchange = self.exchange
         assert exchange is not None
         is_streamed = exchange.length is None or (exchange.length > MAX_RESPONSE_BYTES and self.forwarded.method != "HEAD")
@@ -301,7 +309,7 @@ class _Call(Deferred):
     def _release(self) -> None:
         assert self.exchange is not None
         self.exchange.ignore_changes()
-        self.peers.discard(self)
+        self.in_progress.discard(self)
 
     def _respond(self, exchange: Exchange) -> None:
         response = self._response(exchange, exchange.take())
@@ -329,7 +337,7 @@ class _Call(Deferred):
         return Response(exchange.status, body, content_type, tuple(headers))
 
     def _name_leader(self) -> None:
-        """Tell the client where the leader is, unless it speaks another protocol and may be a stranger."""
+        """Add the leader's URL to the response. Routes with ``always_forward`` omit it, since outsiders may call them."""
         if not self.forwarded.route.route.always_forward:
             self.forwarded.response_lines += b"ayder-leader: %b\r\n" % self.leader_url.encode()
 
@@ -339,7 +347,7 @@ class _Call(Deferred):
         exchange.max_buffered = _STREAM_BUFFER_BYTES
         response = self._response(exchange, b"")
         self._name_leader()
-        self.is_event_stream = response.content_type == _EVENT_STREAM
+        self.is_event_stream = response.content_type == EVENT_STREAM
         if not self.is_event_stream:
             self.stall_s = _FORMER_LEADER_STALL_S if self.deadline_reason == _LEADER_CHANGED else _DOWNLOAD_STALL_S
         response.stream = self._relay_events if self.is_event_stream else self._relay_download
@@ -398,10 +406,15 @@ class _Call(Deferred):
 
 
 def time_limit_s(http: HttpConfig, request: Request, *, for_election: bool = False) -> float:
-    """Return a request's time limit in seconds, from ``timeout_ms`` and ``wait_ms``. Raises ``AyderError`` (invalid_request)."""
-    timeout_ms: int = (request.route is not None and request.route.route.time_limit_ms) or http.default_produce_timeout_ms
-    if for_election and request.route is not None and request.route.route.read_only:
-        timeout_ms = http.default_produce_timeout_ms  # a query may run for minutes, but should not wait that long for a leader
+    """Return a request's time limit in seconds, from ``timeout_ms`` and ``wait_ms``. Raises ``AyderError`` (invalid_request).
+
+    With ``for_election``, the limit is for finding a leader. A query may run for minutes, but should not wait that long for one.
+    """
+    timeout_ms = http.default_produce_timeout_ms
+    if request.route is not None:
+        route = request.route.route
+        if route.time_limit_ms and not (for_election and route.read_only):
+            timeout_ms = route.time_limit_ms
     if b"_ms=" not in request.query:
         return timeout_ms / 1000
     query = Query(request.query)
@@ -428,10 +441,11 @@ def _waits(request: Request) -> bool:
     """Return whether a request is a long poll or an event stream."""
     if request.route.route.long_poll and request.route.route.time_limit_ms:  # the wait is in the body
         return True
-    return b"wait_ms=" in request.query or _is_event_stream(request)
+    return b"wait_ms=" in request.query or opens_event_stream(request)
 
 
-def _is_event_stream(request: Request) -> bool:
+def opens_event_stream(request: Request) -> bool:
+    """Return whether a request asks for server-sent events."""
     return request.method == "GET" and wants_stream(request.header(b"accept") or b"")
 
 

@@ -30,7 +30,7 @@ _CHECK_S: Final = 1.0
 
 
 class Isolated(AyderError):
-    """A wait was ended or refused because this node has lost its cluster."""
+    """A wait was ended or rejected because this node has lost its cluster."""
 
     def __init__(self) -> None:
         message = "this node has lost contact with its cluster; use another node, or consistency=local to accept stale data"

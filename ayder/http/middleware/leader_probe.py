@@ -1,7 +1,8 @@
-"""Fetches the leader's ``/ready`` for a follower's, which then shows the leader's warnings and whether forwarding works.
+"""Lets a follower's ``/ready`` show the leader's warnings and whether forwarding works, by fetching the leader's ``/ready``.
 
 Queues, webhooks, continuous queries and the archive run only on the leader, so only the leader knows of their problems. The
-probe takes the path of a forwarded request. It is sent only when someone asks this node, so an idle cluster stays idle.
+probe takes the path of a forwarded request. It is sent only when a client requests this node's ``/ready``, so an idle cluster
+stays idle.
 
 Invariants: at most one probe is in progress; a result is shown only while the node that it describes is still the leader.
 """
@@ -100,9 +101,10 @@ class LeaderProbe:
         except ValueError:
             problem = "the server there is not an ayder node"
         else:
-            is_leader = dict(response.headers).get(b"ayder-node") == leader.node_id.encode()
-            problem = "" if is_leader else "another node responds there"
-            warnings = readiness.warnings if is_leader else []
+            if dict(response.headers).get(b"ayder-node") == leader.node_id.encode():
+                problem, warnings = "", readiness.warnings
+            else:
+                problem = "another node responds there"
         failure = ""
         if problem and forwarder.is_needed:
             failure = (

@@ -37,7 +37,7 @@ class LeaderWait:
         self._scopes: set[trio.CancelScope] = set()
         self._latest = float("inf")
         self._held_bytes = 0
-        self.moves = 0
+        self.changes = 0
         """The number of times that the leader has changed or this node has become ready to lead."""
 
     def __len__(self) -> int:
@@ -51,9 +51,9 @@ class LeaderWait:
             return True
         return error.code is ErrorCode.NO_QUORUM or (error.code is ErrorCode.NOT_LEADER and not error.details.get("leader_url"))
 
-    def moved(self) -> None:
+    def leader_changed(self) -> None:
         """Record that the term, role or leader has changed, or that this node has become ready to lead."""
-        self.moves += 1
+        self.changes += 1
         self._next()
 
     def end_by(self, latest: float) -> None:
@@ -65,7 +65,7 @@ class LeaderWait:
     async def over(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
-        ``since`` is the value of ``moves`` at the previous attempt, or -1 for the first wait. If leadership has not changed
+        ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If leadership has not changed
         since then, a retry would fail in the same way, unless the leader was unreachable and may soon be replaced. A request
         whose time limit has already passed is still retried once if another node is known to lead, so that the client learns
         its address. ``max_wait_s`` limits this wait further.
@@ -73,7 +73,8 @@ class LeaderWait:
         Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """
         is_repeat = isinstance(error, ResponseLost)
-        if self.moves == since and self._is_known and not (is_repeat or error.details.get("leader_url")):
+        was_unreachable = is_repeat or error.details.get("leader_url")
+        if self.changes == since and self._is_known and not was_unreachable:
             return False
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
         left_s = time_limit_s(self._config, request, for_election=True) - waited_s
@@ -86,7 +87,7 @@ class LeaderWait:
             self._scopes.add(scope)
             self._held_bytes += size
             try:
-                while self.moves == since or not self._is_known:
+                while self.changes == since or not self._is_known:
                     await self._waiters.park()
                 return True
             finally:

@@ -8,33 +8,13 @@ restarted node begins with full buckets.
 from __future__ import annotations
 
 import math
-from typing import NoReturn, Protocol
 
-from ayder.http.messages import Headers, split_header_lines
+from ayder.http.auth import Principal
+from ayder.http.messages import Headers
 from ayder.model.errors import AyderError, ErrorCode
 
 _DAY_S = 86_400
 _HEADER_LINES = b"x-ratelimit-limit: %d\r\nx-ratelimit-remaining: %%d\r\nx-ratelimit-reset: %d\r\n"
-
-
-class Limits(Protocol):
-    """The limits of a principal."""
-
-    @property
-    def name(self) -> str:
-        """The token's name, unique among tokens."""
-
-    @property
-    def requests_per_second(self) -> int | None:
-        """The bucket's refill rate, or ``None`` for no rate limit."""
-
-    @property
-    def burst(self) -> int | None:
-        """The bucket's capacity, or ``None`` to use ``requests_per_second``."""
-
-    @property
-    def daily(self) -> int | None:
-        """The maximum number of requests per UTC day, or ``None`` for no quota."""
 
 
 class Usage:
@@ -42,14 +22,14 @@ class Usage:
 
     __slots__ = ("_burst", "_daily", "_day", "_filled_at_s", "_lines", "_rate", "_second", "_tokens", "_used_today", "limits")
 
-    def __init__(self, limits: Limits, now_s: float) -> None:
+    def __init__(self, limits: Principal, now_s: float) -> None:
         self.set_limits(limits)
         self._tokens = self._burst
         self._filled_at_s = now_s
         self._day = int(now_s // _DAY_S)
         self._used_today = 0
 
-    def set_limits(self, limits: Limits) -> None:
+    def set_limits(self, limits: Principal) -> None:
         """Apply new limits and keep the usage so far."""
         self.limits = limits
         self._rate = limits.requests_per_second
@@ -69,13 +49,8 @@ class Usage:
         rate, daily = self._rate, self._daily
         if daily is not None and self._used_today >= daily:
             midnight = (self._day + 1) * _DAY_S
-            _refuse(
-                "this token has used up its daily quota, which resets at midnight UTC",
-                max(1, math.ceil(midnight - now_s)),
-                rate or daily,
-                0,
-                midnight,
-            )
+            message = "this token has used up its daily quota, which resets at midnight UTC"
+            raise _rate_limited(message, retry_after=max(1, math.ceil(midnight - now_s)), limit=rate or daily, reset=midnight)
         if rate is None:
             self._used_today += 1
             return self._lines % ((daily or 0) - self._used_today)
@@ -88,7 +63,7 @@ class Usage:
         if tokens < 1.0:
             self._tokens = tokens
             message = "this token has exceeded its rate limit; try again after retry_after seconds"
-            _refuse(message, 1, rate, 0, int(now_s) + 1)
+            raise _rate_limited(message, retry_after=1, limit=rate, reset=int(now_s) + 1)
         self._tokens = tokens = tokens - 1.0
         self._used_today += 1
         return self._lines % int(tokens)
@@ -107,7 +82,7 @@ class Usage:
         return int(min(self._tokens, quota))
 
     def spend(self, requests: int) -> tuple[bytes, int]:
-        """Count requests that are ``available``. A negative number takes back requests that were counted.
+        """Count several requests at once, after ``available`` has allowed them. A negative number is a refund.
 
         Return the encoded headers, with a ``%d`` for the remaining requests, and that number after the last request.
         """
@@ -134,7 +109,7 @@ class RateLimiter:
         self.enabled = enabled
         self._usage: dict[str, Usage] = {}
 
-    def usage_of(self, principal: Limits, now_s: float) -> Usage | None:
+    def usage_of(self, principal: Principal, now_s: float) -> Usage | None:
         """Return the usage of a token, or ``None`` if it has no limits."""
         if (principal.requests_per_second is None and principal.daily is None) or not self.enabled:
             return None
@@ -145,17 +120,10 @@ class RateLimiter:
             usage.set_limits(principal)
         return usage
 
-    def check(self, principal: Limits, now_s: float) -> Headers | None:
-        """Count a request against the principal's limits. Return the rate limit headers, or ``None`` if it has no limits."""
-        usage = self.usage_of(principal, now_s)
-        return None if usage is None else split_header_lines(usage.count(now_s))
 
-
-def _refuse(message: str, retry_after: int, limit: int, remaining: int, reset: int) -> NoReturn:
-    raise AyderError(
-        ErrorCode.RATE_LIMITED, message,
-        retry_after=retry_after, rate_limit=limit, rate_remaining=remaining, rate_reset=reset,
-    )  # fmt: skip
+def _rate_limited(message: str, *, retry_after: int, limit: int, reset: int) -> AyderError:
+    details = {"retry_after": retry_after, "rate_limit": limit, "rate_remaining": 0, "rate_reset": reset}
+    return AyderError(ErrorCode.RATE_LIMITED, message, **details)
 
 
 def rate_headers(limit: int, remaining: int, reset: int) -> Headers:

@@ -40,8 +40,8 @@ class _Body(msgspec.Struct):
 def is_repeatable(request: Request) -> bool:
     """Return whether applying a request twice has the effect and the response of applying it once.
 
-    A receive counts, because leases that nobody knows of expire. It does not if it carries acknowledgements, which the repeat
-    would report as refused.
+    A queue receive is repeatable, because the leases of the lost response expire. The exception is one that carries
+    acknowledgements, which the second attempt would report as rejected.
     """
     route = request.route.route
     if request.is_repeatable or route.read_only:

@@ -35,7 +35,7 @@ def coding_of(header: bytes) -> str:
 
     Raises ``AyderError`` (unsupported_media_type).
     """
-    named = [one for part in header.lower().split(b",") if (one := part.strip()) not in (b"", b"identity")]
+    named = [name for name in map(bytes.strip, header.lower().split(b",")) if name not in (b"", b"identity")]
     if not named:
         return ""
     coding = _NAMES.get(named[0])
@@ -69,23 +69,22 @@ def decompress(coding: str, body: bytes, limit: int, meter: WorkMeter = UNMETERE
     """
     decompressor, members = _decompressor(coding, body), 1
     output, position, counted = io.BytesIO(), 0, len(body)
-    has_output = False
+    has_output = False  # whether zlib may have more output without further input
     while position < len(body) or has_output:
         if decompressor.eof:
             members += 1
-            if coding != "gzip" or members > _MAX_MEMBERS:
-                raise _invalid_stream(
-                    coding, "it has trailing bytes" if coding != "gzip" else f"it has more than {_MAX_MEMBERS} members"
-                )
+            if coding != "gzip":
+                raise _invalid_stream(coding, "it has trailing bytes")
+            if members > _MAX_MEMBERS:
+                raise _invalid_stream(coding, f"it has more than {_MAX_MEMBERS} members")
             decompressor = _decompressor(coding, body)
         chunk = body[position : position + _INPUT_CHUNK_BYTES]
         step = min(_OUTPUT_STEP_BYTES, limit + 1 - output.tell())
         try:
             content = decompressor.decompress(chunk, step)
         except zlib.error as error:
-            raise _invalid_stream(
-                coding, str(error) if members == 1 else f"it has trailing bytes that are not a gzip member ({error})"
-            ) from None
+            reason = str(error) if members == 1 else f"it has trailing bytes that are not a gzip member ({error})"
+            raise _invalid_stream(coding, reason) from None
         size = output.tell() + len(content)
         if size > limit:
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, f"the body is larger than {limit} bytes after decompression")

@@ -92,13 +92,12 @@ class TopicCursors:
             )
         if epoch != self.epoch:
             require_epoch(epoch, self.partitions[0])
-        turn, base, *above = numbers
+        turn, base, *deltas = numbers
         count = len(self.partitions)
-        if not above or turn >= max(count, len(above)) or (len(above) > count and not may_be_ahead):
+        has_unknown_partitions = len(deltas) > count and not may_be_ahead
+        if not deltas or has_unknown_partitions or turn >= max(count, len(deltas)) or (base + max(deltas)) >> _MAX_BITS:
             raise _malformed(name)
-        if (base + max(above)) >> _MAX_BITS:
-            raise _malformed(name)
-        return TopicPosition(tuple([base + offset for offset in above]), turn)
+        return TopicPosition(tuple([base + delta for delta in deltas]), turn)
 
 
 def _with_checksum(data: bytes) -> bytes:

@@ -21,6 +21,7 @@ from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
 from ayder.formats.lenient_json import as_utf8, describe_json_error, with_line
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.errors import abbreviated
+from ayder.http.messages import EVENT_STREAM
 from ayder.http.parsing.field_errors import describe_field_error
 from ayder.http.parsing.suggestions import PARAMETERS, is_delay_name, is_typo, suggest_parameters
 from ayder.model.errors import AyderError, ErrorCode
@@ -33,7 +34,6 @@ _INTEGER = re.compile(rb"-?[0-9]{1,19}")
 _NUMBER = re.compile(rb"-?[0-9]{1,400}")
 """Matches a decimal integer that may exceed 64 bits but is short enough to convert quickly."""
 _WEIGHT = re.compile(rb"\s*[qQ]=([01](?:\.[0-9]{0,3})?)\s*")
-_EVENT_STREAM = b"text/event-stream"
 _PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.DOTALL)
 _INT64_MAX = (1 << 63) - 1
 _FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
@@ -199,9 +199,12 @@ def accepted(accept: bytes) -> list[bytes]:
 
 def wants_stream(accept: bytes) -> bool:
     """Return whether an ``Accept`` header prefers server-sent events to a page, by weight and then by order."""
-    if _EVENT_STREAM not in accept.lower():
+    if EVENT_STREAM not in accept.lower():
         return False
-    return next((kind == _EVENT_STREAM for kind in accepted(accept) if kind == _EVENT_STREAM or _PAGE.fullmatch(kind)), False)
+    for kind in accepted(accept):
+        if kind == EVENT_STREAM or _PAGE.fullmatch(kind):
+            return kind == EVENT_STREAM
+    return False
 
 
 def _weights(accept: bytes) -> dict[bytes, float]:
@@ -243,16 +246,22 @@ def refused_field(message: str, kind: Any = None) -> AyderError:
     """Convert a msgspec validation message to an ``AyderError`` that names the field. ``kind`` is the decoded type."""
     message = abbreviated(message)  # it may quote a field name of several megabytes
     location = _PATH_SUFFIX.search(message)
-    path, message = (location[1], message[: location.start()]) if location else ("", message)
-    field = _FIELD_MESSAGE.fullmatch(message)
-    if field is None:
+    path = ""
+    if location:
+        path, message = location[1], message[: location.start()]
+    field_error = _FIELD_MESSAGE.fullmatch(message)
+    if field_error is None:
         return invalid(path or "body", describe_field_error(message, kind, path))
-    known = () if path.strip("[]0123456789") else sorted(_field_names(kind))  # suggest top-level fields only
-    path = f"{path}.{field[2]}" if path else field[2]
-    if field[1] == "contains unknown":
-        meant = next((name for name in known if is_typo(field[2].encode(), name.encode())), None)
-        return invalid(path, "unknown field" + (f"; did you mean {meant}?" if meant else ""))
-    return AyderError(ErrorCode.MISSING_FIELDS, f"{path}: is required", parameter=path)
+    problem, field = field_error.groups()
+    field_path = f"{path}.{field}" if path else field
+    if problem == "missing required":
+        return AyderError(ErrorCode.MISSING_FIELDS, f"{field_path}: is required", parameter=field_path)
+    is_top_level = not path.strip("[]0123456789")
+    if is_top_level:
+        for name in sorted(_field_names(kind)):
+            if is_typo(field.encode(), name.encode()):
+                return invalid(field_path, f"unknown field; did you mean {name}?")
+    return invalid(field_path, "unknown field")
 
 
 def _field_names(kind: Any) -> set[str]:

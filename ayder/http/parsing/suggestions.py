@@ -1,4 +1,4 @@
-"""Detects misspelt query parameters and paths, and suggests the intended ones.
+"""Detects misspelt query parameters, paths and topic names, and suggests the intended ones.
 
 A typo is one extra, missing or changed letter, or two adjacent letters swapped. Typos are detected only for parameters of at
 least five letters, because shorter names are too similar to each other. Parameters that affect the result of a write are also
@@ -9,9 +9,13 @@ are harmless to ignore.
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from functools import lru_cache
-from typing import Final
+from itertools import islice
+from typing import Final, NamedTuple
+
+from ayder.http.auth import DESCRIBE, Principal
+from ayder.model.errors import AyderError, ErrorCode
 
 PARAMETERS: Final = frozenset(
     b"ack after after_b64 cas consistency cursor decimal deliver_after_ms deliver_at dry_run encoding end_marker end_offset epoch"
@@ -29,6 +33,9 @@ _DELAY_NAME: Final = re.compile(
     rb"(delay(ed|by|for|until)?|deliver(y)?(after|at|in|delay|time))(ms|millis(econds)?|s|secs?|seconds)?"
 )
 _MIN_LETTERS: Final = 5
+_MIN_TOPIC_LETTERS: Final = 3
+_MAX_TOPICS: Final = 300
+"""Maximum number of topics to compare. Clients poll for topics that do not exist yet, so the search must be cheap."""
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1
 _MAX_SEGMENTS: Final = 8
 _BUDGET: Final = 2
@@ -79,39 +86,68 @@ def suggest_path(templates: tuple[str, ...], path: bytes) -> str | None:
     given = [segment for segment in path.split(b"/") if segment]
     if len(given) > _MAX_SEGMENTS:
         return None
-    found = []
+    fits = {}
     for template in dict.fromkeys(templates):
         fit = _fit(template.encode().strip(b"/").split(b"/"), given, _BUDGET)
-        if fit is not None and fit[1]:
-            found.append((fit, template))
-    return max(found, key=lambda one: one[0])[1] if found else None
+        if fit is not None and fit.matched_segments:
+            fits[template] = fit
+    return max(fits, key=fits.__getitem__, default=None)
 
 
-def _fit(wanted: Sequence[bytes], given: Sequence[bytes], budget: int) -> tuple[int, int] | None:
-    """Compare a path with a route template, allowing differences that cost at most ``budget``.
+class _Fit(NamedTuple):
+    """How closely a path resembles a route template. A greater value is a closer fit."""
 
-    Return the remaining budget and the number of matched fixed segments, or ``None`` if the path is too different. A path
-    parameter may be missing. So may any fixed segment except the last, which identifies the operation.
+    budget_left: int
+    matched_segments: int
+
+
+def _fit(template: Sequence[bytes], given: Sequence[bytes], budget: int) -> _Fit | None:
+    """Compare the segments of a path with those of a template. Return ``None`` if the differences cost more than ``budget``.
+
+    A path parameter may be missing. So may any fixed segment except the last, which identifies the operation.
     """
     if budget < 0:
         return None
-    if not wanted:
-        return (budget - 2 * len(given), 0) if budget >= 2 * len(given) else None
-    first, is_name = wanted[0], _is_name(wanted[0])
+    if not template:
+        budget -= 2 * len(given)
+        return _Fit(budget, 0) if budget >= 0 else None
+    first, rest = template[0], template[1:]
     if first.endswith(b"*}"):
-        return budget, 0
-    tries = []
-    if is_name or not all(map(_is_name, wanted[1:])):
-        tries.append(_fit(wanted[1:], given, budget - (1 if is_name else 2)))
+        return _Fit(budget, 0)
+    fits = []
+    if _is_parameter(first):
+        fits.append(_fit(rest, given, budget - 1))  # the parameter is missing
+    elif not all(map(_is_parameter, rest)):
+        fits.append(_fit(rest, given, budget - 2))  # the fixed segment is missing
     if given:
-        tries.append(_fit(wanted, given[1:], budget - 2))
-    if given and is_name:
-        tries.append(_fit(wanted[1:], given[1:], budget))
-    elif given and (first == given[0] or is_typo(given[0], first)):
-        rest = _fit(wanted[1:], given[1:], budget - (first != given[0]))
-        tries.append(rest and (rest[0], rest[1] + 1))
-    return max((one for one in tries if one is not None), default=None)
+        fits.append(_fit(template, given[1:], budget - 2))  # the path has an extra segment
+        if _is_parameter(first):
+            fits.append(_fit(rest, given[1:], budget))
+        elif first == given[0] or is_typo(given[0], first):
+            cost = 0 if first == given[0] else 1
+            if fit := _fit(rest, given[1:], budget - cost):
+                fits.append(_Fit(fit.budget_left, fit.matched_segments + 1))
+    return max(filter(None, fits), default=None)
 
 
-def _is_name(segment: bytes) -> bool:
+def _is_parameter(segment: bytes) -> bool:
     return segment.startswith(b"{")
+
+
+def with_topic_suggestion(error: AyderError, topics: Iterable[str], principal: Principal) -> AyderError:
+    """Add a suggestion to a topic_not_found error if a topic differs only by a typo or by case.
+
+    Only topics that the principal may describe are suggested. Other errors are returned unchanged.
+    """
+    given = error.details.get("topic")
+    if error.code is not ErrorCode.TOPIC_NOT_FOUND or not isinstance(given, str) or len(given) < _MIN_TOPIC_LETTERS:
+        return error
+    wanted = given.lower().encode()
+    ends = given[0].lower(), given[-1].lower()
+    for name in islice(topics, _MAX_TOPICS):
+        if abs(len(name) - len(given)) > 1 or (name[0].lower() != ends[0] and name[-1].lower() != ends[1]):
+            continue  # a single typo leaves the first or the last letter unchanged
+        candidate = name.lower().encode()
+        if (candidate == wanted or is_typo(wanted, candidate)) and principal.allows(DESCRIBE, name):
+            return AyderError(error.code, f"{error.message}; did you mean {name!r}?", **error.details)
+    return error

@@ -1,5 +1,9 @@
 """A client connection, and the exchange of one request and response on it.
 
+``pool.py`` owns the connections. One is *idle* while it has no exchanges, *busy* while it has one (or several, if requests are
+pipelined), and finally *closed*. Closing fails the unfinished exchanges. The poller reads the socket, and each exchange's
+``changed`` callback reports the progress of its response.
+
 Invariants: responses are matched to requests in order; a connection is reused only after every request and response on it was
 complete; reading pauses while an exchange holds more than ``max_buffered`` bytes of body.
 """
@@ -12,6 +16,7 @@ from collections.abc import Callable
 from typing import Final
 
 import httptools
+import msgspec
 import trio
 
 from ayder.runtime.poller import Poller
@@ -33,47 +38,32 @@ def _nothing() -> None:
     """Do nothing. This is the default for ``Exchange.changed``."""
 
 
-class Exchange:
+class Exchange(msgspec.Struct, eq=False):
     """One request, and as much of its response as has arrived."""
 
-    __slots__ = (
-        "_connection",
-        "buffered",
-        "changed",
-        "chunks",
-        "error",
-        "headers",
-        "is_complete",
-        "length",
-        "max_buffered",
-        "status",
-        "was_sent",
-    )
-
-    def __init__(self, connection: Connection, max_buffered: int) -> None:
-        self._connection = connection
-        self.max_buffered = max_buffered
-        self.changed: Callable[[], None] = _nothing
-        """Called when more of the response has arrived, or the exchange has failed."""
-        self.was_sent = False
-        self.status = 0
-        """The status code, or 0 until the head of the response is complete."""
-        self.headers: list[tuple[bytes, bytes]] = []
-        """The response headers, with lower-case names, except ``Content-Length``."""
-        self.length: int | None = None
-        """The value of ``Content-Length``, if the response has one."""
-        self.chunks: list[bytes] = []
-        self.buffered = 0
-        self.is_complete = False
-        self.error: UpstreamError | None = None
+    connection: Connection
+    max_buffered: int
+    changed: Callable[[], None] = _nothing
+    """Called when more of the response has arrived, or the exchange has failed."""
+    was_sent: bool = False
+    status: int = 0
+    """The status code, or 0 until the head of the response is complete."""
+    headers: list[tuple[bytes, bytes]] = []
+    """The response headers, with lower-case names, except ``Content-Length``."""
+    length: int | None = None
+    """The value of ``Content-Length``, if the response has one."""
+    chunks: list[bytes] = []
+    buffered: int = 0
+    is_complete: bool = False
+    error: UpstreamError | None = None
 
     def take(self) -> bytes:
         """Remove and return the buffered part of the body, which lets reading continue."""
         body = b"".join(self.chunks)
         self.chunks.clear()
         self.buffered = 0
-        if self in self._connection.exchanges:
-            self._connection.watch()
+        if self in self.connection.exchanges:
+            self.connection.watch()
         return body
 
     async def wait(self) -> None:
@@ -93,8 +83,8 @@ class Exchange:
 
     def abort(self, reason: str = "the request was cancelled") -> None:
         """Fail an unfinished exchange and close its connection, so that the server stops working on the request."""
-        if self in self._connection.exchanges:
-            self._connection.close(reason)
+        if self in self.connection.exchanges:
+            self.connection.close(reason)
 
 
 class Connection:

@@ -22,8 +22,6 @@ from ayder.runtime.poller import Poller
 from ayder.runtime.process import RESERVED_FROM_UPSTREAM, is_reserved
 from ayder.runtime.tls import TlsSocket
 
-__all__ = ["ConnectionPool", "UpstreamError"]
-
 _MAX_CONNECTING: Final = 32
 """Maximum number of connections being opened. Thousands at once would stall the event loop until they all timed out."""
 _MAX_PIPELINED: Final = 16

@@ -134,7 +134,7 @@ class ThirdPartyClient:
         """Return the most recently used connection, so that surplus ones expire."""
         while self._idle:
             connection, expires = self._idle.popitem()
-            # An idle connection is readable if the server has closed it, or has sent something that nobody asked for.
+            # An idle connection is readable if the server has closed it, or has sent unsolicited data.
             if trio.current_time() < expires and not connection.socket.is_readable():
                 return connection
             connection.socket.close()

@@ -61,7 +61,7 @@ async def test_only_a_token_that_may_open_a_stream_gets_a_ticket_for_it(token, u
         assert tickets.signing_key(client.application._context) is None
 
 
-async def test_a_ticket_expires_and_dies_with_its_token(monkeypatch):
+async def test_a_ticket_expires_and_is_revoked_with_its_token(monkeypatch):
     async with running(scoped_tokens(reader="consume:t")) as client:
         await client.produce("t", b"x")
         made = await client.holding("reader").post("/tickets", {"url": RECORDS, "ttl_ms": 1000})

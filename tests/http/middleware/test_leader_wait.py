@@ -22,7 +22,7 @@ from tests.support.in_process import Client, Reply
 from tests.support.three_nodes import Cluster, name_of, three_nodes, until
 
 PRODUCE = "/broker/topics/t/produce?partition=0"
-NOBODY = AyderError(ErrorCode.NO_QUORUM, "no leader is known", leader_url=None)
+NO_LEADER = AyderError(ErrorCode.NO_QUORUM, "no leader is known", leader_url=None)
 
 
 # -- the wait queue ---------------------------------------------------------------------------------------------
@@ -52,7 +52,7 @@ class Line:
         request = Request("POST", b"/", query, {}, body, received_ns=time.monotonic_ns())
 
         async def stand() -> None:
-            self.over.append((name, await self.wait.over(request, NOBODY, -1)))
+            self.over.append((name, await self.wait.over(request, NO_LEADER, -1)))
 
         self.nursery.start_soon(stand)
 
@@ -68,11 +68,11 @@ async def test_requests_resume_in_arrival_order(line: Line, autojump_clock: obje
     for name in names:
         line.join(name)
         await wait_all_tasks_blocked()
-    line.wait.moved()
+    line.wait.leader_changed()
     await wait_all_tasks_blocked()
     assert line.over == [], "something changed, and still nobody leads"
     line.standing.leader_id = "b"
-    line.wait.moved()
+    line.wait.leader_changed()
     await wait_all_tasks_blocked()
     assert line.over == [(name, True) for name in names] and not len(line.wait)
 
@@ -109,16 +109,16 @@ async def test_waiting_requests_are_limited_in_number_and_bytes(
 async def test_an_error_is_retried_only_if_a_leader_change_explains_it(line: Line, autojump_clock: object) -> None:
     line.standing.leader_id = "b"
     request = Request("POST", b"/", b"", {}, received_ns=time.monotonic_ns())
-    assert await line.wait.over(request, NOBODY, -1), "the leader became known meanwhile: once more"
-    assert not await line.wait.over(request, NOBODY, line.wait.moves)
+    assert await line.wait.over(request, NO_LEADER, -1), "the leader became known meanwhile, so the request is retried"
+    assert not await line.wait.over(request, NO_LEADER, line.wait.changes)
     request.received_ns -= 6_000_000_000
-    assert await line.wait.over(request, NOBODY, -1), "its time is over, and it can be told who leads"
+    assert await line.wait.over(request, NO_LEADER, -1), "its time limit has passed, but it can be redirected"
     line.standing.ready = True
-    assert not await line.wait.over(request, NOBODY, -1), "this node would begin anew"
+    assert not await line.wait.over(request, NO_LEADER, -1), "this node would start the request again"
     line.standing.ready, request.received_ns = False, time.monotonic_ns()
     unreachable = AyderError(ErrorCode.NO_QUORUM, "the leader could not be asked", leader_url="http://b")
     with trio.move_on_after(1):
-        await line.wait.over(request, unreachable, line.wait.moves)
+        await line.wait.over(request, unreachable, line.wait.changes)
         raise AssertionError("another one may soon lead")
 
 

@@ -135,7 +135,7 @@ async def test_forwarded_requests_end_or_move_when_a_silent_leader_is_replaced(n
         assert (await cluster.leader.get("/broker/topics/t/0/records"))["count"] == 3
 
 
-async def test_a_refused_repeat_does_not_claim_that_nothing_happened():
+async def test_a_rejected_repeat_does_not_claim_that_nothing_happened():
     async with three_nodes(cluster__forward=True, http__default_produce_timeout_ms=25_000) as cluster:
         follower, other = cluster.followers
         received = withhold_responses(cluster.leader)
@@ -146,7 +146,7 @@ async def test_a_refused_repeat_does_not_claim_that_nothing_happened():
             await replace_leader(cluster, other)
 
 
-async def test_a_write_that_a_slow_leader_lets_time_out_is_not_repeated(mock_clock):
+async def test_a_write_that_times_out_at_a_slow_leader_is_not_repeated(mock_clock):
     async with leader_that(leader := Recorder()) as (forward, _), trio.open_nursery() as nursery:
         asked = request(query=b"wait_ms=1")
         asked.is_repeatable = True
@@ -196,7 +196,7 @@ async def test_no_two_forwarded_requests_have_the_same_headers():
     assert len({sent.partition(b"\r\n")[2] for sent in leader.connections[0]}) == 3
 
 
-async def test_a_node_without_its_cluster_ends_what_waits_unless_it_is_local():
+async def test_an_isolated_node_ends_waiting_requests_unless_they_are_local():
     async with three_nodes(cluster__forward=True) as cluster, trio.open_nursery() as nursery:
         node, replies = cluster.leader, {}
         await node.produce("t", b"x")

@@ -5,6 +5,7 @@ import contextlib
 import pytest
 
 from ayder.http.auth import Principal
+from ayder.http.messages import Headers, split_header_lines
 from ayder.http.middleware.rate_limits import RateLimiter
 from ayder.model.errors import AyderError, ErrorCode
 from tests.support.in_process import running, scoped_tokens
@@ -17,72 +18,78 @@ def principal(rps: int | None = None, burst: int | None = None, daily: int | Non
     return Principal("p", ("*",), rps, burst, daily)
 
 
-def refused(limiter: RateLimiter, who: Principal, now_s: float) -> dict[str, int]:
+def check(limiter: RateLimiter, who: Principal, now_s: float) -> Headers | None:
+    """Count a request, and return its rate limit headers, or ``None`` if the token has no limits."""
+    usage = limiter.usage_of(who, now_s)
+    return None if usage is None else split_header_lines(usage.count(now_s))
+
+
+def rejected(limiter: RateLimiter, who: Principal, now_s: float) -> dict[str, int]:
     with pytest.raises(AyderError) as caught:
-        limiter.check(who, now_s)
+        check(limiter, who, now_s)
     assert caught.value.code is ErrorCode.RATE_LIMITED
     return caught.value.details
 
 
 def test_a_token_without_limits_has_no_headers() -> None:
-    assert RateLimiter().check(principal(), NOON) is None
+    assert check(RateLimiter(), principal(), NOON) is None
 
 
 def test_disabled_limits_neither_count_requests_nor_add_headers() -> None:
     limiter = RateLimiter(enabled=False)
-    assert [limiter.check(principal(1, 1, 1), NOON) for _ in range(3)] == [None] * 3
+    assert [check(limiter, principal(1, 1, 1), NOON) for _ in range(3)] == [None] * 3
 
 
 def test_the_bucket_allows_its_burst_and_then_its_rate() -> None:
     limiter, who = RateLimiter(), principal(rps=2, burst=3)
-    shown = [dict(limiter.check(who, NOON) or ()) for _ in range(3)]
+    shown = [dict(check(limiter, who, NOON) or ()) for _ in range(3)]
     assert [each[REMAINING] for each in shown] == [b"2", b"1", b"0"]
     assert shown[0][LIMIT] == b"2" and shown[0][RESET] == b"%d" % (NOON + 1)
-    assert refused(limiter, who, NOON) == {"retry_after": 1, "rate_limit": 2, "rate_remaining": 0, "rate_reset": NOON + 1}
-    limiter.check(who, NOON + 0.5)
-    refused(limiter, who, NOON + 0.5)
+    assert rejected(limiter, who, NOON) == {"retry_after": 1, "rate_limit": 2, "rate_remaining": 0, "rate_reset": NOON + 1}
+    check(limiter, who, NOON + 0.5)
+    rejected(limiter, who, NOON + 0.5)
     for _ in range(3):
-        limiter.check(who, NOON + 100)
-    refused(limiter, who, NOON + 100)
+        check(limiter, who, NOON + 100)
+    rejected(limiter, who, NOON + 100)
 
 
 def test_a_rejected_request_costs_nothing() -> None:
     limiter, who = RateLimiter(), principal(rps=1, burst=1, daily=2)
-    limiter.check(who, NOON)
+    check(limiter, who, NOON)
     for _ in range(50):
-        refused(limiter, who, NOON)
-    limiter.check(who, NOON + 1)
-    assert refused(limiter, who, NOON + 2)["retry_after"] > 1
+        rejected(limiter, who, NOON)
+    check(limiter, who, NOON + 1)
+    assert rejected(limiter, who, NOON + 2)["retry_after"] > 1
 
 
 def test_the_quota_resets_at_utc_midnight() -> None:
     limiter, who = RateLimiter(), principal(rps=10, daily=1)
-    limiter.check(who, NOON)
-    facts = refused(limiter, who, NOON + 1.5)
+    check(limiter, who, NOON)
+    facts = rejected(limiter, who, NOON + 1.5)
     midnight = NOON + 43_200
     assert facts["retry_after"] == 43_199 and facts["rate_reset"] == midnight
-    refused(limiter, who, midnight - 0.001)
-    assert limiter.check(who, midnight) is not None
+    rejected(limiter, who, midnight - 0.001)
+    assert check(limiter, who, midnight) is not None
 
 
 def test_a_quota_without_a_rate_limit_appears_in_the_headers() -> None:
-    shown = dict(RateLimiter().check(principal(daily=5), NOON) or ())
+    shown = dict(check(RateLimiter(), principal(daily=5), NOON) or ())
     assert shown == {LIMIT: b"5", REMAINING: b"4", RESET: b"%d" % (NOON + 43_200)}
 
 
 def test_a_clock_that_goes_back_neither_refills_the_bucket_nor_resets_the_quota() -> None:
     limiter, who = RateLimiter(), principal(rps=1, burst=1, daily=2)
-    limiter.check(who, NOON)
-    refused(limiter, who, NOON - 86_400)
-    limiter.check(who, NOON + 1)
-    assert refused(limiter, who, NOON + 2 - 86_400)["retry_after"] > 1
+    check(limiter, who, NOON)
+    rejected(limiter, who, NOON - 86_400)
+    check(limiter, who, NOON + 1)
+    assert rejected(limiter, who, NOON + 2 - 86_400)["retry_after"] > 1
 
 
 def test_tokens_do_not_share_their_buckets() -> None:
     limiter = RateLimiter()
-    limiter.check(Principal("a", ("*",), 1, 1), NOON)
-    limiter.check(Principal("b", ("*",), 1, 1), NOON)
-    refused(limiter, Principal("a", ("*",), 1, 1), NOON)
+    check(limiter, Principal("a", ("*",), 1, 1), NOON)
+    check(limiter, Principal("b", ("*",), 1, 1), NOON)
+    rejected(limiter, Principal("a", ("*",), 1, 1), NOON)
 
 
 async def test_a_limited_token_gets_the_headers_on_successes_and_errors() -> None:

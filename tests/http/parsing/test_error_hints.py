@@ -75,7 +75,7 @@ async def test_a_read_is_rejected_if_it_would_return_other_records_than_requeste
         await client.call(method, target.replace("partition=0", "partition=-1"), ok=200)
 
 
-async def test_a_request_without_a_token_to_a_new_node_is_told_the_default_token() -> None:
+async def test_a_request_without_a_token_to_a_new_node_gets_a_hint_about_the_default_token() -> None:
     async with running() as client:
         refused = await client.holding("").get("/broker/topics", ok=401)
         assert refused["message"].endswith("Basic password; this node accepts the token 'dev' from localhost")

@@ -17,10 +17,9 @@ import trustme
 
 from ayder.config import launch
 from ayder.config.loading import token_hash
-from ayder.http import asgi
+from ayder.http import asgi, reload
 from ayder.http.connection.listener import HttpServer
-from ayder.http.reload import sighup
-from ayder.http.reload.credentials import ClientCertificate, CredentialReloader, PeerCertificate
+from ayder.http.reload import ClientCertificate, CredentialReloader, PeerCertificate
 from ayder.http.serve import ServedNode
 from ayder.node.metrics import Metrics, Sample
 from ayder.node.node import open_node
@@ -297,6 +296,6 @@ async def test_sighup_reloads_unless_the_terminal_has_closed(
 
     raised, renewed = list[int](), list[str]()
     monkeypatch.setattr(signal, "raise_signal", raised.append)
-    monkeypatch.setattr(sighup, "has_terminal", lambda: has)
-    await sighup.handle_sighup(received(), had_terminal=had, reload=lambda: renewed.append("now"))
+    monkeypatch.setattr(reload, "has_terminal", lambda: has)
+    await reload.handle_sighup(received(), had_terminal=had, reload=lambda: renewed.append("now"))
     assert (raised, renewed) == (([signal.SIGTERM], []) if stops else ([], ["now"]))

@@ -8,7 +8,8 @@ import ssl
 import pytest
 import trio
 
-from ayder.http.upstream.pool import ConnectionPool, UpstreamError
+from ayder.http.upstream.connection import UpstreamError
+from ayder.http.upstream.pool import ConnectionPool
 from ayder.runtime.poller import Poller
 from tests.support.three_nodes import until
 

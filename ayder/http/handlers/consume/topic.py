@@ -23,7 +23,7 @@ from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
-from ayder.http.fan_out.topics import TopicHub
+from ayder.http.fan_out.records import TopicHub
 from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.partition import (

@@ -1,26 +1,34 @@
 """Reloads tokens, certificates and other credentials while the node runs, whenever their files change.
 
-Every few seconds, and immediately on request, a worker thread calls ``stat`` on each credential's files. If any has changed,
-the credential is read and validated as a whole, then applied atomically on the event loop. The old credential stays in effect
-until then. Invalid files change nothing; they are reported, and retried at every check.
+Every few seconds, a worker thread calls ``stat`` on each credential's files. If any has changed, the credential is read and
+validated as a whole, then applied atomically on the event loop. The old credential stays in effect until then. Invalid files
+change nothing; they are reported, and retried at every check.
+
+SIGHUP makes ``ayder serve`` read all files at once, or shut down if its terminal was closed. A process that was started with the
+signal ignored, for example by ``nohup``, keeps ignoring it.
 """
 
 from __future__ import annotations
 
 import logging
 import os
+import signal
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from datetime import UTC, datetime
 from typing import Final
 
 import trio
 
 from ayder.config import launch
+from ayder.config.secret_keys import read_secret_keys
 from ayder.config.settings import Config, HttpConfig, StartedWith, settings
 from ayder.formats.x509 import common_validity
 from ayder.http.auth import Authenticator
 from ayder.http.connection.listener import HttpServer, read_tls_files, tls_context
+from ayder.http.webhooks.registry import Webhooks
+from ayder.http.webhooks.secret_files import read_hooks, secret_paths
 from ayder.model.entries import NodeId
 from ayder.node.metrics import Metrics
 from ayder.raft.peers.network import PeerNetwork
@@ -78,7 +86,8 @@ class Credential(ABC):
         """Reload the files if they have changed, or if the last reload failed."""
         if not self.in_use:
             return
-        present = await trio.to_thread.run_sync(_fingerprints, self.files)
+        files = self.files
+        present = await trio.to_thread.run_sync(lambda: [_fingerprint(path) for path in files])
         if present == self._seen and not self.error:
             return
         try:
@@ -95,12 +104,8 @@ class Credential(ABC):
             logger.info("credential reloaded", extra={"what": self.name})
 
 
-def _fingerprints(files: Sequence[str]) -> object:
-    """Return a value that changes when one of the files, or a symlink in its path, is modified or replaced."""
-    return [_fingerprint(path) for path in files]
-
-
 def _fingerprint(path: str) -> object:
+    """Return a value that changes when the file, or a symlink in its path, is modified or replaced."""
     try:
         status = os.stat(path)
     except OSError as error:
@@ -113,19 +118,19 @@ class CredentialReloader:
 
     def __init__(self, metrics: Metrics, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
-        self._parts: list[Credential] = []
+        self._credentials: list[Credential] = []
         self._poked = trio.Event()
         self._reads_all = False
-        metrics.supply("ayder_renewals_failing", lambda: sum(bool(credential.error) for credential in self._parts))
+        metrics.supply("ayder_renewals_failing", lambda: sum(bool(credential.error) for credential in self._credentials))
 
-    def add(self, part: Credential) -> None:
+    def add(self, credential: Credential) -> None:
         """Start monitoring a credential."""
-        self._parts.append(part)
+        self._credentials.append(credential)
         self._poked.set()
 
     def warnings(self) -> list[str]:
         """Return the warnings of all credentials, for ``/ready``."""
-        return [warning for part in self._parts for warning in part.warnings()]
+        return [warning for credential in self._credentials for warning in credential.warnings()]
 
     def poke(self) -> None:
         """Trigger an immediate check that also reads unchanged files."""
@@ -135,11 +140,11 @@ class CredentialReloader:
     async def check(self) -> None:
         """Check every credential once."""
         reads_all, self._reads_all = self._reads_all, False
-        for part in list(self._parts):
+        for credential in list(self._credentials):
             if reads_all:
-                part.invalidate()
-            with self._supervisor.contain("credential_reload", part.name):
-                await part.check()
+                credential.invalidate()
+            with self._supervisor.contain("credential_reload", credential.name):
+                await credential.check()
 
     async def run(self) -> None:
         """Check the credentials periodically until cancelled."""
@@ -171,15 +176,15 @@ class Tokens(Credential):
         return lambda: self._use(config)
 
     def _use(self, config: Config) -> bool:
-        waiting = [path for path in _changed(self._config, config) if path not in _RELOADED]
-        if waiting:
-            logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(waiting)})
+        ignored = [name for name in _changed_settings(self._config, config) if name not in _RELOADED]
+        if ignored:
+            logger.warning("these changed settings take effect only after a restart", extra={"settings": ", ".join(ignored)})
         for listener in self.listeners:
             listener(config)
         return self._authenticator.reload(config.auth, local_only=config.dev_is_local)
 
 
-def _changed(before: Config, now: Config) -> list[str]:
+def _changed_settings(before: Config, now: Config) -> list[str]:
     return [
         f"{section}.{setting.name}"
         for section, setting in settings()
@@ -189,11 +194,11 @@ def _changed(before: Config, now: Config) -> list[str]:
 
 # -- certificates -----------------------------------------------------------------------------------------------------
 class _Certificate(Credential):
-    """A reloadable certificate. The first of its ``files`` holds the certificate; the gauge ``ends`` reports its expiry time."""
+    """A reloadable certificate. The first of its ``files`` holds the certificate; the metric ``gauge`` reports its expiry."""
 
-    def __init__(self, name: str, metrics: Metrics, ends: str) -> None:
+    def __init__(self, name: str, metrics: Metrics, gauge: str) -> None:
         super().__init__(name)
-        self._metrics, self._gauge = metrics, ends
+        self._metrics, self._gauge = metrics, gauge
         self._pem = ""
         """The PEM text of the certificate in use."""
         self._ends_s = 0
@@ -223,11 +228,11 @@ class _Certificate(Credential):
         """Build the TLS context in a worker thread, and return a function that installs it."""
 
     def warnings(self) -> list[str]:
+        warnings = super().warnings()
         left_s = self._ends_s - wall_clock_ms() // 1000
-        expiry = [
-            f"{self.name} expires on {_day(self._ends_s)}" if left_s > 0 else f"{self.name} expired on {_day(self._ends_s)}"
-        ]
-        return super().warnings() + (expiry if self._pem and left_s < _EXPIRY_WARNING_S else [])
+        if self._pem and left_s < _EXPIRY_WARNING_S:
+            warnings.append(f"{self.name} {'expires' if left_s > 0 else 'expired'} on {_day(self._ends_s)}")
+        return warnings
 
 
 def _day(seconds: int) -> str:
@@ -272,3 +277,85 @@ class PeerCertificate(_Certificate):
         assert network is not None and network.tls is not None, "only called when there are files to read"
         contexts = network.tls.verified_contexts(self._node_id)
         return lambda: network.use_contexts(contexts)
+
+
+# -- secret files -------------------------------------------------------------------------------------------------------
+class AccessKeys(Credential):
+    """The access keys in ``sqs.credentials``. The constructor loads them, and raises ``ConfigError`` if it cannot."""
+
+    def __init__(self, config: Config, authenticator: Authenticator) -> None:
+        super().__init__("SQS credentials")
+        self._config, self._authenticator = config.sqs, authenticator
+        authenticator.reload_access_keys(read_secret_keys(config.sqs))
+
+    def configure(self, config: Config) -> None:
+        """Adopt reloaded settings. Removed keys and scopes take effect at once, even if another key's file is unreadable."""
+        if config.sqs != self._config:
+            self._config, self._seen, self.error = config.sqs, None, ""
+            known = self._authenticator.access_keys
+            kept = {key: known[key.access_key_id].secret for key in config.sqs.credentials if key.access_key_id in known}
+            self._authenticator.reload_access_keys(kept)
+
+    @property
+    def files(self) -> Sequence[str]:
+        return [key.secret_file for key in self._config.credentials]
+
+    def read(self) -> Callable[[], bool]:
+        secrets = read_secret_keys(self._config)
+        return lambda: self._authenticator.reload_access_keys(secrets)
+
+
+class WebhookSecrets(Credential):
+    """The secrets of all webhooks. New settings take effect together with their secrets, once all files are valid."""
+
+    def __init__(self, config: Config, webhooks: Webhooks) -> None:
+        super().__init__("webhooks")
+        self._config, self._webhooks = config.webhooks, webhooks
+
+    def configure(self, config: Config) -> None:
+        """Use these settings from the next check on."""
+        self._config = config.webhooks
+        self.invalidate()
+
+    @property
+    def files(self) -> Sequence[str]:
+        return secret_paths(self._config)
+
+    @property
+    def in_use(self) -> bool:
+        """Always true, because removing the last hook, and with it the last file, must take effect too."""
+        return True
+
+    def read(self) -> Callable[[], bool]:
+        hooks = read_hooks(self._config)
+        return lambda: self._webhooks.use(hooks)
+
+
+# -- SIGHUP -------------------------------------------------------------------------------------------------------------
+@contextmanager
+def sighup_receiver() -> Iterator[AsyncIterator[int] | None]:
+    """Catch SIGHUP within the block. Yield an iterator of received signals, or ``None`` if the signal is ignored."""
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        yield None
+    else:
+        with trio.open_signal_receiver(signal.SIGHUP) as received:
+            yield received
+
+
+async def handle_sighup(received: AsyncIterator[int], *, had_terminal: bool, reload: Callable[[], None]) -> None:
+    """Call ``reload`` for each signal. If the process has lost its terminal, raise SIGTERM to shut down instead."""
+    async for _ in received:
+        if had_terminal and not has_terminal():
+            logging.getLogger("ayder.node").info("the terminal was closed")
+            signal.raise_signal(signal.SIGTERM)
+        else:
+            reload()
+
+
+def has_terminal() -> bool:
+    """Return whether this process has a controlling terminal."""
+    try:
+        os.close(os.open("/dev/tty", os.O_RDONLY | os.O_NOCTTY))
+    except OSError:
+        return False
+    return True

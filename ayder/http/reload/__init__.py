@@ -1,1 +1,0 @@
-"""Reloads tokens, TLS certificates and webhooks while the node is running."""
