@@ -117,7 +117,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.calls.console", "ayder.http.handlers.admin.console"): "greets_browser=browser_redirect",
     ("ayder.http.calls.consume", "ayder.http.handlers.consume.partition"): "polled=long_poll",
     ("ayder.http.calls.json_documents", "ayder.formats.json_documents"): "BrokenJson=InvalidJson",
-    ("ayder.http.calls.kv_receipts", "ayder.http.handlers.kv.responses"): "KeyReceipt=KvWriteAck",
+    ("ayder.http.calls.kv_receipts", "ayder.http.handlers.kv.routes"): "KeyReceipt=KvWriteAck",
     ("ayder.http.calls.ndjson", "ayder.http.handlers.produce.ndjson"): "GivenRecord=JsonRecord GivenValue=JsonKeyValue",
     ("ayder.http.calls.produce_options", "ayder.http.handlers.produce.options"): "out_of_place=most_extreme_partition",
     ("ayder.http.calls.produce_receipts", "ayder.http.handlers.produce.responses"): (
@@ -133,7 +133,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.calls.rocket", "ayder.http.handlers.produce.rocket"): (
         "take_lines=store_lines take_one=store_one take_records=store_records"
     ),
-    ("ayder.http.calls.saved_records", "ayder.http.handlers.produce.file_bodies"): (
+    ("ayder.http.calls.saved_records", "ayder.http.handlers.produce.ndjson"): (
         "begins_objects=lines_start_with_objects demand_utf8=require_utf8 in_utf8=to_utf8"
     ),
     ("ayder.http.calls.spec_body", "ayder.http.handlers.streams.spec_body"): (

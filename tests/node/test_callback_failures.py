@@ -9,7 +9,7 @@ import trio
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.transactions import Transaction
 from ayder.http.app import HttpApplication
-from ayder.http.handlers.kv.responses import KvWriteAck
+from ayder.http.handlers.kv.routes import KvWriteAck
 from ayder.http.handlers.produce.responses import LinesAck, RecordAck
 from ayder.http.handlers.queues import responses, single_records
 from ayder.http.handlers.write_acks import WriteAck

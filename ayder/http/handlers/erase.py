@@ -60,7 +60,7 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
         raise invalid("keys", 'must be given together with topics ("*" means all topics); to erase KV keys, list them in stored')
     as_bytes = _from_base64 if Query(request.query).text("encoding", choices=("b64",)) == "b64" else str.encode
-    keys, stored = [as_bytes(key) for key in body.keys], [(one.namespace, as_bytes(one.key)) for one in body.stored]
+    keys, stored = [as_bytes(key) for key in body.keys], [(kv_key.namespace, as_bytes(kv_key.key)) for kv_key in body.stored]
     topic_ids = _topics(context, body.topics)
     keys += keys_of_rows(context.broker.state, topic_ids, keys)
     for namespace, key in stored:
@@ -69,7 +69,7 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     context.node.eraser.prepare()
 
     async def run() -> Response:
-        deleted = {context.kv.stored_key(*one): await _delete(context, *one) for one in stored}
+        deleted = {context.kv.stored_key(*kv_key): await _delete(context, *kv_key) for kv_key in stored}
         if keys:
             deleted |= await context.schedules.delete_for_erasure(topic_ids, keys)
         downstream = partial(_with_downstream_topics, context)
@@ -125,18 +125,18 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
 
 def _with_downstream_topics(context: Context, topic_ids: Sequence[int]) -> list[int]:
     """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
-    state, found, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
+    state, reached, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
     feeds = defaultdict[int, list[str]](list)
     letters = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
     for topic_id, name in (*letters, *output_topics(state)):
         feeds[topic_id].append(name)
-    for topic_id in found:  # the list grows during the iteration
+    for topic_id in reached:  # the list grows during the iteration
         for name in feeds[topic_id]:
             fed = state.catalogue.by_name.get(name)
             if fed is not None and fed.topic_id not in seen:
                 seen.add(fed.topic_id)
-                found.append(fed.topic_id)
-    return found
+                reached.append(fed.topic_id)
+    return reached
 
 
 def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:

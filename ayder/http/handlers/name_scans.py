@@ -16,14 +16,14 @@ async def scan_names(
 
     Other tasks run during the scan, so a returned name may already have been deleted.
     """
-    found: list[str] = []
+    selected: list[str] = []
     after, limit, time_slice = page.after, page.limit, TimeSlice()
     for name in list(names):
-        if name > after and (len(found) <= limit or name < found[-1]):
+        if name > after and (len(selected) <= limit or name < selected[-1]):
             listed = is_listed(name)
             if listed if isinstance(listed, bool) else await listed:
-                insort(found, name)
-                del found[limit + 1 :]
+                insort(selected, name)
+                del selected[limit + 1 :]
         if time_slice.is_over:
             await time_slice.next()
-    return found[:limit], found[limit - 1] if len(found) > limit else None
+    return selected[:limit], selected[limit - 1] if len(selected) > limit else None

@@ -23,8 +23,8 @@ class NamePage:
 
     def select(self, names: Iterable[str]) -> tuple[list[str], str | None]:
         """Return the sorted names on this page and ``next_after``, which is the last name if more follow, or else ``None``."""
-        found = heapq.nsmallest(self.limit + 1, (name for name in names if name > self.after))
-        return found[: self.limit], found[self.limit - 1] if len(found) > self.limit else None
+        selected = heapq.nsmallest(self.limit + 1, (name for name in names if name > self.after))
+        return selected[: self.limit], selected[self.limit - 1] if len(selected) > self.limit else None
 
 
 def name_page(query: Query) -> NamePage:

@@ -45,8 +45,10 @@ def register_schema(context: Context, request: Request, parameters: tuple[bytes,
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)
         done = await context.schemas.register(name, content, body.compatibility)
-        found = done.registered
-        return json_response({"ok": True, "name": name, "version": found.version, "id": found.id, "created": done.created})
+        registered = done.registered
+        return json_response(
+            {"ok": True, "name": name, "version": registered.version, "id": registered.id, "created": done.created}
+        )
 
     return Work(run)
 
@@ -101,11 +103,17 @@ def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, 
     return _read(context, request, lambda: _schema(context, context.schemas.with_id(number), f"no schema has the id {number}"))
 
 
-def _schema(context: Context, found: Registered | None, missing: str) -> dict[str, Any]:
-    if found is None:
+def _schema(context: Context, registered: Registered | None, missing: str) -> dict[str, Any]:
+    if registered is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, missing)
-    content, rule = found.content, context.schemas.directory().subjects[found.name].compatibility
-    fields = {"name": found.name, "version": found.version, "id": found.id, "type": content.type, "schema": content.text}
+    content, rule = registered.content, context.schemas.directory().subjects[registered.name].compatibility
+    fields = {
+        "name": registered.name,
+        "version": registered.version,
+        "id": registered.id,
+        "type": content.type,
+        "schema": content.text,
+    }
     confluent_type = "AVRO" if content.type == "avro" else "PROTOBUF"  # without it, Confluent's clients assume Avro
     return {"ok": True, **fields, "message": content.message, "compatibility": rule, "schemaType": confluent_type}
 
@@ -118,7 +126,7 @@ def schema_versions(context: Context, request: Request, parameters: tuple[bytes,
         subject = context.schemas.directory().subjects.get(name)
         if subject is None:
             raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {name!r}", schema=name)
-        listed = [{"version": one.version, "id": one.id} for one in subject.versions]
+        listed = [{"version": version.version, "id": version.id} for version in subject.versions]
         return {"ok": True, "name": name, "compatibility": subject.compatibility, "versions": listed}
 
     return _read(context, request, read)

@@ -163,12 +163,19 @@ class Plan:
     @property
     def commits(self) -> tuple[CommitOffset, ...]:
         """The offset commits in the transaction."""
-        return tuple(command for one in self.operations if isinstance(one, Commit | CommitAll) for command in one.commands)
+        return tuple(
+            command
+            for operation in self.operations
+            if isinstance(operation, Commit | CommitAll)
+            for command in operation.commands
+        )
 
     @property
     def groups(self) -> set[str]:
         """The consumer groups whose offsets or queues the transaction changes."""
-        return {one.group for one in self.commits} | {one.queue.group for one in self.operations if isinstance(one, Settle)}
+        return {operation.group for operation in self.commits} | {
+            operation.queue.group for operation in self.operations if isinstance(operation, Settle)
+        }
 
     def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
         """Validate and encode the operations in steps (see ``long_work.run_steps``). Raise ``AyderError`` if one is invalid.
@@ -224,7 +231,7 @@ class Plan:
             raise AyderError(ErrorCode.INVALID_JSON, f"operation {number}: json is not UTF-8", operation=number) from None
 
     def _add(self, body: OperationBody) -> None:
-        given = [one for one in msgspec.structs.astuple(body) if one is not None]
+        given = [operation for operation in msgspec.structs.astuple(body) if operation is not None]
         match given:
             case [ProduceOperation() as produce]:
                 self._produce(produce)
@@ -331,7 +338,7 @@ class Plan:
             if body.expected_cursor is not None
             else ()
         )
-        return CommitAll(tuple([Commit(one.command, ANY) for one in commands]), body.cursor, expected)
+        return CommitAll(tuple([Commit(commit.command, ANY) for commit in commands]), body.cursor, expected)
 
     def _settle(self, body: AckOperation, kind: QueueOpKind, delay_ms: int, reason: str = "") -> None:
         topic = self._topic("consume", body.topic)
@@ -386,12 +393,17 @@ class Plan:
             topic = context.broker.state.catalogue.by_id.get(nack.queue.topic_id)
             if topic is None:
                 continue  # the operation will be rejected when the transaction is evaluated
-            found = await context.queues.plan_nack(nack.queue, topic, nack.ranges, reason, remaining_bytes)
-            into = tuple({uid: None for uid, _ in found.records})
+            nack_plan = await context.queues.plan_nack(nack.queue, topic, nack.ranges, reason, remaining_bytes)
+            into = tuple({uid: None for uid, _ in nack_plan.records})
             self.operations[number] = attrs.evolve(
-                nack, ranges=found.redeliver, buried=found.exhausted, into=into, erased=found.erased, notes=found.notes
+                nack,
+                ranges=nack_plan.redeliver,
+                buried=nack_plan.exhausted,
+                into=into,
+                erased=nack_plan.erased,
+                notes=nack_plan.notes,
             )
-            for (uid, record), original in zip(found.records, found.originals, strict=True):
+            for (uid, record), original in zip(nack_plan.records, nack_plan.originals, strict=True):
                 self.copies.setdefault(uid, []).append(Copy(len(self.records.get(uid, ())), *original))
                 self.records.setdefault(uid, []).append(record)
                 self._encoded.pop(uid, None)

@@ -76,28 +76,28 @@ class _Acknowledgement(WriteAck):
 
     def _results(self, result: KvDecided, offsets: Sequence[tuple[int, int]]) -> list[dict[str, object]]:
         """Return the result of each operation, in request order."""
-        found = list[dict[str, object]]()
+        results = list[dict[str, object]]()
         placed, changed = iter(offsets), iter(zip(result.versions, self.detail.ttls_ms, strict=True))
         now_ms = result.log_time_ms + self.context.broker.state.timestamps.correction_ms
         for operation in self.detail.operations:
             if isinstance(operation, Append):
                 partition, offset = next(placed)
-                found.append({"partition": partition, "offset": offset})
+                results.append({"partition": partition, "offset": offset})
             elif isinstance(operation, KeyChange):
                 version, ttl_ms = next(changed)
                 if operation.tag == KV_PUT:
-                    found.append({"cas": version, **({"expires_at_ms": now_ms + ttl_ms} if ttl_ms else {})})
+                    results.append({"cas": version, **({"expires_at_ms": now_ms + ttl_ms} if ttl_ms else {})})
                 else:
-                    found.append({"deleted": version > 0, **({"revision": version} if version else {})})
+                    results.append({"deleted": version > 0, **({"revision": version} if version else {})})
             elif isinstance(operation, Settle):
                 word = "acked" if operation.kind is QueueOpKind.ACK else "nacked"
-                found.append({word: sum(count for _, _, count, _ in operation.held)})
+                results.append({word: sum(count for _, _, count, _ in operation.held)})
             elif isinstance(operation, CommitAll):
-                found.append({"committed_cursor": operation.cursor})
+                results.append({"committed_cursor": operation.cursor})
             else:
                 assert isinstance(operation, Commit), operation
-                found.append({"committed_offset": operation.command.offset})
-        return found
+                results.append({"committed_offset": operation.command.offset})
+        return results
 
 
 # -- request ------------------------------------------------------------------------------------------------------
@@ -173,7 +173,7 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> 
 async def _check_values(context: Context, plan: Plan) -> None:
     """Validate values against their topics' schemas, again if a schema changes meanwhile. Raise ``AyderError`` on a mismatch."""
     checked_by: dict[str, TopicSchema] = {}
-    while unchecked := [one for one in plan.values.values() if one[0].schema not in (None, checked_by.get(one[0].name))]:
+    while unchecked := [entry for entry in plan.values.values() if entry[0].schema not in (None, checked_by.get(entry[0].name))]:
         for topic, numbers, values in unchecked:
             if topic.schema is None:
                 continue  # the schema was removed while an earlier topic was being checked

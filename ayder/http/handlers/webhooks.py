@@ -1,7 +1,7 @@
 """Webhook endpoints: ``POST /hooks/{name}`` verifies an event and produces it, and ``GET /broker/webhooks`` reports status.
 
 Every node verifies a request before it forwards it or waits for a leader, so unauthenticated requests never get that far.
-Validation handshakes store nothing, so any node answers them itself.
+Validation handshakes store nothing, so any node responds to them itself.
 """
 
 from __future__ import annotations
@@ -61,7 +61,7 @@ def receive_webhook(context: Context, request: Request, parameters: tuple[bytes,
     inbound = _find_hook(context, parameters)
     if inbound is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "there is no such hook; hooks are configured in the setting webhooks.in")
-    route = ROUTES[len(parameters) - 1]
+    route = ROUTES[len(parameters) - 1]  # the route with a secret has two parameters
     request.route = Match(_counting_route(route, inbound, context.config.http.retry_after_s), parameters)
     url_secret = parameters[1] if len(parameters) > 1 else b""
     message = Message(inbound.hook.config, request.headers, request.body, url_secret, clocks.wall_clock_ms() // 1000)
@@ -82,7 +82,9 @@ def receive_webhook(context: Context, request: Request, parameters: tuple[bytes,
 def _find_hook(context: Context, parameters: tuple[bytes, ...]) -> Inbound | None:
     inbound = context.webhooks.inbound.get(parameters[0].decode("latin-1"))
     has_secret = len(parameters) > 1
-    return None if inbound is None or (has_secret and inbound.hook.config.scheme != "url") else inbound
+    if inbound is not None and has_secret and inbound.hook.config.scheme != "url":
+        return None
+    return inbound
 
 
 def _verify(keys: Sequence[bytes], message: Message) -> _Event | Response:
@@ -104,11 +106,14 @@ def _verify(keys: Sequence[bytes], message: Message) -> _Event | Response:
 
 
 def cloud_events_consent(context: Context, request: Request, match: Match | tuple[str, ...]) -> Response | None:
-    """Answer the ``OPTIONS`` request with which a CloudEvents sender asks whether it may deliver events to a URL.
+    """Respond to the ``OPTIONS`` request with which a CloudEvents sender asks whether it may deliver events to a URL.
 
     ``match`` is the route that a ``POST`` would take. Return ``None`` unless that is a hook, with its secret if it needs one.
     """
-    if not isinstance(match, Match) or match.route not in ROUTES or (inbound := _find_hook(context, match.parameters)) is None:
+    if not isinstance(match, Match) or match.route not in ROUTES:
+        return None
+    inbound = _find_hook(context, match.parameters)
+    if inbound is None:
         return None
     if inbound.hook.config.scheme == "url":
         try:
@@ -127,7 +132,10 @@ def receive_webhook_with_secret(context: Context, request: Request, parameters: 
 
 @lru_cache(1024)
 def _counting_route(route: Route, inbound: Inbound, retry_after_s: int) -> Route:
-    """Return a route that counts a hook's final errors, including those raised while forwarding or waiting for a leader."""
+    """Return a copy of ``route`` that counts its error responses as rejections of the hook.
+
+    Errors are counted when they are rendered, so that those raised while forwarding or waiting for a leader are included.
+    """
 
     def render_error(error: AyderError) -> Response:
         inbound.rejected[error.details["reason"] if error.code is ErrorCode.UNAUTHORIZED else error.code.wire] += 1
@@ -147,10 +155,11 @@ def _produce(context: Context, request: Request, inbound: Inbound, event: _Event
     if config.scheme in _SCHEMES_WITH_STORED_ID and delivery_id:
         headers["webhook-id"] = delivery_id
     encoded = encode_headers(checked_headers(headers.items(), context.config.topics.max_headers_per_record))
-    # The name keeps the ids of different senders apart if their hooks share a topic.
-    key = hashlib.blake2b(b"%b/%b" % (config.name.encode(), delivery_id), digest_size=_KEY_BYTES).digest() if delivery_id else b""
-    head = ProduceHead(config.topic, produce_options(context, b""), key, encoded)
-    return _EventSubmission(context, request, head, inbound, event.value).respond(None)
+    idempotency_key = b""
+    if delivery_id:  # the hook's name keeps the ids of different senders apart if their hooks share a topic
+        idempotency_key = hashlib.blake2b(b"%b/%b" % (config.name.encode(), delivery_id), digest_size=_KEY_BYTES).digest()
+    head = ProduceHead(config.topic, produce_options(context, b""), idempotency_key, encoded)
+    return _EventSubmission(context, request, head, inbound, event.value).respond()
 
 
 class _EventAck(RecordAck):
@@ -164,17 +173,14 @@ class _EventAck(RecordAck):
         super().appended(base_offset, count, log_index, duplicate)
 
 
+@attrs.define(eq=False)
 class _EventSubmission(Submission):
     """Submits a verified event. Unlike produce, it never responds before the record is durable, whatever the write mode."""
 
-    __slots__ = ("_inbound", "_value")
+    _inbound: Inbound
+    _value: bytes
 
     new_topic_storage = "sealed"
-
-    def __init__(self, context: Context, request: Request, head: ProduceHead, inbound: Inbound, value: bytes) -> None:
-        super().__init__(context, request, head)
-        self._inbound = inbound
-        self._value = value
 
     def submit(self, topic: Topic) -> Deferred:
         context, head = self._context, self._head
@@ -195,9 +201,6 @@ class _EventSubmission(Submission):
         else:
             context.broker.produce_value(topic, number, self._value, ack, b"", head.headers)
         return ack
-
-    def first(self) -> tuple[int | None, bytes]:
-        return None, b""
 
     def values(self) -> Sequence[bytes]:
         return (self._value,)

@@ -1,5 +1,13 @@
 """Write acknowledgements: when a write gets its response, and the fields that ``ack``, ``receipt`` and ``timing`` add.
 
+A write's *ack level* comes from its ``ack`` parameter, or else from the write mode of its topic or of the cluster. The broker
+calls the write's ``WriteAck``, which responds at one of these points:
+
+* ``leader``: when the write is on this node's disk (``respond_written``). Only produce requests can respond this early; other
+  writes wait as for ``majority``.
+* ``majority``: when it is committed and applied (``committed``).
+* ``all``: when it is committed and every voter has it. If that times out, the error says that the write is committed.
+
 Invariant (guarantee D-1): a response never claims durability that was not reached. Replica counts come from Raft.
 """
 
@@ -86,13 +94,12 @@ class WriteAck(Deferred):
 
     def _copies_known(self, body: bytes, log_index: int, everywhere: bool) -> None:
         """Send the response. If ``ack=all`` timed out, send an error that says the write is nevertheless committed."""
-        all_copies = self.level == "all"
-        if all_copies and not everywhere:
+        if self.level == "all" and not everywhere:
             self.resolve(error_response(self._copies_missing(log_index)))
             return
-        reached: dict[str, object] = {"level": "all" if all_copies else "majority"}
-        shown = self.ack.receipt or self.ack.level or self.level != "majority"
-        self._respond(body, log_index, reached if shown else None)
+        reached: dict[str, object] = {"level": "all" if self.level == "all" else "majority"}
+        is_reported = self.ack.receipt or self.ack.level or self.level != "majority"
+        self._respond(body, log_index, reached if is_reported else None)
 
     def respond_written(self, body: bytes, log_index: int) -> None:
         """Respond with ``body`` to a write that is on the leader's disk but not yet committed."""

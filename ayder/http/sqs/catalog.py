@@ -92,10 +92,10 @@ class Call(msgspec.Struct):
         """
         name = url.rstrip("/").rpartition("/")[2]
         self.principal.require(action, name[:128])
-        found = find_queue(self.context, name)
-        if found is None:
+        queue = find_queue(self.context, name)
+        if queue is None:
             raise no_such_queue()
-        return found
+        return queue
 
     def url_of(self, name: str) -> str:
         """Return a queue's URL at the address that the client called."""

@@ -116,8 +116,8 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
 
 def _require_same(call: Call, queue: SqsQueue, body: requests.CreateQueue) -> None:
     name, current = body.queue_name, settings_of(call.context, queue)
-    before, after = (attributes_of(call, name, one) for one in (current, updated(call, name, current, body.attributes)))
-    different = [f"attribute {one}" for one in body.attributes if before.get(one) != after.get(one)]
+    before, after = (attributes_of(call, name, settings) for settings in (current, updated(call, name, current, body.attributes)))
+    different = [f"attribute {attribute}" for attribute in body.attributes if before.get(attribute) != after.get(attribute)]
     different += [f"tag {key}" for key, value in body.tags.items() if queue.metadata.tags.get(key) != value]
     if different:
         raise SqsError("QueueNameExists", f"A queue already exists with the same name and a different value for {different[0]}")
@@ -253,13 +253,13 @@ async def get_queue_attributes(call: Call, body: requests.GetQueueAttributes) ->
     for attribute in wanted:
         if attribute not in ATTRIBUTE_NAMES:
             raise unknown_attribute(attribute)
-    found = attributes_of(call, queue.topic.name, settings_of(context, queue))
+    attributes = attributes_of(call, queue.topic.name, settings_of(context, queue))
     if not {"All", *COUNTS}.isdisjoint(wanted):
         counts = await context.queues.visibility.count(queue.queue)
-        found |= zip(COUNTS, map(str, (counts.visible, counts.leased, counts.delayed)), strict=True)
+        attributes |= zip(COUNTS, map(str, (counts.visible, counts.leased, counts.delayed)), strict=True)
     if "All" not in wanted:
-        found = {attribute: found[attribute] for attribute in wanted if attribute in found}
-    return {"Attributes": found} if found else {}
+        attributes = {attribute: attributes[attribute] for attribute in wanted if attribute in attributes}
+    return {"Attributes": attributes} if attributes else {}
 
 
 async def set_queue_attributes(call: Call, body: requests.SetQueueAttributes) -> Result:

@@ -63,16 +63,18 @@ def _value(attribute: AttributeValue) -> bytes:
 
 def attribute_bytes(attributes: Attributes) -> int:
     """Return the size that attributes add to a message."""
-    return sum(len(name.encode()) + len(one.data_type.encode()) + len(_value(one)) for name, one in attributes.items())
+    return sum(
+        len(name.encode()) + len(attribute.data_type.encode()) + len(_value(attribute)) for name, attribute in attributes.items()
+    )
 
 
 def attributes_md5(attributes: Attributes) -> str:
     """Return the checksum of message attributes, as the SDKs compute it."""
     md5 = _MD5.copy()
     for name in sorted(attributes):
-        one = attributes[name]
-        md5.update(_with_length(name.encode()) + _with_length(one.data_type.encode()))
-        md5.update((b"\2" if one.binary_value else b"\1") + _with_length(_value(one)))
+        attribute = attributes[name]
+        md5.update(_with_length(name.encode()) + _with_length(attribute.data_type.encode()))
+        md5.update((b"\2" if attribute.binary_value else b"\1") + _with_length(_value(attribute)))
     return md5.hexdigest()
 
 
@@ -151,14 +153,14 @@ def selected_attributes(headers: Iterable[tuple[str, bytes]], patterns: Sequence
     prefixes = tuple(pattern[:-1].removesuffix(".") for pattern in patterns if pattern.endswith("*"))
     if "All" in patterns:
         prefixes = ("",)
-    found = {}
+    attributes = {}
     for header, stored in headers:
         name = header.removeprefix(_PREFIX)
         if header.startswith("ayder-") or header in (DEDUPLICATION_ID, TRACE_HEADER) or not _NAME_CHARACTERS.fullmatch(name):
             continue
         if stored and (name in patterns or name.startswith(prefixes)):
-            found[name] = (_typed(stored) if name != header else None) or _untyped(stored)
-    return found
+            attributes[name] = (_typed(stored) if name != header else None) or _untyped(stored)
+    return attributes
 
 
 def _typed(stored: bytes) -> AttributeValue | None:

@@ -71,21 +71,24 @@ def settings_of(context: Context, queue: SqsQueue) -> Settings:
 def attributes_of(call: Call, name: str, settings: Settings) -> dict[str, str]:
     """Return all attributes of a queue except its message counts."""
     metadata = settings.metadata
-    found: dict[str, Any] = {attribute: getattr(metadata, field) for attribute, (field, _, _) in _NUMBERS.items()}
-    found |= {
+    attributes: dict[str, Any] = {attribute: getattr(metadata, field) for attribute, (field, _, _) in _NUMBERS.items()}
+    attributes |= {
         "CreatedTimestamp": metadata.created_s,
         "LastModifiedTimestamp": metadata.modified_s,
         "QueueArn": call.arn_of(name),
         "SqsManagedSseEnabled": False,
     }
     if settings.retention_s:
-        found["MessageRetentionPeriod"] = settings.retention_s
+        attributes["MessageRetentionPeriod"] = settings.retention_s
     if settings.dead_letter:
         target = call.arn_of(settings.dead_letter)
-        found["RedrivePolicy"] = {"deadLetterTargetArn": target, "maxReceiveCount": settings.max_receive_count}
+        attributes["RedrivePolicy"] = {"deadLetterTargetArn": target, "maxReceiveCount": settings.max_receive_count}
     if name.endswith(".fifo"):
-        found |= {"FifoQueue": True, **{attribute: getattr(metadata, field) for attribute, (field, _) in _FIFO_CHOICES.items()}}
-    return {attribute: value if isinstance(value, str) else _compact(value) for attribute, value in found.items()}
+        attributes |= {
+            "FifoQueue": True,
+            **{attribute: getattr(metadata, field) for attribute, (field, _) in _FIFO_CHOICES.items()},
+        }
+    return {attribute: value if isinstance(value, str) else _compact(value) for attribute, value in attributes.items()}
 
 
 def _compact(value: object) -> str:

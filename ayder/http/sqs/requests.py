@@ -175,7 +175,7 @@ def check_batch(operation: str, entries: Sequence[_Entry]) -> None:
             "long.",
         )
     if len(set(ids)) < len(ids):
-        repeated = next(one for at, one in enumerate(ids) if one in ids[:at])
+        repeated = next(entry_id for at, entry_id in enumerate(ids) if entry_id in ids[:at])
         raise SqsError("BatchEntryIdsNotDistinct", f"Id {repeated} repeated.")
 
 

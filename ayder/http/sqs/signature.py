@@ -92,10 +92,10 @@ def _development_key(key_id: str, request: Request, authenticator: Authenticator
 
 @lru_cache(256)
 def _parse_credential(prefix: bytes) -> _Credential:
-    found = _CREDENTIAL.fullmatch(prefix)
-    if found is None:
+    match = _CREDENTIAL.fullmatch(prefix)
+    if match is None:
         raise SqsError("IncompleteSignature", "The Authorization header is not an AWS Signature Version 4 (AWS4-HMAC-SHA256).")
-    key_id, scope, date, region, service, header_list = found.groups()
+    key_id, scope, date, region, service, header_list = match.groups()
     if service != b"sqs":
         raise SqsError("SignatureDoesNotMatch", "The credential must be scoped to the service 'sqs'.", 403)
     names = tuple(header_list.split(b";"))

@@ -67,7 +67,7 @@ def _mask(names: list[NodeId], chosen: tuple[NodeId, ...]) -> int:
 def _node_details(context: Context, index: int, name: NodeId) -> dict[str, object]:
     consensus, http = context.broker.driver.consensus, context.config.http
     member = context.config.cluster.member(name)
-    added = next((one for one in consensus.membership.addresses if one.node_id == name), None)
+    added = next((address for address in consensus.membership.addresses if address.node_id == name), None)
     if member is None and added is not None:
         where = {
             "advertise_addr": added.advertise_addr,

@@ -144,9 +144,9 @@ def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> No
 
 
 def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
-    commits = [one for body_commits in requested for one in body_commits]
-    commands = tuple([one.command for one in commits])
-    kinds = {one.topic.storage == ROCKET for one in commits}
+    commits = [commit for body_commits in requested for commit in body_commits]
+    commands = tuple([commit.command for commit in commits])
+    kinds = {commit.topic.storage == ROCKET for commit in commits}
     if len(kinds) > 1:
         raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
     if kinds == {True}:
@@ -178,7 +178,7 @@ def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[s
     flags, results = iter(ignored), []
     for commits in requested:
         result: dict[str, object] = {"ok": True, "ignored": all(list(islice(flags, len(commits))))}
-        if any(one.adjusted for one in commits):
+        if any(commit.adjusted for commit in commits):
             result["adjusted"] = True
         if isinstance(commits[0].partition, RocketPartition):
             result["epoch"] = commits[0].partition.epoch
@@ -206,7 +206,7 @@ def _commits_high_watermark(body: CommitBody, partition: Partition) -> bool:
 
 def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> None:
     """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
-    if any(one.offset == AT_START for one in commits):
+    if any(commit.offset == AT_START for commit in commits):
         try:
             context.broker.proposals.put_first(context.node.levels.require(GROUPS_LEVEL))
         except AyderError:
@@ -215,13 +215,13 @@ def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> N
 
 def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
     """Return the commits that can have an effect. A ``next_offset`` of 0 without ``reset`` has none: every group starts there."""
-    return tuple(one for one in commits if one.offset >= 0 or one.reset)
+    return tuple(commit for commit in commits if commit.offset >= 0 or commit.reset)
 
 
 def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
     """Return, for each commit, whether it was ignored. ``moved`` says which of ``_moving(commits)`` changed an offset."""
     flags = iter(moved)
-    return [(one.offset < 0 and not one.reset) or not next(flags) for one in commits]
+    return [(commit.offset < 0 and not commit.reset) or not next(flags) for commit in commits]
 
 
 def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_Commit]:
@@ -310,7 +310,7 @@ def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tupl
     Submit the result before the next ``await``, or a group may be in use again by then.
     """
     sealed, rocket = context.broker.state.groups.committed, context.rocket.committed().committed
-    new = {one.group for one in commits if one.offset >= 0 and one.group not in sealed and one.group not in rocket}
+    new = {commit.group for commit in commits if commit.offset >= 0 and commit.group not in sealed and commit.group not in rocket}
     max_groups = context.config.topics.max_groups
     surplus = len(sealed) + len(rocket) + len(new) - max_groups if new else 0
     obsolete = obsolete_groups(context.broker, surplus) if surplus > 0 else {}
@@ -320,7 +320,7 @@ def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tupl
             f"the limit of {max_groups} consumer groups is reached; delete unused groups or raise topics.max_groups",
             max_groups=max_groups,
         )
-    return tuple(one for group, offsets in obsolete.items() for one in removal(group, offsets))
+    return tuple(commit for group, offsets in obsolete.items() for commit in removal(group, offsets))
 
 
 def last_processed(body: CommitBody) -> int:

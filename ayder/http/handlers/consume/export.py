@@ -211,7 +211,9 @@ class _Export:
                         ErrorCode.OFFSET_OUT_OF_RANGE, f"records of partition {number} were deleted before they were exported",
                         partition=number, offset=offset, log_start_offset=log_start,
                     )  # fmt: skip
-            slices = [one for part in page.parts for piece in part.slices for one in self._options.records.select(piece)]
+            slices = [
+                selected for part in page.parts for piece in part.slices for selected in self._options.records.select(piece)
+            ]
             slices, count = _first_records(slices, self._records_left)
             lines = await self._encode(slices)
             if mask is context.broker.erased.mask:  # otherwise some of these records may have been erased meanwhile
@@ -249,11 +251,11 @@ def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]
     name = check_name("topic", parameters[0].decode("utf-8", "replace"))
 
     async def describe() -> Response:
-        schema, found = context.broker.topic(name).schema, None
+        schema, described = context.broker.topic(name).schema, None
         if schema is not None:
             content = registered_for(context.schemas, schema).content
-            found = await run_schema_work(partial(type_of, content), content.text)
-        return json_response({"ok": True, "topic": name, "type": found})
+            described = await run_schema_work(partial(type_of, content), content.text)
+        return json_response({"ok": True, "topic": name, "type": described})
 
     return read_with_consistency(context, Query(request.query), lambda: Work(describe))
 

@@ -76,9 +76,9 @@ _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 
 def read_options(raw: bytes) -> ReadOptions:
     """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
-    found = _cached_options.get(raw)
-    if found is not None:
-        return found
+    cached = _cached_options.get(raw)
+    if cached is not None:
+        return cached
     query = Query(raw)
     offset = query.integer("offset", None, least=-1)
     options = ReadOptions(
@@ -309,10 +309,10 @@ async def position_of(context: Context, partition: Partition, start: str) -> int
 
     Raise ``AyderError``: invalid_request if ``start`` is invalid, or as ``Fetcher.load`` does.
     """
-    found = _position_in_memory(partition, start)
-    if found is None:
-        found = await context.fetcher.offset_at_time(partition, _parse_time(start.partition(":")[2]))
-    return found
+    offset = _position_in_memory(partition, start)
+    if offset is None:
+        offset = await context.fetcher.offset_at_time(partition, _parse_time(start.partition(":")[2]))
+    return offset
 
 
 def _parse_time(text: str) -> int:

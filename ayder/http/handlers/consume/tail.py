@@ -34,10 +34,10 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
     raw = request.headers.get(b"last-event-id", b"")
     if not raw:
         return None
-    found = _EVENT_ID.fullmatch(raw)
-    if found is None:
+    match = _EVENT_ID.fullmatch(raw)
+    if match is None:
         raise invalid("Last-Event-ID", "must be the id of an earlier event: an offset, or EPOCH:OFFSET for a rocket topic")
-    return int(found[2]) + 1, (found[1] or b"").decode()
+    return int(match[2]) + 1, (match[1] or b"").decode()
 
 
 def tail_response(

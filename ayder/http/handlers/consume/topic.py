@@ -100,7 +100,7 @@ def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, g
         return start_of(cursors.partitions)
     groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
     committed = groups.committed.get(group, {})
-    offsets = [committed.get(one.uid, AT_START) + 1 or one.log_start_offset for one in cursors.partitions]
+    offsets = [committed.get(partition.uid, AT_START) + 1 or partition.log_start_offset for partition in cursors.partitions]
     return context.group_turns.position(topic.topic_id, group, tuple(offsets))
 
 
@@ -174,7 +174,7 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
         "truncated": page.truncated,
     }
     if page.skipped:
-        metadata["skipped"] = [{"partition": one[0], "from": one[1], "log_start_offset": one[2]} for one in page.skipped]
+        metadata["skipped"] = [{"partition": gap[0], "from": gap[1], "log_start_offset": gap[2]} for gap in page.skipped]
     if options.local:
         metadata["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:

@@ -20,20 +20,21 @@ from typing import Final
 import attrs
 import msgspec
 
+from ayder.broker.state.machine import Result
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.auth import Principal
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, linearizable, reads_are_current, require_ready, wants_local
 from ayder.http.fan_out.keys import entity_text
-from ayder.http.handlers.kv.responses import KvWriteAck
 from ayder.http.handlers.kv.watch import watch
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.produce.options import idempotency_key_of
-from ayder.http.handlers.write_acks import AckOptions, ack_options
+from ayder.http.handlers.write_acks import AckOptions, WriteAck, ack_options
 from ayder.http.messages import Answer, Headers, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, accepted, invalid
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.kv.api import MAX_TTL_MS, KvFound
+from ayder.kv.commands import KvDeleted, KvRepeated, KvStored
 from ayder.model.errors import AyderError, ErrorCode
 
 META: Final = b"/meta"
@@ -98,21 +99,21 @@ def _expected(options: _WriteOptions, headers: dict[bytes, bytes]) -> int | None
     match, none_match = headers.get(b"if-match"), headers.get(b"if-none-match")
     if match is None and none_match is None:
         return options.expected
-    asked = {options.expected} - {None}
+    versions = {options.expected} - {None}
     if match is not None:
-        asked.add(_version(match))
+        versions.add(_version(match))
     if none_match is not None:
         if none_match != b"*":
             raise invalid("If-None-Match", "must be * on a write, which makes the write succeed only if the key does not exist")
-        asked.add(0)
-    if len(asked) > 1:
+        versions.add(0)
+    if len(versions) > 1:
         raise invalid("cas", "cas, If-Match and If-None-Match specify different versions; send only one of them")
-    return asked.pop()
+    return versions.pop()
 
 
 def _version(etag: bytes) -> int:
-    found = _ETAG.fullmatch(etag)
-    if found is None or (version := int(found[1])) > MAX_VERSION:
+    match = _ETAG.fullmatch(etag)
+    if match is None or (version := int(match[1])) > MAX_VERSION:
         raise invalid("If-Match", 'must be a single version in double quotes, such as "42", as in the ETag of a read')
     return version
 
@@ -123,6 +124,25 @@ def _namespace(parameters: tuple[bytes, ...]) -> str:
 
 
 # -- put and delete -----------------------------------------------------------------------------------------------
+class KvWriteAck(WriteAck):
+    """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
+
+    def applied(self, result: Result, log_index: int) -> None:
+        """Respond with the outcome. A retry reports the outcome and the log index of its first attempt."""
+        tail = b',"duplicate":false' if self.detail else b""
+        if type(result) is KvRepeated:
+            result, log_index = result
+            tail = b',"duplicate":true'
+        if type(result) is KvStored:
+            head = b'"cas":%d' % result.version
+            if result.expires_at_ms:
+                head += b',"expires_at_ms":%d' % (result.expires_at_ms + self.context.broker.state.timestamps.correction_ms)
+        else:
+            assert isinstance(result, KvDeleted), result
+            head = b'"deleted":true,"revision":%d' % result.version if result.deleted else b'"deleted":false'
+        self.committed(b'{"ok":true,%b,%b,"batch_id":%d%b}' % (head, self.context.claims.committed, log_index, tail), log_index)
+
+
 def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /kv/{ns}/{key}``. The request body is the value."""
     require_ready(context)
@@ -141,7 +161,7 @@ def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> An
 
 
 def post(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
-    """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients."""
+    """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients. Its name is its OpenAPI operation id."""
     return put(context, request, parameters)
 
 
@@ -170,9 +190,9 @@ _cached_read_options: BoundedCache[bytes, _ReadOptions] = BoundedCache(_CACHE_EN
 
 
 def _read_options(raw: bytes) -> _ReadOptions:
-    found = _cached_read_options.get(raw)
-    if found is not None:
-        return found
+    cached = _cached_read_options.get(raw)
+    if cached is not None:
+        return cached
     query = Query(raw)
     options = _ReadOptions(local=wants_local(query), raw_key=query.flag("raw_key"), watch=query.flag("watch"))
     if len(raw) <= _CACHED_QUERY_BYTES:
@@ -202,35 +222,36 @@ def get(context: Context, request: Request, parameters: tuple[bytes, ...]) -> An
 
 
 def _value(context: Context, options: _ReadOptions, request: Request, namespace: str, key: bytes) -> Response | Work:
-    found = _found(context, options, namespace, key)
+    entry = _look_up(context, options, namespace, key)
     none_match, accept = request.header(b"if-none-match"), request.header(b"accept")
-    if none_match is not None and (none_match == b"*" or _etag(found) in _tags(none_match)):
-        return Response(304, headers=((b"etag", _etag(found)), *_NO_CACHING))
+    if none_match is not None and (none_match == b"*" or _etag(entry) in _tags(none_match)):
+        return Response(304, headers=((b"etag", _etag(entry)), *_NO_CACHING))
     if accept is not None and _wants_raw(accept):
-        fields: Headers = ((b"etag", _etag(found)), *_NO_CACHING)
+        fields: Headers = ((b"etag", _etag(entry)), *_NO_CACHING)
         if options.local:
             fields += ((b"ayder-as-of-index", b"%d" % context.broker.applied_index),)
-        return Response(200, found.value, b"application/octet-stream", fields)
+        return Response(200, entry.value, b"application/octet-stream", fields)
     extra = b',"as_of_index":%d' % context.broker.applied_index if options.local else b""
-    return Response(200, b'{"value":"%b","cas":%d%b}' % (b2a_base64(found.value, newline=False), found.version, extra))
+    return Response(200, b'{"value":"%b","cas":%d%b}' % (b2a_base64(entry.value, newline=False), entry.version, extra))
 
 
-def _etag(found: KvFound) -> bytes:
-    return b'"%d"' % found.version
+def _etag(entry: KvFound) -> bytes:
+    return b'"%d"' % entry.version
 
 
 def _tags(listed: bytes) -> list[bytes]:
     """Return the ETags in an ``If-None-Match`` header, for weak comparison (RFC 9110 section 13.1.2)."""
-    return [one.strip().removeprefix(b"W/") for one in listed.split(b",")]
+    return [tag.strip().removeprefix(b"W/") for tag in listed.split(b",")]
 
 
 def _meta(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> Response | Work:
-    found = _found(context, options, namespace, key)
+    entry = _look_up(context, options, namespace, key)
     extra = b',"as_of_index":%d' % context.broker.applied_index if options.local else b""
-    return Response(200, b'{"cas":%d,"ttl_ms":%d%b}' % (found.version, found.ttl_ms, extra))
+    return Response(200, b'{"cas":%d,"ttl_ms":%d%b}' % (entry.version, entry.ttl_ms, extra))
 
 
-def _found(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> KvFound:
+def _look_up(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> KvFound:
+    """Return a key's entry. For a local read, key_not_found says how current this node's state is."""
     try:
         return context.kv.get(namespace, key)
     except AyderError as error:
@@ -302,11 +323,11 @@ async def _namespaces(context: Context, principal: Principal, page: NamePage) ->
     seen: list[str] = []
     after, limit, time_slice = page.after, page.limit, TimeSlice()
     while len(seen) <= limit:
-        found = context.kv.namespaces(after, limit=_NAMESPACES_AT_ONCE)
-        seen += [name for name in found if principal.allows("kv", name)]
-        if len(found) < _NAMESPACES_AT_ONCE:
+        names = context.kv.namespaces(after, limit=_NAMESPACES_AT_ONCE)
+        seen += [name for name in names if principal.allows("kv", name)]
+        if len(names) < _NAMESPACES_AT_ONCE:
             break
-        after = found[-1]
+        after = names[-1]
         if time_slice.is_over:
             await time_slice.next()
     next_after = seen[limit - 1] if len(seen) > limit else None
@@ -324,11 +345,11 @@ def _after(query: Query) -> bytes:
         raise invalid("after_b64", "must be base64") from None
 
 
-def _page(context: Context, namespace: str, options: _ListOptions) -> Response | Work:
+def _page(context: Context, namespace: str, options: _ListOptions) -> Response:
     kv = context.kv
     listing = kv.list(namespace, options.prefix, options.after, limit=options.limit, max_bytes=MAX_LIST_BYTES)
     now_ms = kv.store.log_time_ms + context.broker.state.timestamps.correction_ms
-    items = b",".join([_item(found, now_ms, values=options.values) for found in listing.entries])
+    items = b",".join([_item(entry, now_ms, values=options.values) for entry in listing.entries])
     after = b'"next_after":null' if listing.next_after is None else entity_text(b"next_after", listing.next_after)
     fields = b'"count":%d,%b,"revision":%d,"log_time_ms":%d' % (len(listing.entries), after, listing.revision, now_ms)
     if options.local:
@@ -336,12 +357,12 @@ def _page(context: Context, namespace: str, options: _ListOptions) -> Response |
     return Response(200, b'{"ok":true,"items":[%b],%b}' % (items, fields))
 
 
-def _item(found: KvFound, now_ms: int, *, values: bool) -> bytes:
-    fields = b'%b,"cas":%d' % (entity_text(b"key", found.key), found.version)
-    if found.ttl_ms:
-        fields += b',"expires_at_ms":%d' % (now_ms + found.ttl_ms)
+def _item(entry: KvFound, now_ms: int, *, values: bool) -> bytes:
+    fields = b'%b,"cas":%d' % (entity_text(b"key", entry.key), entry.version)
+    if entry.ttl_ms:
+        fields += b',"expires_at_ms":%d' % (now_ms + entry.ttl_ms)
     if values:
-        fields += b',"value":"%b"' % b2a_base64(found.value, newline=False)
+        fields += b',"value":"%b"' % b2a_base64(entry.value, newline=False)
     return b"{%b}" % fields
 
 

@@ -4,7 +4,7 @@
 
 Any node can serve a watch from its applied state, and all nodes assign the same revision to a change. A client can therefore
 resume on any node after the last revision that it saw; a lagging node waits until it has that revision. A stream survives a
-leader change. The leader rejects a revision newer than its latest with 400, because it must come from a different store.
+leader change. The leader responds with 400 to a revision newer than its latest, which must come from a different store.
 
 Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
 buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).
@@ -61,7 +61,7 @@ def watch(context: Context, request: Request, query: Query, namespace: str, pref
     return Work(lambda: _poll(context, selection, limit, wait_ms / 1000))
 
 
-async def _check_known(context: Context, selection: _Watch) -> None:
+async def _check_start_revision(context: Context, selection: _Watch) -> None:
     """Raise ``AyderError`` if the start revision has been compacted, or is newer than the leader's latest revision.
 
     A follower accepts a newer revision, because it may just be lagging.
@@ -73,23 +73,23 @@ async def _check_known(context: Context, selection: _Watch) -> None:
             await context.broker.read_barrier()
         if selection.since > store.revision:
             raise invalid("since", f"must not be greater than the latest revision, which is {store.revision}")
-    if selection.since <= store.revision:
+    if selection.since <= store.revision:  # reading raises revision_compacted if the history is gone
         context.kv.changes(selection.namespace, selection.since, selection.prefix, limit=1, max_bytes=1)
 
 
 # -- long-poll ----------------------------------------------------------------------------------------------------
 async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) -> Response:
-    await _check_known(context, selection)
+    await _check_start_revision(context, selection)
     kv, deadline, position = context.kv, trio.current_time() + wait_s, selection.since
     while True:
         if position < kv.store.revision:
-            found = kv.changes(selection.namespace, position, selection.prefix, limit=limit, max_bytes=MAX_POLL_BYTES)
+            page = kv.changes(selection.namespace, position, selection.prefix, limit=limit, max_bytes=MAX_POLL_BYTES)
             if selection.one_key:
-                found = found._replace(changes=[change for change in found.changes if change.key == selection.prefix])
-            position = found.reached
-            if found.changes:
-                context.watchers.changes_sent += len(found.changes)
-                return _page(context, found)
+                page = page._replace(changes=[change for change in page.changes if change.key == selection.prefix])
+            position = page.reached
+            if page.changes:
+                context.watchers.changes_sent += len(page.changes)
+                return _page(context, page)
             await trio.lowlevel.checkpoint()  # there may be many changes to other keys to skip
             continue
         if trio.current_time() >= deadline or context.broker.shutting_down:
@@ -103,17 +103,17 @@ async def _poll(context: Context, selection: _Watch, limit: int, wait_s: float) 
             kv.unwatch(watch)
 
 
-def _page(context: Context, found: KvChanges) -> Response:
+def _page(context: Context, page: KvChanges) -> Response:
     correction_ms = context.broker.state.timestamps.correction_ms
-    changes = b",".join([change_json(change, correction_ms) for change in found.changes])
-    fields = (changes, len(found.changes), found.reached, found.revision, b"true" if found.reached < found.revision else b"false")
+    changes = b",".join([change_json(change, correction_ms) for change in page.changes])
+    fields = (changes, len(page.changes), page.reached, page.revision, b"true" if page.reached < page.revision else b"false")
     return Response(200, b'{"ok":true,"changes":[%b],"count":%d,"next_since":%d,"revision":%d,"truncated":%b}' % fields)
 
 
 # -- stream -------------------------------------------------------------------------------------------------------
 async def _stream(context: Context, selection: _Watch, *, starts_now: bool, start_event: bool) -> Response:
     place = context.stream_limiter.acquire()
-    await _check_known(context, selection)
+    await _check_start_revision(context, selection)
     start_id = b"%d" % selection.since if starts_now else b""
     return event_stream(_Changes(context, selection), place, start_id, start_event=start_event)
 
@@ -126,10 +126,10 @@ class _Changes(Feed[int]):
     def __init__(self, context: Context, selection: _Watch) -> None:
         super().__init__(selection.since)
         self._context = context
-        self._asked = selection
+        self._selection = selection
 
     def join(self) -> None:
-        selection = self._asked
+        selection = self._selection
         self.kind = self.pacer = self._context.watchers.join(selection.namespace, selection.prefix, one_key=selection.one_key)
 
     def leave(self) -> None:

@@ -14,7 +14,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import HEADERS, KEYS, decode_headers, encode_headers, encode_run
 
 
-def require_repeatable(config: Config, head: ProduceHead, count: int) -> None:
+def require_defaults_fit(config: Config, head: ProduceHead, count: int) -> None:
     """Raise ``AyderError`` (payload_too_large) if ``count`` copies of the key and headers exceed the limit on a body."""
     size, limit = count * (len(head.options.key) + len(head.headers)), config.http.max_produce_body_bytes
     if size > limit:
@@ -26,7 +26,7 @@ def require_repeatable(config: Config, head: ProduceHead, count: int) -> None:
 
 
 def encode_lines(topic_id: int, partition: int, lines: Lines, head: ProduceHead, producer: bytes = b"") -> bytes:
-    """Encode lines as a run in which every record has the request's key and headers."""
+    """Encode lines as a run in which every record has the request's key and headers. See ``producer_section``."""
     key, headers, count = head.options.key, head.headers, lines.count
     columns, flags = lines.ends, 0
     for flag, size in ((KEYS, len(key)), (HEADERS, len(headers))):
@@ -43,7 +43,7 @@ def with_defaults(config: Config, head: ProduceHead, records: Sequence[TypedReco
     """Give each record the request's key if it has none, and the request's headers that it lacks. Raises ``AyderError``."""
     if not (head.options.key or head.headers):
         return records
-    require_repeatable(config, head, len(records))
+    require_defaults_fit(config, head, len(records))
     shared = decode_headers(head.headers)
 
     def merged(own: bytes | tuple[tuple[str, bytes], ...]) -> bytes | tuple[tuple[str, bytes], ...]:

@@ -1,6 +1,6 @@
 """Warn a producer whose delay will not work: its header is misspelt, or retention deletes the record first.
 
-The records are still stored, because a header may have any name, and because others can read them.
+The records are still stored, because a header may have any name, and because consumers that are not queues ignore delays.
 """
 
 from __future__ import annotations
@@ -25,7 +25,10 @@ def delay_warning(broker: Broker, topic: Topic, partition: int, headers: bytes) 
     if _encoded_name(DELIVER_AFTER_MS) not in headers and _encoded_name(DELIVER_AT) not in headers:
         return _misspelling_warning(headers)
     ttl_ms, now_ms = broker.state.catalogue.effective_retention(topic, partition).ttl_ms, broker.driver.clock_ms()
-    if not ttl_ms or delivery_of(headers, now_ms, broker.state.timestamps.correction_ms)[0] < now_ms + ttl_ms:
+    if not ttl_ms:
+        return ""
+    due_ms = delivery_of(headers, now_ms, broker.state.timestamps.correction_ms)[0]
+    if due_ms < now_ms + ttl_ms:
         return ""
     return (
         f"a record's delay is longer than the retention of topic {topic.name!r} ({ttl_ms} ms); the record is stored, but unless "

@@ -1,10 +1,11 @@
-"""Parses NDJSON batches into the columns of a run, usually without copying each record.
+"""Parses the body of a batch request: lines of text or JSON (``split_lines``), CSV (``csv_lines``) or typed records.
 
-A line that consists of one JSON string is stored as the string's content. Other encodings and JSON layouts are handled in
-``file_bodies.py``.
+Lines are returned in the columnar form in which the log stores them. A line that consists of one JSON string is stored as the
+string's content. A typical body (LF between lines, and no line that is a JSON string) is stored unchanged, and is split only to
+find the line ends. ``formats/record_files.py`` handles other text encodings, and JSON that does not have one value per line.
 
-A typical body (LF between lines, and no line that is a JSON string) is stored unchanged, so the run's values are still
-separated by LF (``gap`` is 1). Such a body is split only to find the line ends.
+Large bodies are parsed in a thread. The functions therefore report their work and memory to a ``WorkMeter``, which pauses or
+stops them.
 """
 
 from __future__ import annotations
@@ -23,9 +24,8 @@ from ayder.broker.queues.delays import accepted_headers
 from ayder.formats.csv_numbers import Decimals
 from ayder.formats.csv_rows import csv_objects
 from ayder.formats.lenient_json import describe_json_error
-from ayder.formats.record_files import unquoted
+from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, normalised, unquoted
 from ayder.formats.record_keys import key_from_field
-from ayder.http.handlers.produce.file_bodies import JSON, json_records, lines_start_with_objects, require_utf8, to_utf8
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import check_depth, refused_field
 from ayder.model.errors import AyderError, ErrorCode
@@ -33,6 +33,9 @@ from ayder.model.records import NO_PARTITION, Record
 from ayder.model.runs import encode_headers
 from ayder.model.work_meter import UNMETERED, WorkMeter
 
+JSON = b"application/json"
+_FORM = b"application/x-www-form-urlencoded"
+"""The content type that curl sends by default."""
 _SPLIT_UNCOUNTED_BYTES = 256 << 10
 """Maximum size of a body that is split without first counting its lines. So small a body cannot have millions of lines."""
 _BLOCK_BYTES = 16 << 10
@@ -46,16 +49,18 @@ class Lines(NamedTuple):
 
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     ends: bytes
+    """The position in ``values`` at which each value ends, as 32-bit integers."""
     values: bytes
     gap: int
+    """The number of bytes between two values: 1 if they are still separated by LF, otherwise 0."""
 
     def each(self) -> list[bytes]:
         """Return the values as a list."""
-        found, start = [], 0
+        values, start = [], 0
         for end in array("I", self.ends):
-            found.append(self.values[start:end])
+            values.append(self.values[start:end])
             start = end + self.gap
-        return found
+        return values
 
 
 def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter: WorkMeter = UNMETERED) -> Lines:
@@ -81,10 +86,57 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
         ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
         return Lines(len(lines), ends.tobytes(), text, 1)
     stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
-    found = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
-    _check_count(len(found), max_records)
-    meter.spend(len(found))
-    return _joined(unquoted(line.removeprefix(BOM_UTF8)) for line in found)
+    nonempty = list(islice(filter(None, stripped), max_records + 1))  # the rest of an oversized batch need not be split
+    _check_count(len(nonempty), max_records)
+    meter.spend(len(nonempty))
+    return _joined(unquoted(line.removeprefix(BOM_UTF8)) for line in nonempty)
+
+
+def to_utf8(body: bytes, meter: WorkMeter) -> bytes:
+    """Convert a text file to UTF-8 without a byte-order mark, and with LF or CRLF line ends."""
+    try:
+        return normalised(body, meter)
+    except InvalidFile as error:
+        raise _invalid_body(error) from None
+
+
+def json_records(
+    text: bytes, max_records: int, content_type: bytes, meter: WorkMeter, *, are_objects: bool
+) -> list[bytes] | None:
+    """Split a JSON array or a series of indented objects into records. Return ``None`` if each line is a record instead.
+
+    A single line is split further only if the body is declared as JSON or may come from ``curl -d``, which drops line feeds.
+    ``are_objects`` is the result of ``lines_start_with_objects``.
+    """
+    try:
+        values = json_values(text, max_records, meter, are_objects=are_objects, splits_lines=content_type in (JSON, _FORM))
+    except InvalidFile as error:
+        raise _invalid_body(error) from None
+    if values is None or content_type != _FORM:
+        return values
+    if text.lstrip().startswith(b"[") and b"\n" not in text.strip():
+        if not values:
+            return None  # like any array that holds no objects, it is a line
+        raise AyderError(
+            ErrorCode.INVALID_REQUEST,
+            "the body is a JSON array on one line, which is ambiguous. Send Content-Type: application/json to store "
+            "each element as a record, or application/x-ndjson to store the array as one record",
+            parameter="body",
+        )
+    return values
+
+
+def require_utf8(text: bytes, *, is_json: bool) -> None:
+    """Reject JSON that is not valid UTF-8. ``is_json`` says that the whole text is JSON, rather than some of its lines."""
+    try:
+        check_utf8(text, is_json=is_json)
+    except InvalidFile as error:
+        raise _invalid_body(error) from None
+
+
+def _invalid_body(error: InvalidFile) -> AyderError:
+    details = {} if error.line is None else {"line": error.line}
+    return AyderError(ErrorCode.INVALID_REQUEST, str(error), parameter="body", **details)
 
 
 def _non_empty_lines(text: bytes, meter: WorkMeter) -> Iterator[bytes]:
@@ -235,14 +287,14 @@ def parse_records(
 ) -> list[TypedRecord]:
     """Parse a batch of typed records. Raise ``AyderError`` with the line number (from 1) of the first invalid record."""
     body = to_utf8(body, meter)
-    found = json_records(body, max_records, JSON, meter, are_objects=lines_start_with_objects(body, body.count(b"\n")))
-    if found is None:
+    lines = json_records(body, max_records, JSON, meter, are_objects=lines_start_with_objects(body, body.count(b"\n")))
+    if lines is None:
         meter.allocate(len(body))
         stripped = (line.lstrip(b" \t\r") for line in _non_empty_lines(body, meter))
-        found = list(islice(filter(None, stripped), max_records + 1))
-    _check_count(len(found), max_records)
+        lines = list(islice(filter(None, stripped), max_records + 1))
+    _check_count(len(lines), max_records)
     records = []
-    for number, line in enumerate(found, 1):
+    for number, line in enumerate(lines, 1):
         meter.spend(5 + len(line) // 20)
         meter.allocate(_RECORD_OVERHEAD_BYTES)
         try:
@@ -274,15 +326,18 @@ def typed_record(line: JsonRecord, max_key_bytes: int, max_headers: int) -> Type
 def _encoded_headers(headers: dict[str, str], max_headers: int) -> bytes:
     """Encode a record's headers for storage. Raise ``AyderError`` if there are too many, or one has an invalid length."""
     values = [text.encode() for text in headers.values()]
+    # The full check is slow, so it is skipped where it cannot fail. 63 characters take at most 252 bytes in UTF-8.
     if len(values) > max_headers or "" in headers or len(max(values, key=len)) > 0xFFFF or len(max(headers, key=len)) > 63:
         return encode_headers(checked_headers(zip(headers, values, strict=True), max_headers))
     encoded = encode_headers(zip(headers, values, strict=True))
-    return encode_headers(accepted_headers(zip(headers, values, strict=True))) if b"ayder-" in encoded.lower() else encoded
+    if b"ayder-" in encoded.lower():  # these headers may have to be rewritten or removed
+        return encode_headers(accepted_headers(zip(headers, values, strict=True)))
+    return encoded
 
 
-def checked_headers(headers: object, max_headers: int) -> tuple[tuple[str, bytes], ...]:
+def checked_headers(headers: Iterable[tuple[str, bytes]], max_headers: int) -> tuple[tuple[str, bytes], ...]:
     """Return the headers to store. Raise ``AyderError`` if there are too many, or a name, value or delay is invalid."""
-    checked = tuple(accepted_headers(headers))  # type: ignore[arg-type]
+    checked = tuple(accepted_headers(headers))
     if len(checked) > max_headers:
         raise AyderError(ErrorCode.INVALID_REQUEST, f"the record has {len(checked)} headers; the maximum is {max_headers}")
     for name, value in checked:

@@ -1,4 +1,9 @@
-"""Parses produce requests for sealed and rocket topics: query parameters, record headers, trace context, idempotency key."""
+"""Parses the head of a produce request: its query parameters, record headers, trace context and idempotency key.
+
+This runs once per record, so two things are cached. Parsed query parameters are cached by query string. And requests with the
+same header names share a ``HeadMemo``, whose regular expression has captured each header's value in a numbered group; the
+numbers of the groups that matter to a record are stored in that memo.
+"""
 
 from __future__ import annotations
 
@@ -57,24 +62,25 @@ _cached_options: BoundedCache[bytes, ProduceOptions] = BoundedCache(_CACHE_ENTRI
 
 def produce_options(context: Context, raw: bytes) -> ProduceOptions:
     """Parse a raw query string. Raises ``AyderError`` (invalid_request)."""
-    found = _cached_options.get(raw)
-    if found is not None:
-        return found
-    # Usually only the record key differs between requests, so look up the query without it.
+    options = _cached_options.get(raw)
+    if options is not None:
+        return options
+    # Usually only the record key differs between requests, so look up the query without it. The match must start a parameter
+    # (unlike in idempotency_key=), and no earlier parameter may be a percent-encoded spelling of key.
     before, has_key, rest = raw.partition(b"key=")
     if has_key and (not before or (before[-1] == _AMPERSAND and _PERCENT not in before)):
         key, _, after = rest.partition(b"&")
-        found = _cached_options.get(before + after)
-        if found is None:
-            found = _parse_options(context, raw)
-            _cache_options(before + after, replace(found, key=b""))
-            return found
+        options = _cached_options.get(before + after)
+        if options is None:
+            options = _parse_options(context, raw)
+            _cache_options(before + after, replace(options, key=b""))
+            return options
         key = decode_value(key, b"key")
         if len(key) <= context.config.topics.max_key_bytes:
-            return replace(found, key=key)
-    found = _parse_options(context, raw)
-    _cache_options(raw, found)
-    return found
+            return replace(options, key=key)
+    options = _parse_options(context, raw)
+    _cache_options(raw, options)
+    return options
 
 
 def _cache_options(raw: bytes, options: ProduceOptions) -> None:
@@ -134,19 +140,20 @@ class _RecordHeaders(msgspec.Struct, frozen=True):
     traceparent: int
     """The group number of ``traceparent`` if no other request header can become a record header, otherwise 0."""
     others: dict[bytes, int]
+    """If ``traceparent`` is 0, the group number of each header that can become a record header, by name."""
 
 
 def _locate_record_headers(context: Context, request: Request, memo: HeadMemo) -> _RecordHeaders:
     groups = memo.groups
-    found = {
+    wanted = {
         name: at
         for name, at in groups.items()
         if name.startswith((_HEADER_PREFIX, OWN_DELAY_PREFIX)) or name in (b"traceparent", b"tracestate")
     }
-    found |= {name: groups[name] for name in _cloudevent_names(request.headers)}  # the memo is specific to a Content-Type
-    if list(found) == [b"traceparent"] and context.config.topics.max_headers_per_record > 0:
+    wanted |= {name: groups[name] for name in _cloudevent_names(request.headers)}  # the memo is specific to a Content-Type
+    if list(wanted) == [b"traceparent"] and context.config.topics.max_headers_per_record > 0:
         return _RecordHeaders(groups.get(b"idempotency-key", 0), groups[b"traceparent"], {})
-    return _RecordHeaders(groups.get(b"idempotency-key", 0), 0, found)
+    return _RecordHeaders(groups.get(b"idempotency-key", 0), 0, wanted)
 
 
 def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
@@ -215,15 +222,15 @@ def record_headers(context: Context, headers: dict[bytes, bytes]) -> tuple[tuple
 
     Raises ``AyderError`` (invalid_request) if they exceed the limits.
     """
-    found = [
+    named = [
         (name[len(_HEADER_PREFIX) :].decode("latin-1"), value)
         for name, value in headers.items()
         if name.startswith(_HEADER_PREFIX)
     ]
-    found += [
+    named += [
         (name.decode("latin-1"), headers[name]) for name in _cloudevent_names(headers) if _HEADER_PREFIX + name not in headers
     ]
-    own = checked_headers(found, context.config.topics.max_headers_per_record) if found else ()
+    own = checked_headers(named, context.config.topics.max_headers_per_record) if named else ()
     return own if b"traceparent" not in headers else with_trace_context(context, headers, own)
 
 
@@ -231,15 +238,17 @@ def _cloudevent_names(headers: dict[bytes, bytes]) -> list[bytes]:
     """Return the names of the request headers that belong to a CloudEvent (HTTP protocol binding 1.0, section 3)."""
     if b"ce-specversion" in headers:
         return [name for name in headers if name.startswith(b"ce-") or name == b"content-type"]
-    return [b"content-type"] if headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents") else []
+    is_structured = headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents")
+    return [b"content-type"] if is_structured else []
 
 
 def with_trace_context(
     context: Context, headers: dict[bytes, bytes], own: tuple[tuple[str, bytes], ...]
 ) -> tuple[tuple[str, bytes], ...]:
-    """Append the trace context to ``own``, unless it is invalid, already present, or would exceed the header limit.
+    """Return a record's ``own`` headers, followed by the ``traceparent`` and ``tracestate`` in the request's ``headers``.
 
-    See https://www.w3.org/TR/trace-context/, sections 3.2 and 3.3.
+    Each is left out if it is invalid, if the record already has it, or if it would exceed the limit on headers. See
+    https://www.w3.org/TR/trace-context/, sections 3.2 and 3.3.
     """
     max_headers = context.config.topics.max_headers_per_record
     parent, state = headers[b"traceparent"], headers.get(b"tracestate", b"")
@@ -247,7 +256,9 @@ def with_trace_context(
         return own
     traced = (*own, ("traceparent", parent))
     fits = 0 < len(state) <= _MAX_TRACESTATE_BYTES and len(traced) < max_headers
-    return (*traced, ("tracestate", state)) if fits and all(name != "tracestate" for name, _ in own) else traced
+    if fits and all(name != "tracestate" for name, _ in own):
+        return (*traced, ("tracestate", state))
+    return traced
 
 
 def is_unset(idempotency_key: bytes) -> bool:
@@ -255,21 +266,19 @@ def is_unset(idempotency_key: bytes) -> bool:
     return idempotency_key in _UNSET
 
 
-def idempotency_key_of(context: Context, asked: bytes, headers: dict[bytes, bytes]) -> bytes:
-    """Return the idempotency key from the query (``asked``) or else from the header, or ``b""`` if there is none.
+def idempotency_key_of(context: Context, given: bytes, headers: dict[bytes, bytes]) -> bytes:
+    """Return the idempotency key ``given`` in the query or body, or else the one in ``headers``, or ``b""`` if there is none.
 
     Raises ``AyderError`` (invalid_request) if the key is too long or looks like an unset variable.
     """
-    key = asked or headers.get(b"idempotency-key", b"")
+    key, max_bytes = given or headers.get(b"idempotency-key", b""), context.config.topics.max_idempotency_key_bytes
     if key in _UNSET:
         raise invalid(
             "Idempotency-Key",
             f"{key.decode()} looks like an unset variable, so all requests would share this key; send a unique key or omit it",
         )
-    if len(key) > context.config.topics.max_idempotency_key_bytes:
-        raise invalid(
-            "Idempotency-Key", f"must be at most {context.config.topics.max_idempotency_key_bytes} bytes, got {len(key)}"
-        )
+    if len(key) > max_bytes:
+        raise invalid("Idempotency-Key", f"must be at most {max_bytes} bytes, got {len(key)}")
     return key
 
 
@@ -278,13 +287,15 @@ def producer_section(idempotency_key: bytes, body: bytes) -> bytes:
     return hashlib.blake2b(body, digest_size=DIGEST_BYTES).digest() + idempotency_key if idempotency_key else b""
 
 
-def most_extreme_partition(asked: list[int | None]) -> int | None:
+def most_extreme_partition(requested: list[int | None]) -> int | None:
     """Return the requested partition that is least likely to exist, or ``None`` if none was requested.
 
     That is the lowest number if it is negative, and otherwise the highest.
     """
-    named = [number for number in asked if number is not None]
-    return min(named) if named and min(named) < 0 else max(named, default=None)
+    numbers = [number for number in requested if number is not None]
+    if not numbers:
+        return None
+    return min(numbers) if min(numbers) < 0 else max(numbers)
 
 
 def by_partition(
@@ -292,7 +303,7 @@ def by_partition(
 ) -> dict[int, list[Record]]:
     """Group records by partition. ``place`` maps a record's requested partition (or ``None``) and key to its partition."""
     groups: dict[int, list[Record]] = {}
-    for record, asked in records:
-        number = place(default if asked is None else asked, record.key)
+    for record, requested in records:
+        number = place(default if requested is None else requested, record.key)
         groups.setdefault(number, []).append(record)
     return groups

@@ -65,11 +65,11 @@ class TypedBatchAck(WriteAck):
         results, first = self.results, self.results[0]
         body = b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,"batch_id":%d,%b,"duplicate":%b,"results":%b}' % (
             first.first_offset,
-            sum(each.count for each in results),
+            sum(run.count for run in results),
             first.partition,
             log_index,
             self.context.claims.committed,
-            b"true" if all(each.duplicate for each in results) else b"false",
+            b"true" if all(run.duplicate for run in results) else b"false",
             msgspec.json.encode(results),
         )
         self.committed(body, log_index)
@@ -80,20 +80,17 @@ class TypedBatchAck(WriteAck):
             self.resolve(error_response(error))
 
 
-class TypedRunWaiter:
+class TypedRunWaiter(msgspec.Struct, eq=False):
     """Waits for one partition's records of a typed batch. Implements ``AppendWaiter``."""
 
-    __slots__ = ("_partition", "batch", "deadline_ns", "done", "early")
-
-    def __init__(self, batch: TypedBatchAck, partition: int) -> None:
-        self.deadline_ns = batch.deadline_ns
-        self.done = False
-        self.early = False
-        self.batch = batch
-        self._partition = partition
+    batch: TypedBatchAck
+    partition: int
+    deadline_ns: int
+    done: bool = False
+    early: bool = False
 
     def appended(self, base_offset: int, count: int, log_index: int, duplicate: bool) -> None:
-        self.batch.run_appended(RunResult(self._partition, base_offset, count, duplicate), log_index)
+        self.batch.run_appended(RunResult(self.partition, base_offset, count, duplicate), log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
         """Never called, because a typed batch is not acknowledged before it is committed (``early`` is false)."""

@@ -1,8 +1,11 @@
 """Chooses the digest by which a retry is recognised when the request's body contains trace headers.
 
-A retry usually runs under a new span, so the digest leaves those headers out. Releases before 0.4.0 digest the whole body, and
-the log only records a digest, not how it was computed. The whole body is therefore still used where it has to match theirs:
-if it is what the idempotency key was stored with, and for a new key while such a release could become the leader.
+A request is a retry if it has the idempotency key and the body digest of an earlier one. A retry usually runs under a new
+tracing span, so the digest leaves out the trace headers. Releases before 0.4.0 digest the whole body, however, and the log does
+not record how a digest was computed. The whole body is therefore still digested in two cases:
+
+* the digest that is stored with the idempotency key is that of the whole body;
+* the key is new, and a member with an older release could become the leader and receive the retry.
 """
 
 from __future__ import annotations
@@ -16,7 +19,7 @@ from ayder.model.runs import DIGEST_BYTES
 
 
 def request_digest(levels: FeatureLevels, body: bytes, untraced: bytes, stored_digest: Callable[[], bytes | None]) -> bytes:
-    """Return the digest of ``body`` or of ``untraced``, which is its ``without_trace_headers``.
+    """Return the digest of ``body``, or of ``untraced``, which is the same body without trace headers.
 
     ``stored_digest`` returns the digest that the request's idempotency key was first used with, or ``None`` if it is new.
     """

@@ -2,7 +2,7 @@
 
 The records are stored by the time the handler returns. The response is sent together with others in the next event-loop
 iteration (``RocketTopics.hold``). It claims no durability: ``sealed`` and ``durable`` are false, ``batch_id`` is 0, and the
-offset is valid only within the reported epoch.
+offset is valid only within the reported epoch, which ends when this node stops being the leader.
 
 These requests are counted under separate route templates, so that they do not distort the latency histograms of durable
 writes.
@@ -12,37 +12,36 @@ from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 import msgspec
 
 from ayder.broker.rocket import AppendResult, RocketTopic
-from ayder.broker.state.topics import Topic, partition_for_key, partitions_at_first_use
+from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.errors import error_response
 from ayder.http.handlers.produce.batch_defaults import encode_lines
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord
 from ayder.http.handlers.produce.options import ProduceHead, ProduceOptions, by_partition, producer_section
 from ayder.http.handlers.produce.responses import RunResult
+from ayder.http.handlers.produce.submission import choose_partition, partition_count
 from ayder.http.messages import Deferred, Request, Response
 from ayder.http.router import Match, Route
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.runs import encode_one, encode_records
 
-_ONE: Final = Match(Route("", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
-_BATCH: Final = Match(Route("", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
+_RECORD_ROUTE: Final = Match(Route("", "/broker/topics/{topic}/produce (rocket)", lambda *_: Response(404), None), ())
+_BATCH_ROUTE: Final = Match(Route("", "/broker/topics/{topic}/produce-ndjson (rocket)", lambda *_: Response(404), None), ())
 
 
 def store_one(context: Context, request: Request, topic: Topic, head: ProduceHead) -> Deferred:
     """Store the request body as one record. If this raises ``AyderError``, nothing was stored."""
     options = head.options
-    live = _live(context, request, topic, options, _ONE)
+    live = _live(context, request, topic, options, _RECORD_ROUTE)
     if options.partition is None and not (options.key or head.idempotency_key):
         number = live.next_partition()
     else:
-        choices = _choices(context, live, topic, head.idempotency_key, options.partition, options.key)
-        number = _place(live, topic, choices, head.idempotency_key, options.partition, options.key)
+        number = choose_partition(context.broker, topic, options.partition, options.key, head.idempotency_key, rocket=live)
     try:
         if options.ack.plain and not (options.key or head.headers or head.idempotency_key):
             offset = context.rocket.append_value(topic, live, number, request.body)
@@ -57,7 +56,7 @@ def store_one(context: Context, request: Request, topic: Topic, head: ProduceHea
 
 
 class _Held(Deferred):
-    """Implements ``HeldResponse``."""
+    """A finished response that waits for ``RocketTopics`` to release it. Implements ``HeldResponse``."""
 
     result: bytes | Response
     """The body of a 200 response, or an error response."""
@@ -83,21 +82,20 @@ def _store_record(context: Context, request: Request, topic: Topic, head: Produc
     """Store a record that has a key, headers or an idempotency key, or whose response needs optional fields."""
     started_ns = time.monotonic_ns()
     run = encode_one(topic.topic_id, number, request.body, head.options.key, head.headers)
-    taken = context.rocket.append_runs(topic, live, ((number, run),), producer_section(head.idempotency_key, request.body))
-    fields = (taken.parts[0][1], number, live.claims, _flag(taken.duplicate), _optional_fields(head.options, started_ns))
+    stored = context.rocket.append_runs(topic, live, ((number, run),), producer_section(head.idempotency_key, request.body))
+    _, offset, _ = stored.parts[0]
+    fields = (offset, number, live.claims, _flag(stored.duplicate), _optional_fields(head.options, started_ns))
     return b'{"ok":true,"offset":%d,"partition":%d,%b,"duplicate":%b%b}' % fields
 
 
 def store_lines(context: Context, request: Request, topic: Topic, head: ProduceHead, lines: Lines) -> Deferred:
     """Store a batch of lines at consecutive offsets. If this raises ``AyderError``, nothing was stored."""
-    started_ns = time.monotonic_ns()
-    live = _live(context, request, topic, head.options, _BATCH)
-    choices = _choices(context, live, topic, head.idempotency_key, head.options.partition, head.options.key)
-    number = _place(live, topic, choices, head.idempotency_key, head.options.partition, head.options.key)
+    started_ns, options = time.monotonic_ns(), head.options
+    live = _live(context, request, topic, options, _BATCH_ROUTE)
+    number = choose_partition(context.broker, topic, options.partition, options.key, head.idempotency_key, rocket=live)
     run = encode_lines(topic.topic_id, number, lines, head)
-    producer = producer_section(head.idempotency_key, request.body)
-    taken = context.rocket.append_runs(topic, live, ((number, run),), producer)
-    return _held(context, _batch_response(live, taken, _optional_fields(head.options, started_ns)))
+    stored = context.rocket.append_runs(topic, live, ((number, run),), producer_section(head.idempotency_key, request.body))
+    return _held(context, _batch_response(live, stored, _optional_fields(options, started_ns)))
 
 
 def store_records(
@@ -105,20 +103,25 @@ def store_records(
 ) -> Deferred:
     """Store a batch of typed records in one or more partitions. If this raises ``AyderError``, nothing was stored."""
     started_ns = time.monotonic_ns()
-    live = _live(context, request, topic, head.options, _BATCH)
-    first, asked = records[0]
-    asked = head.options.partition if asked is None else asked
-    choices = _choices(context, live, topic, head.idempotency_key, asked, first.key)
-    groups = by_partition(records, head.options.partition, partial(_place, live, topic, choices, head.idempotency_key))
+    live = _live(context, request, topic, head.options, _BATCH_ROUTE)
+    broker, default, idempotency_key = context.broker, head.options.partition, head.idempotency_key
+    first, partition = records[0]
+    count = partition_count(broker, topic, default if partition is None else partition, first.key, idempotency_key, live)
+    groups = by_partition(
+        records, default, lambda requested, key: choose_partition(broker, topic, requested, key, idempotency_key, count, live)
+    )
     runs = [(number, encode_records(topic.topic_id, number, group)) for number, group in groups.items()]
-    taken = context.rocket.append_runs(topic, live, runs, producer_section(head.idempotency_key, untraced_body))
-    results = [RunResult(number, base, count, taken.duplicate) for number, base, count in taken.parts]
+    stored = context.rocket.append_runs(topic, live, runs, producer_section(idempotency_key, untraced_body))
+    results = [RunResult(*part, stored.duplicate) for part in stored.parts]
     rest = b',"results":' + msgspec.json.encode(results) + _optional_fields(head.options, started_ns)
-    return _held(context, _batch_response(live, taken, rest))
+    return _held(context, _batch_response(live, stored, rest))
 
 
 def _live(context: Context, request: Request, topic: Topic, options: ProduceOptions, counted_as: Match) -> RocketTopic:
-    """Return the topic's in-memory state. Raises ``AyderError`` if the request specifies ``ack`` or a different epoch."""
+    """Return the topic's in-memory state, and count the request under the route ``counted_as`` in metrics.
+
+    Raises ``AyderError`` if the request specifies ``ack`` or a different epoch.
+    """
     request.route = counted_as
     if options.ack.level:
         raise AyderError(
@@ -138,36 +141,10 @@ def _live(context: Context, request: Request, topic: Topic, options: ProduceOpti
     return live
 
 
-def _choices(context: Context, live: RocketTopic, topic: Topic, idempotency_key: bytes, asked: int | None, key: bytes) -> int:
-    """Return the number of partitions among which the request's records are placed. The arguments describe its first record.
-
-    A retry gets the partition count at the time of its first attempt, even if partitions have been added since.
-    """
-    if not (topic.growths and idempotency_key):
-        return len(live.partitions)
-    return partitions_at_first_use(topic, live.partitions, asked, key, idempotency_key, context.broker.now_ms())
-
-
-def _place(live: RocketTopic, topic: Topic, choices: int, idempotency_key: bytes, asked: int | None, key: bytes) -> int:
-    """Choose a partition: the requested one, else by record key, else by idempotency key, else by sticky round-robin."""
-    count = len(live.partitions)
-    if asked is None:
-        key = key or idempotency_key
-        return partition_for_key(key, choices) if key else live.next_partition()
-    if not 0 <= asked < count:
-        raise AyderError(
-            ErrorCode.PARTITION_NOT_FOUND,
-            f"topic {topic.name!r} has partitions 0 to {count - 1}, not {asked}",
-            topic=topic.name,
-            partition=asked,
-        )
-    return asked
-
-
-def _batch_response(live: RocketTopic, taken: AppendResult, rest: bytes) -> bytes:
-    number, base, _ = taken.parts[0]
-    count = sum(part[2] for part in taken.parts)
-    fields = (base, count, number, live.claims, _flag(taken.duplicate), rest)
+def _batch_response(live: RocketTopic, stored: AppendResult, rest: bytes) -> bytes:
+    number, first_offset, _ = stored.parts[0]
+    total = sum(count for _, _, count in stored.parts)
+    fields = (first_offset, total, number, live.claims, _flag(stored.duplicate), rest)
     return b'{"ok":true,"first_offset":%d,"count":%d,"partition":%d,%b,"duplicate":%b%b}' % fields
 
 

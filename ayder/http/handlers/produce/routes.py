@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import cast
+from typing import NamedTuple, cast
 
+import attrs
 import trio
 from msgspec.structs import replace
 
@@ -22,7 +23,7 @@ from ayder.formats.record_files import COMPRESSED_MAGIC
 from ayder.formats.trace_headers import without_trace_headers
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
-from ayder.http.handlers.produce.batch_defaults import encode_lines, require_repeatable, with_defaults
+from ayder.http.handlers.produce.batch_defaults import encode_lines, require_defaults_fit, with_defaults
 from ayder.http.handlers.produce.delay_warnings import delay_warning, first_delay_warning, with_warning
 from ayder.http.handlers.produce.ndjson import Lines, TypedRecord, csv_lines, keyed_records, parse_records, split_lines
 from ayder.http.handlers.produce.options import (
@@ -37,7 +38,7 @@ from ayder.http.handlers.produce.options import (
 from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatchAck, TypedRunWaiter
 from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
-from ayder.http.handlers.produce.submission import Submission, choose_partition, require_no_epoch
+from ayder.http.handlers.produce.submission import Submission, choose_partition, partition_count, require_no_epoch
 from ayder.http.messages import Answer, Deferred, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX
@@ -61,11 +62,12 @@ def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         raise broker.not_ready()
     head = record_head(context, request, parameters[0])
     topic = broker.state.catalogue.by_name.get(head.topic)
+    # This is the common case of ``Submission.respond``, without the cost of creating that object.
     if topic is not None and topic.schema is None and not (head.idempotency_key and broker.growing):
         return _submit_record(context, request, head, topic)
     record = _RecordSubmission(context, request, head)
     if topic is None:
-        return record.create_topic(head.options.partition)
+        return record.create_topic()
     if topic.schema is not None and not record.must_wait and context.schema_check.is_quick(topic.schema, request.body):
         if not record.is_retry(topic):
             context.schema_check.check(topic.schema, request.body)
@@ -103,9 +105,6 @@ class _RecordSubmission(Submission):
     def submit(self, topic: Topic) -> Deferred:
         return _submit_record(self._context, self._request, self._head, topic)
 
-    def first(self) -> tuple[int | None, bytes]:
-        return self._head.options.partition, self._head.options.key
-
     def values(self) -> Sequence[bytes]:
         return (self._request.body,)
 
@@ -133,11 +132,11 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
     if content_type != _TYPED_RECORDS and body_format != "records":
         split = partial(split_lines, request.body, topics.max_batch_records, content_type)
         if key_field:
-            return Work(partial(_produce_keyed, context, request, head, split, key_field))
+            return Work(partial(_produce_keyed, context, request, head, split, key_field, Threads.PARSING))
         lines = parse_if_quick(split) if len(request.body) <= _LARGE_LINES_BYTES else None
         if lines is None:
             return Work(partial(_produce_many_lines, context, request, head, split))
-        return _LinesSubmission(context, request, head, lines).respond(head.options.partition)
+        return _LinesSubmission(context, request, head, lines).respond()
     if key_field:
         raise invalid("key_field", 'does not apply to typed records; set "key" in each line instead')
 
@@ -152,8 +151,8 @@ def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, 
 
     records = parse_if_quick(parse) if len(request.body) <= _LARGE_TYPED_BYTES else None
     if records is None:
-        return Work(partial(_produce_large, context, request, head, parse))
-    return _TypedSubmission(context, request, head, records).respond_typed()
+        return Work(partial(_produce_large, context, request, head, parse, Threads.PARSING))
+    return _TypedSubmission(context, request, head, records).respond()
 
 
 async def _produce_large(
@@ -161,7 +160,7 @@ async def _produce_large(
     request: Request,
     head: ProduceHead,
     parse: Callable[[WorkMeter], list[TypedRecord]],
-    threads: trio.CapacityLimiter = Threads.PARSING,
+    threads: trio.CapacityLimiter,
 ) -> Response:
     """Produce a typed batch that is parsed and encoded in a thread."""
     records = await parse_in_thread(parse, request.reservation, threads)
@@ -169,10 +168,10 @@ async def _produce_large(
     submission = _TypedSubmission(context, request, head, records)
     topic = context.broker.state.catalogue.by_name.get(head.topic)
     if topic is not None and topic.storage != ROCKET:
-        choices = submission.choices(topic)
-        await parse_in_thread(lambda _meter: submission.encode(topic, choices), None)
+        count = submission.partition_count(topic)
+        await parse_in_thread(lambda _meter: submission.encode(topic, count), None)
         require_ready(context)
-    return await response_of(submission.respond_typed())
+    return await response_of(submission.respond())
 
 
 async def _produce_many_lines(
@@ -181,7 +180,7 @@ async def _produce_many_lines(
     """Split the body into lines in a worker thread, then produce them."""
     lines = await parse_in_thread(split, request.reservation, Threads.PARSING)
     require_ready(context)
-    return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
+    return await response_of(_LinesSubmission(context, request, head, lines).respond())
 
 
 async def _produce_keyed(
@@ -190,9 +189,9 @@ async def _produce_keyed(
     head: ProduceHead,
     split: Callable[[WorkMeter], Lines],
     key_field: str,
-    threads: trio.CapacityLimiter = Threads.PARSING,
+    threads: trio.CapacityLimiter,
 ) -> Response:
-    """Produce a file's records with the keys in their field ``key_field``, which makes them a typed batch."""
+    """Produce a file's records with keys taken from their JSON field ``key_field``. They become a typed batch."""
 
     def parse(meter: WorkMeter) -> list[TypedRecord]:
         return keyed_records(split(meter), key_field, context.config.topics.max_key_bytes, meter)
@@ -215,18 +214,17 @@ async def _produce_csv(
     if key_field:
         return await _produce_keyed(context, request, head, lambda _meter: lines, key_field, Threads.CSV)
     require_ready(context)
-    return await response_of(_LinesSubmission(context, request, head, lines).respond(head.options.partition))
+    return await response_of(_LinesSubmission(context, request, head, lines).respond())
 
 
+@attrs.define(eq=False)
 class _LinesSubmission(Submission):
     """Submits a batch with one value per line to a single partition."""
 
-    __slots__ = ("_lines",)
+    _lines: Lines
 
-    def __init__(self, context: Context, request: Request, head: ProduceHead, lines: Lines) -> None:
-        super().__init__(context, request, head)
-        require_repeatable(context.config, head, lines.count)
-        self._lines = lines
+    def __attrs_post_init__(self) -> None:
+        require_defaults_fit(self._context.config, self._head, self._lines.count)
 
     def submit(self, topic: Topic) -> Deferred:
         context, head, lines = self._context, self._head, self._lines
@@ -241,9 +239,6 @@ class _LinesSubmission(Submission):
         context.broker.produce_run(topic.partitions[number].uid, run, write_ack)
         return write_ack
 
-    def first(self) -> tuple[int | None, bytes]:
-        return self._head.options.partition, self._head.options.key
-
     def values(self) -> Sequence[bytes]:
         return self._lines.each()
 
@@ -257,51 +252,63 @@ class _LinesSubmission(Submission):
             raise AyderError(error.code, f"{error.message}. If this is a CSV file, add format=csv", **error.details) from None
 
 
+class _EncodedBatch(NamedTuple):
+    """A typed batch that was encoded for ``topic`` and spread over ``partition_count`` partitions."""
+
+    topic: Topic
+    partition_count: int
+    runs: dict[int, bytes]
+    """The encoded records, by partition number."""
+    warning: str
+
+
+@attrs.define(eq=False)
 class _TypedSubmission(Submission):
     """Submits a batch of typed records, grouped by partition."""
 
-    __slots__ = ("_encoded", "_records", "_untraced", "_warning")
+    _records: Sequence[TypedRecord]
+    _encoded: _EncodedBatch | None = None
+    _untraced: bytes | None = None
 
-    def __init__(self, context: Context, request: Request, head: ProduceHead, records: Sequence[TypedRecord]) -> None:
-        super().__init__(context, request, head)
-        self._records = with_defaults(context.config, head, records)
-        self._encoded: tuple[Topic, int, dict[int, bytes]] | None = None
-        self._untraced: bytes | None = None
-        self._warning = ""
+    def __attrs_post_init__(self) -> None:
+        self._records = with_defaults(self._context.config, self._head, self._records)
 
-    def respond_typed(self) -> Answer:
-        """Submit the batch and return its response. A missing topic is created if it would have every requested partition."""
+    def partition_to_check(self) -> int | None:
         default = self._head.options.partition
-        return self.respond(most_extreme_partition([default if number is None else number for _, number in self._records]))
+        return most_extreme_partition([default if number is None else number for _, number in self._records])
 
-    def encode(self, topic: Topic, choices: int) -> dict[int, bytes]:
-        """Encode the records for a sealed topic, as one run (stored batch) per partition. Safe to call from any thread.
+    def partition_count(self, topic: Topic) -> int:
+        """Return the number of partitions over which records without an explicit partition are spread."""
+        return partition_count(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
-        The result is cached for as long as ``topic`` and ``choices`` (see ``Submission.choices``) stay the same. Raises
-        ``AyderError``.
+    def encode(self, topic: Topic, count: int) -> _EncodedBatch:
+        """Encode the records for ``count`` partitions of a sealed topic. Safe to call from any thread. Raises ``AyderError``.
+
+        The result is cached, so that ``submit`` need not repeat the work of a thread unless the topic has changed meanwhile.
         """
-        if self._encoded is None or self._encoded[0] is not topic or self._encoded[1] != choices:
+        if self._encoded is None or self._encoded.topic is not topic or self._encoded.partition_count != count:
             broker, idempotency_key = self._context.broker, self._head.idempotency_key
             groups = by_partition(
                 self._records,
                 self._head.options.partition,
-                lambda asked, key: choose_partition(broker, topic, asked, key, idempotency_key, choices),
+                lambda requested, key: choose_partition(broker, topic, requested, key, idempotency_key, count),
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
-            self._encoded = topic, choices, runs
-            self._untraced_body()  # now, because a large batch is encoded in a thread
-            self._warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
-        return self._encoded[2]
+            self._untraced_body()  # cached now, because a large batch is encoded in a thread
+            warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
+            self._encoded = _EncodedBatch(topic, count, runs, warning)
+        return self._encoded
 
     def submit(self, topic: Topic) -> Deferred:
         context, head = self._context, self._head
         if topic.storage == ROCKET:
             return store_records(context, self._request, topic, head, self._records, self._untraced_body())
         require_no_epoch(head)
-        encoded = self.encode(topic, self.choices(topic))
-        write_ack = TypedBatchAck.start(context, with_warning(head.options.ack, self._warning), topic.write_mode, len(encoded))
-        waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number) for number in encoded]
-        runs = [(topic.partitions[number].uid, run) for number, run in encoded.items()]
+        encoded = self.encode(topic, self.partition_count(topic))
+        ack = with_warning(head.options.ack, encoded.warning)
+        write_ack = TypedBatchAck.start(context, ack, topic.write_mode, len(encoded.runs))
+        waiters: list[AppendWaiter] = [TypedRunWaiter(write_ack, number, write_ack.deadline_ns) for number in encoded.runs]
+        runs = [(topic.partitions[number].uid, run) for number, run in encoded.runs.items()]
         producer = head.idempotency_key
         if producer:
             stored_digest = partial(self.stored_digest, topic)
@@ -321,27 +328,12 @@ class _TypedSubmission(Submission):
         return [record.value for record, _ in self._records]
 
     def first(self) -> tuple[int | None, bytes]:
-        record, asked = self._records[0]
-        return self._head.options.partition if asked is None else asked, record.key
+        record, requested = self._records[0]
+        return self._head.options.partition if requested is None else requested, record.key
 
 
+_produce_route = partial(Route, "POST", scope=Scope("produce", 0), body=Body.PRODUCE, audit=Audit.NEVER)
 ROUTES = (
-    Route(
-        "POST",
-        "/broker/topics/{topic}/produce",
-        produce,
-        Scope("produce", 0),
-        Body.PRODUCE,
-        "Append one record",
-        audit=Audit.NEVER,
-    ),
-    Route(
-        "POST",
-        "/broker/topics/{topic}/produce-ndjson",
-        produce_ndjson,
-        Scope("produce", 0),
-        Body.PRODUCE,
-        "Append a batch",
-        audit=Audit.NEVER,
-    ),
+    _produce_route("/broker/topics/{topic}/produce", produce, summary="Append one record"),
+    _produce_route("/broker/topics/{topic}/produce-ndjson", produce_ndjson, summary="Append a batch"),
 )

@@ -1,11 +1,18 @@
-"""Chooses partitions, and submits records that first need their topic created or their values validated."""
+"""Chooses partitions, and submits records that first need their topic created or their values validated.
+
+Each partition remembers its own idempotency keys, so a retry is recognised only if it goes to the same partition as the first
+attempt. A request with an idempotency key is therefore always placed by a hash, modulo the partition count at its first attempt.
+"""
 
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Sequence
 
+import attrs
+
 from ayder.broker.broker import Broker
+from ayder.broker.rocket import RocketTopic
 from ayder.broker.state.topics import Topic, partition_for_key, partitions_at_first_use
 from ayder.broker.topic_growth import growth_settled
 from ayder.http.awaiting import response_of
@@ -20,30 +27,41 @@ _VALUE_OVERHEAD_BYTES = 64
 
 
 def choose_partition(
-    broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes, among: int | None = None
+    broker: Broker,
+    topic: Topic,
+    requested: int | None,
+    key: bytes,
+    idempotency_key: bytes,
+    count: int | None = None,
+    rocket: RocketTopic | None = None,
 ) -> int:
-    """Return a record's partition. Without a record key, the idempotency key is hashed, so that a retry gets the same one.
+    """Return a record's partition: the requested one, else by its key, else by the idempotency key, else by round-robin.
 
-    ``among`` is the number of partitions to choose from, if another record of the request has already determined it.
+    ``count`` is the result of ``partition_count``, if an earlier record of the request has determined it. ``rocket`` is the
+    in-memory state of a rocket topic. Raises ``AyderError`` (partition_not_found).
     """
-    if asked is not None:
-        if not 0 <= asked < len(topic.partitions):
-            broker.partition(topic, asked)  # raises partition_not_found
-        return asked
+    if requested is not None:
+        if not 0 <= requested < len(topic.partitions):
+            broker.partition(topic, requested)  # raises
+        return requested
     if not idempotency_key:
-        return broker.choose_partition(topic, key)
-    among = among or (_choices(broker, topic, None, key, idempotency_key) if topic.growths else len(topic.partitions))
-    return partition_for_key(key or idempotency_key, among, repeats=bool(key))
+        return broker.choose_partition(topic, key) if key or rocket is None else rocket.next_partition()
+    if count is None:
+        count = partition_count(broker, topic, None, key, idempotency_key, rocket) if topic.growths else len(topic.partitions)
+    return partition_for_key(key or idempotency_key, count, repeats=bool(key))
 
 
-def _choices(broker: Broker, topic: Topic, asked: int | None, key: bytes, idempotency_key: bytes) -> int:
-    """Return the number of partitions among which the request's records are placed. The arguments describe its first record.
+def partition_count(
+    broker: Broker, topic: Topic, requested: int | None, key: bytes, idempotency_key: bytes, rocket: RocketTopic | None = None
+) -> int:
+    """Return the number of partitions over which a request's records are spread, given its first record's partition and key.
 
-    A retry gets the partition count at the time of its first attempt, even if partitions have been added since.
+    A retry gets the count at the time of its first attempt, even if partitions have been added since.
     """
     if not (topic.growths and idempotency_key):
         return len(topic.partitions)
-    return partitions_at_first_use(topic, topic.partitions, asked, key, idempotency_key, broker.now_ms())
+    partitions = topic.partitions if rocket is None else rocket.partitions
+    return partitions_at_first_use(topic, partitions, requested, key, idempotency_key, broker.now_ms())
 
 
 def require_no_epoch(head: ProduceHead) -> None:
@@ -56,18 +74,16 @@ def require_no_epoch(head: ProduceHead) -> None:
         )
 
 
+@attrs.define(eq=False)
 class Submission(ABC):
-    """The records of one produce request, to be submitted to a topic."""
+    """The records of one produce request. ``respond`` prepares their topic and then calls ``submit``, which subclasses define."""
 
-    __slots__ = ("_context", "_head", "_request")
+    _context: Context
+    _request: Request
+    _head: ProduceHead
 
     new_topic_storage = ""
     """The storage of a topic that the request creates. Empty selects ``topics.default_storage``."""
-
-    def __init__(self, context: Context, request: Request, head: ProduceHead) -> None:
-        self._context = context
-        self._request = request
-        self._head = head
 
     @abstractmethod
     def submit(self, topic: Topic) -> Deferred | Response:
@@ -77,17 +93,17 @@ class Submission(ABC):
     def values(self) -> Sequence[bytes]:
         """Return the values of all records, in order."""
 
-    @abstractmethod
     def first(self) -> tuple[int | None, bytes]:
         """Return the first record's requested partition (or ``None``) and its key."""
+        return self._head.options.partition, self._head.options.key
+
+    def partition_to_check(self) -> int | None:
+        """Return the requested partition that a new topic is least likely to have, or ``None`` if none was requested."""
+        return self._head.options.partition
 
     def first_partition(self, topic: Topic) -> int:
         """Return the first record's partition, whose idempotency window determines whether the request is a retry."""
         return choose_partition(self._context.broker, topic, *self.first(), self._head.idempotency_key)
-
-    def choices(self, topic: Topic) -> int:
-        """Return the number of partitions over which records without an explicit partition are distributed."""
-        return _choices(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def is_retry(self, topic: Topic) -> bool:
         """Return whether the topic has already seen the request's idempotency key.
@@ -104,37 +120,30 @@ class Submission(ABC):
 
     @property
     def must_wait(self) -> bool:
-        """Whether the request must wait until partitions have been added, because it may be a retry whose partition is not yet
-        known.
-        """
+        """Whether the request may be a retry while partitions are being added, so that its partition is not yet known."""
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
-    def respond(self, highest_partition: int | None) -> Answer:
-        """Submit the records and return the pending response. A missing topic is created first, by ``create_topic``.
-
-        They are submitted immediately if the topic exists, has no schema and ``must_wait`` is false, and otherwise in a task.
-        """
+    def respond(self) -> Answer:
+        """Submit the records, immediately if possible and otherwise in a task, and return the pending response."""
         topic = self._context.broker.state.catalogue.by_name.get(self._head.topic)
         if topic is None:
-            return self.create_topic(highest_partition)
-        return self.submit(topic) if topic.schema is None and not self.must_wait else Work(self.check_and_submit)
+            return self.create_topic()
+        if topic.schema is None and not self.must_wait:
+            return self.submit(topic)
+        return Work(self.check_and_submit)
 
-    def create_topic(self, highest_partition: int | None) -> Work:
-        """Create the topic, then submit. ``highest_partition`` is the highest partition that the request specifies, if any.
-
-        Raises ``AyderError`` without creating the topic if the request could not succeed.
-        """
+    def create_topic(self) -> Work:
+        """Create the topic, then submit. Raises ``AyderError`` without creating it if the request could not succeed."""
         name, settings = check_name("topic", self._head.topic), self._context.config.topics
         if self._head.options.epoch or not settings.auto_create:
             self._context.broker.topic(name)  # raises; a new topic could never have the requested epoch
-        partitions = settings.default_partitions
-        if highest_partition is not None and not 0 <= highest_partition < partitions:
+        requested, count = self.partition_to_check(), settings.default_partitions
+        if requested is not None and not 0 <= requested < count:
             raise AyderError(
                 ErrorCode.PARTITION_NOT_FOUND,
-                f"partition {highest_partition} does not exist: topic {name!r} would be created with partitions 0 to "
-                f"{partitions - 1}",
+                f"partition {requested} does not exist: topic {name!r} would be created with partitions 0 to {count - 1}",
                 topic=name,
-                partition=highest_partition,
+                partition=requested,
             )
         return Work(self._create_and_submit)
 

@@ -33,7 +33,7 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
     ``attempts`` has each record's delivery attempt number, or is ``None`` if all records are on their first attempt.
     """
     held_by = b"%016x" % (partition_of(page.uid) << LEASE_BITS | lease)
-    found, done = list[bytes](), 0
+    encoded, done = list[bytes](), 0
     for piece in page.slices:
         count = piece.last - piece.first
         first = piece.cached.base_offset + piece.first
@@ -45,11 +45,11 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
                 b'%b,"receipt":"%016x%b","attempt":%d}' % (message, offset, held_by, attempt)
                 for offset, (message, attempt) in enumerate(zip(messages, numbers, strict=True), first)
             ]
-            found.append(b",".join(parts))
+            encoded.append(b",".join(parts))
         else:
-            found.append(b'{"offset":%b"attempt":1}' % b"".join(parts))
+            encoded.append(b'{"offset":%b"attempt":1}' % b"".join(parts))
         done += count
-    return b",".join(found)
+    return b",".join(encoded)
 
 
 def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None:
@@ -99,12 +99,12 @@ def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> byt
     ahead, reader = cached.ahead, (queue_id, b64)
     if ahead is None:
         ahead = cached.ahead = {}
-    found = ahead.get(reader)
-    if found is None or not 0 <= at - found[0] < len(found[1]):
+    cached_messages = ahead.get(reader)
+    if cached_messages is None or not 0 <= at - cached_messages[0] < len(cached_messages[1]):
         run = cached.run
         count = min(_AHEAD_RECORDS, cached.count - at) if run.record_bytes <= _AHEAD_BYTES * run.count else 1
-        found = ahead[reader] = at, open_messages([Slice(cached, at, at + count)], b64=b64)
-    first, messages = found
+        cached_messages = ahead[reader] = at, open_messages([Slice(cached, at, at + count)], b64=b64)
+    first, messages = cached_messages
     if at - first == len(messages) - 1:
         del ahead[reader]
     return messages[at - first]

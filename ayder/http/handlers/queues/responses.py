@@ -181,9 +181,9 @@ def _refused(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]
     if not any(outcomes):
         return []
     return [
-        refusal(partition, lease, *one)
+        refusal(partition, lease, *rejection)
         for (partition, _, _, lease), outcome in zip(ranges, outcomes, strict=True)
-        for one in outcome or ()  # type: ignore[union-attr]
+        for rejection in outcome or ()  # type: ignore[union-attr]
     ]
 
 

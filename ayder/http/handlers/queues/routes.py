@@ -132,9 +132,9 @@ _cached_options: BoundedCache[bytes, _Options] = BoundedCache(_CACHE_ENTRIES)
 
 
 def _options(raw: bytes) -> _Options:
-    found = _cached_options.get(raw)
-    if found is not None:
-        return found
+    cached = _cached_options.get(raw)
+    if cached is not None:
+        return cached
     query = Query(raw)
     query.refuse_partition("is not supported, because a queue delivers records from all partitions")
     worker = query.text("worker")
@@ -297,11 +297,11 @@ async def _nack_last(
     context: Context, topic: Topic, queue: Queue, ranges: Sequence[tuple[int, int, int, int]], delay_ms: int, reason: str
 ) -> Response:
     """Nack records when some of them are on their last attempt and must be moved to the dead-letter topic."""
-    found = await context.queues.nack(queue, topic, ranges, delay_ms, reason)
-    refused = [refusal(partition, lease, *one) for partition, lease, one in found.refused]
-    if not found.waiting and not found.dead:
+    result = await context.queues.nack(queue, topic, ranges, delay_ms, reason)
+    refused = [refusal(partition, lease, *rejection) for partition, lease, rejection in result.refused]
+    if not result.waiting and not result.dead:
         raise lease_lost_error(refused)
-    return json_response({"ok": True, "nacked": found.waiting + found.dead, "dead": found.dead, "refused": refused})
+    return json_response({"ok": True, "nacked": result.waiting + result.dead, "dead": result.dead, "refused": refused})
 
 
 def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -317,11 +317,11 @@ def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 
 async def _release(context: Context, topic: Topic, queue: Queue, ranges: Ranges, worker: str) -> Response:
-    found = await context.queues.release(queue, topic, ranges, worker)
-    refused = [refusal(partition, lease, *one) for partition, lease, one in found.refused]
-    if not found.waiting and not worker:
+    result = await context.queues.release(queue, topic, ranges, worker)
+    refused = [refusal(partition, lease, *rejection) for partition, lease, rejection in result.refused]
+    if not result.waiting and not worker:
         raise lease_lost_error(refused)
-    return json_response({"ok": True, "released": found.waiting, "refused": refused})
+    return json_response({"ok": True, "released": result.waiting, "refused": refused})
 
 
 def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:

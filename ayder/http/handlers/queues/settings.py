@@ -216,12 +216,12 @@ async def _list(context: Context, principal: Principal, page: NamePage, only_top
         page, by_name, lambda name: not with_problems or bool(problems_of(broker, by_name[name][1]))
     )
     stats = await queue_stats(broker, context.queue_lag, [by_name[name][1] for name in names])
-    found = []
+    summaries = []
     for topic, queue in map(by_name.__getitem__, names):
-        found.append(await _summary(context, topic, queue, stats[queue]))
+        summaries.append(await _summary(context, topic, queue, stats[queue]))
         if time_slice.is_over:
             await time_slice.next()
-    return json_response({"ok": True, "queues": found, "next_after": next_after})
+    return json_response({"ok": True, "queues": summaries, "next_after": next_after})
 
 
 async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueStats) -> dict[str, object]:

@@ -184,10 +184,10 @@ def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[st
         if source.partitions == "all":
             body[name]["partitions"] = "all"
         if source.decode.schema is not None:
-            found = context.schemas.find(source.decode.schema, source.decode.version)
-            if found is None:  # the schema was deleted while its codec was being built
+            registered = context.schemas.find(source.decode.schema, source.decode.version)
+            if registered is None:  # the schema was deleted while its codec was being built
                 raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"there is no schema {source.decode.schema!r}")
-            body[name]["decode"]["version"] = found.version
+            body[name]["decode"]["version"] = registered.version
 
 
 def _require_features(context: Context, body: dict[str, Any]) -> None:
@@ -269,7 +269,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
         machine = await build_machine(spec, context.schemas)
     inputs = inputs_of(context.broker, spec)
     if spec.idle_ms:  # an empty partition would become idle
-        inputs = [one for one in inputs if one.next_offset < one.partition.next_offset]
+        inputs = [reader for reader in inputs if reader.next_offset < reader.partition.next_offset]
     clock_ms = context.streams.now_ms()
     await context.streams.row_check.check_specification(spec)
     deadline = trio.current_time() + spec.max_ms / 1000
@@ -281,15 +281,15 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     max_rows, max_bytes = _bounds(spec)
     async with node_scheduler().admitted(deadline):
         while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
-            for one in inputs:  # a round stops at records that retention has deleted
-                one.next_offset = max(one.next_offset, one.partition.log_start_offset)
+            for reader in inputs:  # a round stops at records that retention has deleted
+                reader.next_offset = max(reader.next_offset, reader.partition.log_start_offset)
             before = machine.counters.records_in
             max_records = min(left, STEP_RECORDS)
             try:
                 ended = await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=max_records, seconds=STEP_S)
                 if ended:
                     machine.advance_clock(
-                        clock_ms + spec.idle_ms, [PartitionRead(one.source, one.number, False, True) for one in inputs]
+                        clock_ms + spec.idle_ms, [PartitionRead(reader.source, reader.number, False, True) for reader in inputs]
                     )
                 effects = machine.take()
             except StepTooLarge as error:
@@ -339,9 +339,9 @@ def list_streams(context: Context, request: Request, _parameters: tuple[bytes, .
 
     async def read() -> Response:
         shown = []
-        for one in sorted(context.broker.state.streams.by_name.values(), key=lambda one: one.name):
-            if _is_authorized(request, one):
-                shown.append(_summary(context, one))
+        for stream in sorted(context.broker.state.streams.by_name.values(), key=lambda stream: stream.name):
+            if _is_authorized(request, stream):
+                shown.append(_summary(context, stream))
             await trio.lowlevel.checkpoint()  # a query over 2,048 partitions takes milliseconds
         return Response(200, _encode({"ok": True, "streams": shown}))
 
@@ -414,15 +414,17 @@ def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
     except (AyderError, SpecRefused):
         return []
     topics = [source.topic for source in sources_of(spec)]
-    found = []
-    for one in inputs:
-        lag = max(0, one.partition.next_offset - one.next_offset)
-        found.append({"topic": topics[one.source], "partition": one.number, "next_offset": one.next_offset, "lag": lag})
-    return found
+    described = []
+    for reader in inputs:
+        lag = max(0, reader.partition.next_offset - reader.next_offset)
+        described.append(
+            {"topic": topics[reader.source], "partition": reader.number, "next_offset": reader.next_offset, "lag": lag}
+        )
+    return described
 
 
 def _lag(context: Context, stream: Stream) -> int:
-    return sum(one["lag"] for one in _inputs(context, stream))
+    return sum(reader["lag"] for reader in _inputs(context, stream))
 
 
 # -- change -------------------------------------------------------------------------------------------------------

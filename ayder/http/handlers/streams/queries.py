@@ -216,15 +216,17 @@ class _ResolvedSource:
 
     def response_fields(self, offsets: Mapping[int, int]) -> dict[str, Any]:
         """Return the response fields that identify the source and give the offsets to continue from."""
-        found: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
+        fields: dict[str, Any] = {"topic": self.source.topic, "group": self.source.group}
         if self.source.partition is not None:
-            found |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
+            fields |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
         else:
-            found |= {"partitions": self.source.partitions, "next_offsets": _by_name(offsets)}
-        skipped = self.skipped | {one.partition: one.deleted.stop for one in self.cursors if one.deleted and self.source.group}
+            fields |= {"partitions": self.source.partitions, "next_offsets": _by_name(offsets)}
+        skipped = self.skipped | {
+            cursor.partition: cursor.deleted.stop for cursor in self.cursors if cursor.deleted and self.source.group
+        }
         if skipped:
-            found["skipped_to"] = _by_name(skipped) if self.source.partition is None else next(iter(skipped.values()))
-        return found
+            fields["skipped_to"] = _by_name(skipped) if self.source.partition is None else next(iter(skipped.values()))
+        return fields
 
     def next_offsets(self, offsets: Mapping[int, int]) -> int | dict[str, int]:
         """Return the next offset of a single-partition source, or else the next offsets by partition."""
@@ -281,7 +283,7 @@ async def _run_query(
 ) -> Response:
     row_limit = None if text is None or spec.is_grouped else text.limit
     codec = await opened.codec(schemas, "source", read_options(spec))
-    ends = {one.partition: one.end_offset for one in opened.cursors if one.has_more and spec.is_whole_topic}
+    ends = {cursor.partition: cursor.end_offset for cursor in opened.cursors if cursor.has_more and spec.is_whole_topic}
     run, is_whole_topic = QueryMachine(spec, codec, row_limit=row_limit, ends=ends), spec.is_whole_topic or text is not None
     is_long = is_whole_topic and opened.records > MAX_RECORDS
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
@@ -308,7 +310,9 @@ async def _run_query(
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
-        without_number = [{"field": field, **one} for field, omitted in run.without_number.items() for one in omitted.examples]
+        without_number = [
+            {"field": field, **example} for field, omitted in run.without_number.items() for example in omitted.examples
+        ]
         known = {"undecodable": run.decoder.omitted.examples, "without_time": run.missing_time.examples}
         tail["explain"] = {**known, "without_number": without_number}
     return _response(

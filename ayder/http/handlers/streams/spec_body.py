@@ -47,9 +47,9 @@ def spec_errors() -> Iterator[None]:
     try:
         yield
     except SpecRefused as faults:
-        refused = SpecRefused([_in_json_terms(one) for one in faults.mistakes])
-        code = ErrorCode.MISSING_FIELDS if all(one.missing for one in refused.mistakes) else ErrorCode.INVALID_REQUEST
-        mistakes = [{"path": one.path, "message": one.message} for one in refused.mistakes]
+        refused = SpecRefused([_in_json_terms(problem) for problem in faults.mistakes])
+        code = ErrorCode.MISSING_FIELDS if all(problem.missing for problem in refused.mistakes) else ErrorCode.INVALID_REQUEST
+        mistakes = [{"path": problem.path, "message": problem.message} for problem in refused.mistakes]
         raise AyderError(code, str(refused), mistakes=mistakes) from None
 
 
