@@ -2,5 +2,10 @@
 
 A module that serves a resource lists its endpoints in ``ROUTES``, which ``http/routes.py`` collects. The other modules parse
 request bodies and encode responses for them. Handlers are synchronous: they return a ``Response`` when no waiting is needed,
-and otherwise a ``Work`` or a deferred response that is completed later.
+and otherwise a ``Work`` or a deferred response that is completed later (``http/messages.py``). They report failures by raising
+``AyderError``.
+
+Only the leader accepts writes, so a handler that writes calls ``require_ready``, and again after any ``await``. A handler that
+reads passes a function to ``linearizable``, which calls it once this node's leadership is confirmed. On a follower both raise
+not_leader, and the application then forwards or redirects the request.
 """

@@ -22,7 +22,7 @@ _MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
 """Maximum size of a queue request body that is decoded on the event loop. It fits an acknowledgement of 10,000 receipts."""
 
 _Decode = Callable[[bytes], Any]
-_Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
+Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
 
 
 async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
@@ -38,8 +38,11 @@ async def decode_in_thread(decode: _Decode, request: Request, max_operations: in
     return await parse_in_thread(work, request.reservation)
 
 
-def with_large_bodies(handler: _Handler, decode: _Decode) -> _Handler:
-    """Wrap a queue handler that decodes its body with ``decode``. A large body is first validated and compacted in a thread."""
+def with_large_bodies(handler: Handler, decode: _Decode) -> Handler:
+    """Wrap a queue handler that decodes its body with ``decode``, so that a large body cannot block the event loop.
+
+    Such a body is decoded in a thread and encoded again without whitespace. It is then small, because its fields have limits.
+    """
 
     async def compact_and_handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Response:
         request.body = msgspec.json.encode(await decode_in_thread(decode, request))

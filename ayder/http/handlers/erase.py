@@ -5,7 +5,6 @@
 
 from __future__ import annotations
 
-from binascii import Error as Base64Error
 from binascii import a2b_base64
 from collections import defaultdict
 from collections.abc import Sequence
@@ -60,8 +59,9 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
         raise invalid("keys", 'must be given together with topics ("*" means all topics); to erase KV keys, list them in stored')
     as_bytes = _from_base64 if Query(request.query).text("encoding", choices=("b64",)) == "b64" else str.encode
-    keys, stored = [as_bytes(key) for key in body.keys], [(kv_key.namespace, as_bytes(kv_key.key)) for kv_key in body.stored]
-    topic_ids = _topics(context, body.topics)
+    keys = [as_bytes(key) for key in body.keys]
+    stored = [(kv_key.namespace, as_bytes(kv_key.key)) for kv_key in body.stored]
+    topic_ids = _topic_ids(context, body.topics)
     keys += keys_of_rows(context.broker.state, topic_ids, keys)
     for namespace, key in stored:
         context.kv.stored_key(namespace, key)  # raises if the namespace or key is invalid
@@ -99,11 +99,11 @@ async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
 def _from_base64(key: str) -> bytes:
     try:
         return a2b_base64(key, strict_mode=True)
-    except (Base64Error, ValueError) as error:
+    except ValueError as error:
         raise invalid("encoding", f"the keys must be valid base64 with encoding=b64: {error}") from error
 
 
-def _topics(context: Context, names: str | list[str]) -> list[int]:
+def _topic_ids(context: Context, names: str | list[str]) -> list[int]:
     """Return the ids of the topics to erase from. Raise ``AyderError`` for an unknown topic or a rocket topic.
 
     ``"*"`` includes deleted topics, because the archive still has their records.
@@ -126,16 +126,16 @@ def _topics(context: Context, names: str | list[str]) -> list[int]:
 def _with_downstream_topics(context: Context, topic_ids: Sequence[int]) -> list[int]:
     """Return ``topic_ids`` plus, transitively, their dead-letter topics and the output topics of their continuous queries."""
     state, reached, seen = context.broker.state, list(dict.fromkeys(topic_ids)), set(topic_ids)
-    feeds = defaultdict[int, list[str]](list)
-    letters = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
-    for topic_id, name in (*letters, *output_topics(state)):
-        feeds[topic_id].append(name)
+    outputs = defaultdict[int, list[str]](list)
+    dead_letter_topics = ((queue.topic_id, queue.settings.dead_letter) for queue in state.queues.by_id.values())
+    for topic_id, name in (*dead_letter_topics, *output_topics(state)):
+        outputs[topic_id].append(name)
     for topic_id in reached:  # the list grows during the iteration
-        for name in feeds[topic_id]:
-            fed = state.catalogue.by_name.get(name)
-            if fed is not None and fed.topic_id not in seen:
-                seen.add(fed.topic_id)
-                reached.append(fed.topic_id)
+        for name in outputs[topic_id]:
+            output = state.catalogue.by_name.get(name)
+            if output is not None and output.topic_id not in seen:
+                seen.add(output.topic_id)
+                reached.append(output.topic_id)
     return reached
 
 

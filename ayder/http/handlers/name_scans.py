@@ -16,12 +16,14 @@ async def scan_names(
 
     Other tasks run during the scan, so a returned name may already have been deleted.
     """
-    selected: list[str] = []
+    selected: list[str] = []  # the lowest names so far, including one beyond the page
     after, limit, time_slice = page.after, page.limit, TimeSlice()
     for name in list(names):
         if name > after and (len(selected) <= limit or name < selected[-1]):
             listed = is_listed(name)
-            if listed if isinstance(listed, bool) else await listed:
+            if not isinstance(listed, bool):
+                listed = await listed
+            if listed:
                 insort(selected, name)
                 del selected[limit + 1 :]
         if time_slice.is_over:

@@ -1,7 +1,8 @@
 """Handlers that create, replace, list, describe and delete schedules.
 
-Rights follow the schedule's topic. Writing a schedule needs ``produce`` on its topic, and on the topic of the schedule that it
-replaces. Requests without a token have no access, because a schedule outlives its request and escapes rate limits.
+Access to a schedule depends on the scopes for its topic. Writing a schedule needs ``produce`` on its topic, and on the topic of
+the schedule that it replaces. Requests without a token have no access, because a schedule outlives its request and is not
+subject to rate limits.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import msgspec
 
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.http.context import Context, read_with_consistency, require_ready
+from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, checked_headers
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -46,10 +48,6 @@ class ScheduleBody(JsonKeyValue, kw_only=True):
 _decode = msgspec.json.Decoder(ScheduleBody).decode
 
 
-def _name(parameters: tuple[bytes, ...]) -> str:
-    return check_name("schedule", parameters[0].decode("utf-8", "replace"))
-
-
 def _not_found(name: str) -> AyderError:
     return AyderError(ErrorCode.SCHEDULE_NOT_FOUND, f"there is no schedule {name!r}", schedule=name)
 
@@ -64,7 +62,7 @@ def _token_holder(request: Request) -> Principal:
 # -- put and delete -----------------------------------------------------------------------------------------------
 def put_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /schedules/{name}``."""
-    name, principal = _name(parameters), _token_holder(request)
+    name, principal = path_name("schedule", parameters[0]), _token_holder(request)
     body: ScheduleBody = decode_json(_decode, request.body)
     principal.require("produce", check_name("topic", body.topic))
     definition = _definition(context, body)
@@ -112,18 +110,19 @@ def _definition(context: Context, body: ScheduleBody) -> Definition:
 
 
 def _check_timing(definition: Definition, now_ms: int) -> None:
-    parameter = "time_zone"
     try:
         timing = definition.timing(now_ms)
-        parameter = "cron"
+    except ValueError as error:
+        raise invalid("time_zone", str(error)) from None
+    try:
         next(timing.after(now_ms))
     except ValueError as error:
-        raise invalid(parameter, str(error)) from None
+        raise invalid("cron", str(error)) from None
 
 
 def delete_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /schedules/{name}``. The schedule produces nothing after the response."""
-    name, principal = _name(parameters), _token_holder(request)
+    name, principal = path_name("schedule", parameters[0]), _token_holder(request)
     require_ready(context)
 
     def authorize(definition: Definition) -> None:
@@ -141,7 +140,7 @@ def delete_schedule(context: Context, request: Request, parameters: tuple[bytes,
 # -- read ---------------------------------------------------------------------------------------------------------
 def get_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /schedules/{name}``."""
-    name, principal = _name(parameters), _token_holder(request)
+    name, principal = path_name("schedule", parameters[0]), _token_holder(request)
 
     def read() -> Response:
         stored = context.schedules.store.get(name)

@@ -12,11 +12,11 @@ import msgspec
 
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.context import Context, linearizable
+from ayder.http.handlers.lookups import path_name
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_json, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import check_name
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.protobuf import with_path
 from ayder.schemas.topic_values import TopicValues, from_json, registered_for
@@ -37,7 +37,7 @@ _decode_body = msgspec.json.Decoder(DecodeBody).decode
 
 def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/topics/{topic}/decode``: decode values as an export would."""
-    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+    name = path_name("topic", parameters[0])
     body: DecodeBody = decode_json(_decode_body, request.body)
 
     async def run() -> Response:
@@ -63,7 +63,7 @@ def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 
 def encode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/topics/{topic}/encode``: convert the JSON body to a value that the topic accepts."""
-    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+    name = path_name("topic", parameters[0])
 
     async def run() -> Response:
         schema = context.broker.topic(name).schema

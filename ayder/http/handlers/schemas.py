@@ -13,12 +13,12 @@ from typing import Annotated, Any, Final, Literal
 import msgspec
 
 from ayder.http.context import Context, linearizable, require_ready, wants_local
+from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import check_name
 from ayder.schemas.compatibility import Compatibility
 from ayder.schemas.subjects import Registered, Subject
 
@@ -39,23 +39,21 @@ _decode_schema = msgspec.json.Decoder(SchemaBody).decode
 
 def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /schemas/{name}``."""
-    name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
+    name, body = path_name("name", parameters[0]), decode_json(_decode_schema, request.body)
     require_ready(context)
 
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)
-        done = await context.schemas.register(name, content, body.compatibility)
-        registered = done.registered
-        return json_response(
-            {"ok": True, "name": name, "version": registered.version, "id": registered.id, "created": done.created}
-        )
+        result = await context.schemas.register(name, content, body.compatibility)
+        version, schema_id = result.registered.version, result.registered.id
+        return json_response({"ok": True, "name": name, "version": version, "id": schema_id, "created": result.created})
 
     return Work(run)
 
 
 def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /schemas/{name}/check``: report whether the schema could be registered, without registering it."""
-    name, body = _name(parameters[0]), decode_json(_decode_schema, request.body)
+    name, body = path_name("name", parameters[0]), decode_json(_decode_schema, request.body)
 
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)
@@ -86,13 +84,13 @@ def _summary(name: str, subject: Subject) -> dict[str, Any]:
 
 def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /schemas/{name}``: return the latest version."""
-    name = _name(parameters[0])
+    name = path_name("name", parameters[0])
     return _read(context, request, lambda: _schema(context, context.schemas.find(name), f"there is no schema {name!r}"))
 
 
 def schema_version(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /schemas/{name}/versions/{version}``."""
-    name, number = _name(parameters[0]), _number("version", parameters[1])
+    name, number = path_name("name", parameters[0]), _number("version", parameters[1])
     missing = f"there is no schema {name!r} with version {number}"
     return _read(context, request, lambda: _schema(context, context.schemas.find(name, number), missing))
 
@@ -104,6 +102,7 @@ def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 def _schema(context: Context, registered: Registered | None, missing: str) -> dict[str, Any]:
+    """Describe one version of a schema. If it is ``None``, raise schema_not_found with the message ``missing``."""
     if registered is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, missing)
     content, rule = registered.content, context.schemas.directory().subjects[registered.name].compatibility
@@ -120,7 +119,7 @@ def _schema(context: Context, registered: Registered | None, missing: str) -> di
 
 def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /schemas/{name}/versions``."""
-    name = _name(parameters[0])
+    name = path_name("name", parameters[0])
 
     def read() -> dict[str, Any]:
         subject = context.schemas.directory().subjects.get(name)
@@ -134,7 +133,7 @@ def schema_versions(context: Context, request: Request, parameters: tuple[bytes,
 
 def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /schemas/{name}``: delete all versions, unless a topic or a continuous query uses the schema."""
-    name = _name(parameters[0])
+    name = path_name("name", parameters[0])
     Query(request.query).refuse("version", "a single version cannot be deleted; this endpoint deletes all versions of the schema")
 
     async def run() -> Response:
@@ -149,10 +148,6 @@ def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]
     if wants_local(Query(request.query)):
         return json_response({**read(), "as_of_index": context.broker.applied_index})
     return linearizable(context, lambda: json_response(read()))
-
-
-def _name(raw: bytes) -> str:
-    return check_name("name", raw.decode("utf-8", "replace"))
 
 
 def _number(what: str, raw: bytes) -> int:

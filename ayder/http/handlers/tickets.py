@@ -60,8 +60,10 @@ def _stream_at(path: bytes, query: Query) -> Match:
     match = _STREAMS.match("GET", path) if path.startswith(b"/") and b"//" not in path else ()
     if query.text("ticket"):
         raise invalid("url", "already has a ticket; remove the old one")
-    if isinstance(match, Match) and match.parameters and (match.route not in kv.ROUTES or query.flag("watch")):
-        return match
+    if isinstance(match, Match) and match.parameters:  # ``GET /kv`` has none, and cannot be watched
+        is_stream = match.route not in kv.ROUTES or query.flag("watch")
+        if is_stream:
+            return match
     raise invalid(
         "url", "must be the path and query of an event stream, such as /broker/topics/orders/records or /kv/app?watch=1"
     )

@@ -24,6 +24,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.broker.topic_growth import more_partitions
 from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready
+from ayder.http.handlers.lookups import live_partition, path_name
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -41,7 +42,7 @@ from ayder.model.commands import (
     TrimPartitions,
 )
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import check_name, partition_of
+from ayder.model.records import check_name
 
 INT64_MAX: Final = (1 << 63) - 1
 _KEY_ORDER_WARNING: Final = (
@@ -125,7 +126,7 @@ _decode_delete_before = msgspec.json.Decoder(DeleteBeforeBody).decode
 def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/topics``."""
     require_ready(context)
-    command = _creation(context, decode_json(_decode_create, request.body))
+    command = _create_command(context, decode_json(_decode_create, request.body))
 
     async def run() -> Response:
         result, _ = await context.broker.execute(command)
@@ -136,15 +137,16 @@ def create_topic(context: Context, request: Request, _parameters: tuple[bytes, .
     return Work(run)
 
 
-def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
+def _create_command(context: Context, body: CreateTopicBody) -> CreateTopic:
     settings, catalogue = context.config.topics, context.broker.state.catalogue
     name = check_name("topic", body.name)
     existing = catalogue.by_name.get(name)
-    storage = body.storage or (settings.default_storage if existing is None else existing.storage)
+    if existing is None:
+        storage, partitions = body.storage or settings.default_storage, body.partitions or settings.default_partitions
+    else:
+        storage, partitions = body.storage or existing.storage, body.partitions or len(existing.partitions)
     if storage == ROCKET and body.write_mode is not None:
         raise invalid("write_mode", "does not apply to a rocket topic, which is held in memory only")
-    default = settings.default_partitions if existing is None else len(existing.partitions)
-    partitions = body.partitions or default
     if partitions > settings.max_partitions and existing is None:
         raise invalid("partitions", f"must be from 1 to {settings.max_partitions}")
     limits = body.retention or Limits()
@@ -153,8 +155,9 @@ def _creation(context: Context, body: CreateTopicBody) -> CreateTopic:
     )
     if body.schema is msgspec.UNSET or (body.schema is None and existing is None):
         return command
-    schema = body.schema.checked() if isinstance(body.schema, TopicSchemaBody) else None
-    if schema is not None:
+    schema = None
+    if body.schema is not None:
+        schema = body.schema.checked()
         context.schema_check.require_registered(schema)
     return CreateCheckedTopic(**msgspec.structs.asdict(command), schema=schema)
 
@@ -181,29 +184,28 @@ async def _topic_list(context: Context, principal: Principal, page: NamePage, *,
 def _sizes(context: Context, topic: Topic) -> dict[str, object]:
     """Return a topic's total retained records and bytes, and the retention limits in effect for its first partition."""
     partitions = (context.rocket.topic(topic) if topic.storage == ROCKET else topic).partitions
-    applied = context.broker.state.catalogue.effective_retention(topic, 0)
     return {
         "records": sum(partition.next_offset - partition.log_start_offset for partition in partitions),
         "bytes": sum(partition.retained_bytes for partition in partitions),
-        "retention_applied": {"ttl_ms": applied.ttl_ms or 0, "max_bytes": applied.max_bytes or 0},
+        "retention_applied": _effective_retention(context, topic, 0),
     }
 
 
 def _summary(topic: Topic) -> dict[str, object]:
-    return {
+    summary: dict[str, object] = {
         "topic": topic.name,
         "partitions": len(topic.partitions),
         "storage": topic.storage,
         "write_mode": topic.write_mode,
-        "retention": _retention_fields(topic.retention),
-        **({} if topic.schema is None else {"schema": _schema_fields(topic.schema)}),
+        "retention": {"ttl_ms": topic.retention.ttl_ms, "max_bytes": topic.retention.max_bytes},
     }
+    if topic.schema is not None:
+        summary["schema"] = _schema_fields(topic.schema)
+    return summary
 
 
 def _schema_fields(schema: TopicSchema) -> dict[str, object]:
-    return {
-        "name": schema.name, "version": schema.version or None, "encoding": schema.encoding, "framing": schema.framing,
-    }  # fmt: skip
+    return {"name": schema.name, "version": schema.version or None, "encoding": schema.encoding, "framing": schema.framing}
 
 
 def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -211,12 +213,12 @@ def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]
     require_ready(context)
     schema = decode_json(_decode_schema, request.body).checked()
     context.schema_check.require_registered(schema)
-    return _schema_change(context, _topic_name(parameters[0]), schema)
+    return _schema_change(context, path_name("topic", parameters[0]), schema)
 
 
 def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /broker/topics/{topic}/schema``."""
-    return _schema_change(context, _topic_name(parameters[0]), None)
+    return _schema_change(context, path_name("topic", parameters[0]), None)
 
 
 def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> Work:
@@ -231,42 +233,41 @@ def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> W
 
 def describe_topic(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/topics/{topic}``."""
-    name = _topic_name(parameters[0])
+    name = path_name("topic", parameters[0])
     return linearizable(context, lambda: _topic(context, name))
 
 
 def _topic(context: Context, name: str) -> Response:
     topic = context.broker.topic(name)
-    live = context.rocket.topic(topic) if topic.storage == ROCKET else None
-    partitions = [_partition_status(context, topic, partition) for partition in (topic if live is None else live).partitions]
-    identity = {"topic_id": topic.identity(context.broker.store.cluster_id)} | ({} if live is None else {"epoch": live.epoch})
-    return json_response(
-        {"ok": True, **_summary(topic), **identity, "partition_count": len(partitions), "partitions": partitions}
-    )
+    body = {"ok": True, **_summary(topic), "topic_id": topic.identity(context.broker.store.cluster_id)}
+    if topic.storage == ROCKET:
+        body["epoch"] = context.rocket.topic(topic).epoch
+    partitions = [_partition_status(context, topic, number) for number in range(len(topic.partitions))]
+    return json_response({**body, "partition_count": len(partitions), "partitions": partitions})
 
 
-def _partition_status(context: Context, topic: Topic, partition: Partition) -> dict[str, object]:
-    number = partition_of(partition.uid)
-    retention = context.broker.state.catalogue.effective_retention(topic, number)
+def _partition_status(context: Context, topic: Topic, number: int) -> dict[str, object]:
+    partition = live_partition(context, topic, number)
     return {
         "partition": number,
         "log_start_offset": partition.log_start_offset,
         "high_watermark": partition.next_offset,
         "bytes": partition.retained_bytes,
-        "retention": {"ttl_ms": retention.ttl_ms or 0, "max_bytes": retention.max_bytes or 0},
+        "retention": _effective_retention(context, topic, number),
     }
 
 
-def _retention_fields(retention: Retention) -> dict[str, int | None]:
-    return {"ttl_ms": retention.ttl_ms, "max_bytes": retention.max_bytes}
+def _effective_retention(context: Context, topic: Topic, number: int) -> dict[str, int]:
+    retention = context.broker.state.catalogue.effective_retention(topic, number)
+    return {"ttl_ms": retention.ttl_ms or 0, "max_bytes": retention.max_bytes or 0}
 
 
 def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
     require_ready(context)
     partitions = decode_json(_decode_change, request.body).partitions
-    topic, max_partitions = context.broker.topic(_topic_name(parameters[0])), context.config.topics.max_partitions
-    if len(topic.partitions) < partitions > max_partitions:
+    topic, max_partitions = context.broker.topic(path_name("topic", parameters[0])), context.config.topics.max_partitions
+    if partitions > max(len(topic.partitions), max_partitions):  # the limit may have been lowered since the topic was created
         raise invalid("partitions", f"must be from 1 to {max_partitions}")
 
     async def run() -> Response:
@@ -279,7 +280,7 @@ def change_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 
 def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /broker/topics/{topic}``: delete the topic with its records and committed offsets."""
-    name = _topic_name(parameters[0])
+    name = path_name("topic", parameters[0])
     Query(request.query).refuse(
         "partition", "a single partition cannot be deleted; use POST /broker/delete-before to delete its records"
     )
@@ -301,24 +302,23 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
     )
     topic = body.topic if body.topic == "*" else check_name("topic", body.topic)
     partition = None if body.partition is msgspec.UNSET else body.partition
-    if topic == "*" and partition is not None:
-        raise invalid("partition", "requires a topic")
-    if topic != "*" and partition is not None:
-        context.broker.partition(context.broker.topic(topic), partition)
+    if partition is not None:
+        if topic == "*":
+            raise invalid("partition", "requires a topic")
+        context.broker.partition(context.broker.topic(topic), partition)  # raises if it does not exist
     command = SetRetention(topic, partition, Retention(body.ttl_ms, body.max_bytes))
 
     async def run() -> Response:
-        has_limits = body.ttl_ms is not None or body.max_bytes is not None
-        if has_limits:
+        sets_ttl, sets_size = body.ttl_ms is not None, body.max_bytes is not None
+        if sets_ttl or sets_size:
             await context.broker.execute(command)
             context.broker.retention_due.set()
         elif topic != "*":
-            context.broker.topic(topic)
+            context.broker.topic(topic)  # raises if it does not exist
         if body.sealed is not None:
             await context.cleaner.reclaim()
         size = sum(segment.size_bytes for segment in context.broker.store.segments())
-        ttl, limit = body.ttl_ms is not None, body.max_bytes is not None
-        return json_response({"ok": True, "ttl_applied": ttl, "size_applied": limit, "sealed_bytes_after": size})
+        return json_response({"ok": True, "ttl_applied": sets_ttl, "size_applied": sets_size, "sealed_bytes_after": size})
 
     return Work(run)
 
@@ -328,9 +328,7 @@ def delete_before(context: Context, request: Request, _parameters: tuple[bytes, 
     require_ready(context)
     body: DeleteBeforeBody = decode_json(_decode_delete_before, request.body)
     topic = context.broker.topic(check_name("topic", body.topic))
-    partition = context.broker.partition(topic, body.partition)
-    if topic.storage == ROCKET:
-        partition = context.rocket.partition(topic, body.partition)
+    partition = live_partition(context, topic, body.partition)
     if body.before_offset > partition.next_offset:
         raise AyderError(
             ErrorCode.OFFSET_BEYOND_END, f"before_offset {body.before_offset} is beyond the end of the partition",
@@ -338,12 +336,7 @@ def delete_before(context: Context, request: Request, _parameters: tuple[bytes, 
         )  # fmt: skip
     if isinstance(partition, RocketPartition):
         return _deleted(partition, *partition.delete_before(body.before_offset))
-
-    async def run() -> Response:
-        deleted, freed = await _trim(context, partition, body.before_offset)
-        return _deleted(partition, deleted, freed)
-
-    return Work(run)
+    return Work(lambda: _trim(context, partition, body.before_offset))
 
 
 def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
@@ -351,19 +344,14 @@ def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
     return json_response({"ok": True, **fields})
 
 
-async def _trim(context: Context, partition: Partition, before_offset: int) -> tuple[int, int]:
-    """Advance the log start offset. Return the number of records that this command deleted, and their size in bytes."""
+async def _trim(context: Context, partition: Partition, before_offset: int) -> Response:
+    """Advance a sealed partition's log start offset, and report the records that this command deleted."""
     bytes_before = await context.cleaner.retention.bytes_before(partition, before_offset)
     if before_offset <= partition.log_start_offset:
-        return 0, 0
+        return _deleted(partition, 0, 0)
     result, _ = await context.broker.execute(TrimPartitions((TrimPartition(partition.uid, before_offset, bytes_before),)))
     assert isinstance(result, Trimmed), result
-    return result.records[0], result.record_bytes[0]
-
-
-# -- shared -------------------------------------------------------------------------------------------------------
-def _topic_name(raw: bytes) -> str:
-    return check_name("topic", raw.decode("utf-8", "replace"))
+    return _deleted(partition, result.records[0], result.record_bytes[0])
 
 
 ROUTES = (

@@ -1,10 +1,18 @@
-"""Defines the body of a transaction request, and validates and authorizes its operations one at a time."""
+"""Defines the body of a transaction request, and turns it into a ``Plan`` that ``transactions.py`` can submit.
+
+``begin`` creates an empty plan, and ``Plan.read`` validates and authorizes the operations one at a time. Some plans then need
+records from the log before they can be submitted:
+
+* A conditional commit may expect its group to be further than it is, because the group's reads skipped records that a redrive
+  had copied for other groups. ``find_skipped_copies`` checks that the gap holds nothing else.
+* A nack may store a failure reason or move a record to the dead-letter topic. ``write_dead_letters`` adds those records.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterator, Sequence
 from itertools import chain, repeat
-from typing import Annotated
+from typing import Annotated, NamedTuple
 
 import attrs
 import msgspec
@@ -26,8 +34,8 @@ from ayder.http.handlers.consume.commit import (
     last_processed,
     max_expanded,
     position_of,
-    require_topic_id,
 )
+from ayder.http.handlers.lookups import require_topic_id
 from ayder.http.handlers.produce.delay_warnings import first_delay_warning
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, JsonRecord, typed_record
 from ayder.http.handlers.produce.options import idempotency_key_of, with_trace_context
@@ -41,7 +49,7 @@ from ayder.kv.api import MAX_TTL_MS
 from ayder.model.commands import KV_DELETE, KV_PUT, CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import BACKOFF_MS, QueueOpKind
-from ayder.model.records import Record, check_name, partition_uid
+from ayder.model.records import Record, check_name, partition_of, partition_uid, topic_of
 from ayder.model.runs import decode_headers, encode_headers, encode_records
 
 _Offset = Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)]
@@ -122,6 +130,14 @@ class TransactionBody(msgspec.Struct, forbid_unknown_fields=True):
     idempotency_key: str = ""
 
 
+class ProducedValues(NamedTuple):
+    """The values that a transaction produces to one topic, to be validated against its schema."""
+
+    topic: Topic
+    operation_numbers: list[int]
+    values: list[bytes]
+
+
 @attrs.define(slots=True, eq=False)
 class Plan:
     """Accumulates the validated operations of a transaction request."""
@@ -135,8 +151,8 @@ class Plan:
     """The records to append, by partition uid."""
     copies: dict[int, list[Copy]] = attrs.field(factory=dict)
     """The dead letters among ``records``, by partition uid."""
-    values: dict[str, tuple[Topic, list[int], list[bytes]]] = attrs.field(factory=dict)
-    """For each topic name: the topic, the indexes of its produce operations, and their values for schema validation."""
+    values: dict[str, ProducedValues] = attrs.field(factory=dict)
+    """By topic name."""
     json_values: list[bytes] = attrs.field(factory=list)
     """The values of records and KV keys that were given as ``json``."""
     ttls_ms: list[int] = attrs.field(factory=list)
@@ -146,7 +162,8 @@ class Plan:
     scope: str = ""
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
-    """The reason given by each nack that has one or includes a record on its last attempt, by operation index."""
+    """The reason given by each nack that has one or includes a record on its last attempt, by operation index. If there are
+    any, ``write_dead_letters`` must be called before submitting."""
     warning: str = ""
     """Text for the response's ``warning`` field."""
     key_bytes: int = 0
@@ -163,24 +180,20 @@ class Plan:
     @property
     def commits(self) -> tuple[CommitOffset, ...]:
         """The offset commits in the transaction."""
-        return tuple(
-            command
-            for operation in self.operations
-            if isinstance(operation, Commit | CommitAll)
-            for command in operation.commands
-        )
+        commits = (operation for operation in self.operations if isinstance(operation, Commit | CommitAll))
+        return tuple(command for commit in commits for command in commit.commands)
 
     @property
     def groups(self) -> set[str]:
         """The consumer groups whose offsets or queues the transaction changes."""
-        return {operation.group for operation in self.commits} | {
-            operation.queue.group for operation in self.operations if isinstance(operation, Settle)
-        }
+        queue_groups = {operation.queue.group for operation in self.operations if isinstance(operation, Settle)}
+        return {commit.group for commit in self.commits} | queue_groups
 
     def read(self, bodies: Sequence[OperationBody]) -> Iterator[int]:
-        """Validate and encode the operations in steps (see ``long_work.run_steps``). Raise ``AyderError`` if one is invalid.
+        """Validate and encode the operations in steps. Raise ``AyderError`` if one is invalid.
 
-        The state may change between steps. That is safe because conditions are evaluated later, when the block is formed.
+        Each step yields its estimated CPU time in microseconds, so that ``run_steps`` can let other tasks run. They may change
+        the state, which is safe because conditions are evaluated later, when the transaction is written to the log.
         """
         for number, body in enumerate(bodies):
             before = self._expanded + self._receipts
@@ -201,7 +214,7 @@ class Plan:
 
     def _run(self, uid: int) -> bytes:
         if uid not in self._encoded:
-            self._encoded[uid] = encode_records(uid >> 16, uid & 0xFFFF, self.records[uid])
+            self._encoded[uid] = encode_records(topic_of(uid), partition_of(uid), self.records[uid])
         return self._encoded[uid]
 
     def runs(self) -> list[tuple[int, int, bytes]]:
@@ -278,9 +291,11 @@ class Plan:
         records.append(record)
         if record.headers and not self.warning:
             self.warning = first_delay_warning(self.context.broker, topic, number, (record,))
-        _, numbers, values = self.values.setdefault(topic.name, (topic, [], []))
-        numbers.append(len(self.operations) - 1)
-        values.append(record.value)
+        produced = self.values.get(topic.name)
+        if produced is None:
+            produced = self.values[topic.name] = ProducedValues(topic, [], [])
+        produced.operation_numbers.append(len(self.operations) - 1)
+        produced.values.append(record.value)
 
     def _note_json(self, body: JsonKeyValue) -> None:
         if isinstance(body.json, msgspec.Raw):
@@ -333,11 +348,9 @@ class Plan:
         )
         commands = cursor_commits(self.context, commit, topic, body.cursor)
         self._expanded += len(commands) - 1
-        expected = (
-            position_of(topic_cursors(self.context, topic), body.expected_cursor, "expected_cursor")
-            if body.expected_cursor is not None
-            else ()
-        )
+        expected: tuple[int, ...] = ()
+        if body.expected_cursor is not None:
+            expected = position_of(topic_cursors(self.context, topic), body.expected_cursor, "expected_cursor")
         return CommitAll(tuple([Commit(commit.command, ANY) for commit in commands]), body.cursor, expected)
 
     def _settle(self, body: AckOperation, kind: QueueOpKind, delay_ms: int, reason: str = "") -> None:
@@ -367,22 +380,17 @@ class Plan:
         return (partition, next_offset) if next_offset < expected_next_offset <= partition.next_offset else None
 
     async def find_skipped_copies(self) -> None:
-        """Read the gaps before conditional commits, which may hold only copies for other groups. May raise ``AyderError``."""
+        """Give each conditional commit the offsets that its group's reads have skipped. May raise ``AyderError``."""
         for number, operation in enumerate(self.operations):
             commits = []
             for commit, expected in _expectations(operation):
                 gap = self._gap(commit, expected)
                 skipped = await hidden_from(self.context.fetcher, *gap, commit.command.group) if gap else range(0)
                 commits.append(attrs.evolve(commit, skipped=skipped))
-            if commits:
-                self.operations[number] = (
-                    attrs.evolve(operation, parts=commits) if isinstance(operation, CommitAll) else commits[0]
-                )
-
-    @property
-    def has_last_attempt(self) -> bool:
-        """Whether a nack has a reason or a record on its last attempt. If so, call ``write_dead_letters`` before submitting."""
-        return bool(self.reasons)
+            if commits and isinstance(operation, CommitAll):
+                self.operations[number] = attrs.evolve(operation, parts=commits)
+            elif commits:
+                self.operations[number] = commits[0]
 
     async def write_dead_letters(self) -> None:
         """Add a dead letter to ``records`` for each nacked record that is on its last attempt. May raise ``AyderError``."""

@@ -25,7 +25,7 @@ from ayder.http.handlers.action_bodies import MAX_INLINE_BYTES, decode_in_thread
 from ayder.http.handlers.consume.commit import group_evictions
 from ayder.http.handlers.produce.delay_warnings import with_warning
 from ayder.http.handlers.produce.retry_identity import request_digest
-from ayder.http.handlers.transaction_plan import Plan, TransactionBody, begin
+from ayder.http.handlers.transaction_plan import Plan, ProducedValues, TransactionBody, begin
 from ayder.http.handlers.write_acks import WriteAck, ack_options
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.parsing.params import Query, decode_json
@@ -38,8 +38,6 @@ from ayder.kv.transactions import NO_USE, first_outcome
 from ayder.model.commands import KV_PUT, TRANSACTIONS_LEVEL, CommitOffsets, TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOpKind
-
-__all__ = ["ROUTES", "TransactionBody"]
 
 _LOGGED_KEYS: Final = 10
 _OPERATION_BYTES: Final = 64
@@ -69,7 +67,9 @@ class _Acknowledgement(WriteAck):
                 error.details["duplicate"] = result.duplicate
             self.resolve(error_response(error))
             return
-        tail = b',"duplicate":%b' % (b"true" if result.duplicate else b"false") if self.detail.has_idempotency_key else b""
+        tail = b""
+        if self.detail.has_idempotency_key:
+            tail = b',"duplicate":true' if result.duplicate else b',"duplicate":false'
         results = _encode(self._results(result, outcome.offsets))
         fields = (results, self.context.claims.committed, log_index, tail)
         self.committed(b'{"ok":true,"results":%b,%b,"batch_id":%d%b}' % fields, log_index)
@@ -131,15 +131,15 @@ def _respond(context: Context, request: Request, plan: Plan) -> Answer:
     if plan.deleted_keys:
         keys = [f"{namespace}/{key.decode(errors='replace')}" for namespace, key in plan.deleted_keys[:_LOGGED_KEYS]]
         audit_request(request, "Delete keys in a transaction", {"count": len(plan.deleted_keys), "keys": keys})
-    use = _use(context, request, plan)
+    use = _idempotency_use(context, request, plan)
     evictions = group_evictions(context, plan.commits)
-    has_schema = any(topic.schema is not None for topic, _, _ in plan.values.values())
-    if has_schema or evictions or plan.has_last_attempt or plan.has_offset_gap or context.broker.state.level < TRANSACTIONS_LEVEL:
+    has_schema = any(produced.topic.schema is not None for produced in plan.values.values())
+    if has_schema or evictions or plan.reasons or plan.has_offset_gap or context.broker.state.level < TRANSACTIONS_LEVEL:
         return Work(partial(_prepare, context, request, plan, use))
     return _submit(context, request, plan, use)
 
 
-def _use(context: Context, request: Request, plan: Plan) -> Use:
+def _idempotency_use(context: Context, request: Request, plan: Plan) -> Use:
     """Return the request's idempotency key and digest. The key is scoped to the first operation's topic or namespace."""
     if not plan.idempotency_key:
         return NO_USE
@@ -173,7 +173,11 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> 
 async def _check_values(context: Context, plan: Plan) -> None:
     """Validate values against their topics' schemas, again if a schema changes meanwhile. Raise ``AyderError`` on a mismatch."""
     checked_by: dict[str, TopicSchema] = {}
-    while unchecked := [entry for entry in plan.values.values() if entry[0].schema not in (None, checked_by.get(entry[0].name))]:
+
+    def is_unchecked(produced: ProducedValues) -> bool:
+        return produced.topic.schema not in (None, checked_by.get(produced.topic.name))
+
+    while unchecked := list(filter(is_unchecked, plan.values.values())):
         for topic, numbers, values in unchecked:
             if topic.schema is None:
                 continue  # the schema was removed while an earlier topic was being checked
@@ -192,6 +196,7 @@ def _is_retry(context: Context, use: Use) -> bool:
 
 
 def _stored_digest(context: Context, use: Use) -> bytes | None:
+    """Return the digest of the request that first used this idempotency key, or ``None`` if it is new or cannot be read."""
     try:
         known = first_outcome(context.kv.store, use, context.broker.now_ms())
     except KvDamaged:

@@ -8,7 +8,7 @@ import attrs
 
 from ayder.broker.queues.job_list import STATES as JOB_STATES
 from ayder.formats.csv_numbers import DECIMALS
-from ayder.http.handlers import erase, schedules, schema_values, tickets, topics, transactions
+from ayder.http.handlers import erase, schedules, schema_values, tickets, topics, transaction_plan
 from ayder.http.handlers import schemas as registry
 from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
@@ -247,7 +247,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("POST", "/broker/transaction"): OperationSpec(
-        reply="Transacted", body=transactions.TransactionBody,
+        reply="Transacted", body=transaction_plan.TransactionBody,
         parameters=(
             query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
             query("ack", text("", choices=("leader", "majority", "all"))),

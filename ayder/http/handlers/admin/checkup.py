@@ -32,14 +32,14 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
         machine = await trio.to_thread.run_sync(machine_info, config)
         machine["cpu"]["busiest_share"] = context.node.busiest_loop_share
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
-        about = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
+        identity = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
         access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}
         level = {
             "current": context.broker.state.level,
             "newest": NEWEST_LEVEL,
             "raised_in_ms": context.node.level_raiser.remaining_ms,
         }
-        return json_response({**about, **machine, **access, "members": members, "feature_level": level}, headers=_NO_STORE)
+        return json_response({**identity, **machine, **access, "members": members, "feature_level": level}, headers=_NO_STORE)
 
     return Work(run)
 
@@ -57,12 +57,11 @@ def raise_feature_level(context: Context, _request: Request, _parameters: tuple[
 
 
 def _member(name: str, peer: PeerStatus) -> dict[str, object]:
-    peer_version = peer.newest_version
     return {
         "node_id": name,
         "connected": peer.connected,
         "refusal": peer.refusal or None,
-        "older_release": bool(peer_version) and peer_version < NEWEST_VERSION,
+        "older_release": 0 < peer.newest_version < NEWEST_VERSION,
         "clock_ahead_ms": None if peer.clocks is None else _ahead_ms(peer.clocks),
     }
 
@@ -73,13 +72,8 @@ def _ahead_ms(clocks: PeerClocks) -> int:
     return clocks.wall_ms + age_ms - system_clocks.wall_clock_ms()
 
 
+_ADMIN: Final = Scope("admin")
 ROUTES = (
-    Route("GET", "/admin/checkup", checkup, Scope("admin"), summary="Get diagnostic data for `ayder doctor`"),
-    Route(
-        "POST",
-        "/admin/feature-level/raise",
-        raise_feature_level,
-        Scope("admin"),
-        summary="Raise the feature level after an upgrade",
-    ),
+    Route("GET", "/admin/checkup", checkup, _ADMIN, summary="Get diagnostic data for `ayder doctor`"),
+    Route("POST", "/admin/feature-level/raise", raise_feature_level, _ADMIN, summary="Raise the feature level after an upgrade"),
 )

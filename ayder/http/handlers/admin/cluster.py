@@ -11,7 +11,6 @@ from typing import Final
 import msgspec
 import trio
 
-from ayder.config.settings import MemberConfig
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_json, invalid
@@ -21,6 +20,7 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.consensus import Role
 from ayder.raft.progress import ProgressState
 
+DEFAULT_PRIORITY: Final = 10
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
@@ -68,39 +68,31 @@ def _node_details(context: Context, index: int, name: NodeId) -> dict[str, objec
     consensus, http = context.broker.driver.consensus, context.config.http
     member = context.config.cluster.member(name)
     added = next((address for address in consensus.membership.addresses if address.node_id == name), None)
-    if member is None and added is not None:
-        where = {
-            "advertise_addr": added.advertise_addr,
-            "http_addr": added.http_url.partition("://")[2],
-            "http_url": added.http_url,
-            "priority": added.priority,
-        }
-    elif member is None:
-        own = format_address(http.host, http.port)
-        scheme = "https" if http.tls_certificate else "http"
-        where = {"advertise_addr": None, "http_addr": own, "http_url": f"{scheme}://{own}", "priority": 10}
-    else:
-        where = _configured_addresses(member)
+    if member is not None:
+        advertise_addr, priority = format_address(member.host, member.raft_port), member.priority
+        http_addr, http_url = format_address(*member.client_address), member.client_url
+    elif added is not None:
+        advertise_addr, priority = added.advertise_addr, added.priority
+        http_addr, http_url = added.http_url.partition("://")[2], added.http_url
+    else:  # a standalone node, which has no entry in either list
+        advertise_addr, priority = None, DEFAULT_PRIORITY
+        http_addr = format_address(http.host, http.port)
+        http_url = f"https://{http_addr}" if http.tls_certificate else f"http://{http_addr}"
     return {
         "index": index,
         "node_id": name,
-        **where,
+        "advertise_addr": advertise_addr,
+        "http_addr": http_addr,
+        "http_url": http_url,
+        "priority": priority,
         "is_voter": consensus.membership.is_voter(name),
         "is_learner": name in consensus.membership.learners,
         "is_leader": name == consensus.leader_id,
     }
 
 
-def _configured_addresses(member: MemberConfig) -> dict[str, object]:
-    return {
-        "advertise_addr": format_address(member.host, member.raft_port),
-        "http_addr": format_address(*member.client_address),
-        "http_url": member.client_url,
-        "priority": member.priority,
-    }
-
-
 def format_address(host: str, port: int) -> str:
+    """Return ``host:port``, with brackets around an IPv6 address."""
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
@@ -117,12 +109,8 @@ def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -
 
 def _node_summary(context: Context, index: int, name: NodeId) -> dict[str, object]:
     details = _node_details(context, index, name)
-    roles = {"leader": details["is_leader"], "voter": details["is_voter"], "learner": details["is_learner"]}
-    return {
-        "node_id": name,
-        "http_url": details["http_url"],
-        "role": next((role for role, holds in roles.items() if holds), "none"),
-    }
+    role = next((role for role in ("leader", "voter", "learner") if details[f"is_{role}"]), "none")
+    return {"node_id": name, "http_url": details["http_url"], "role": role}
 
 
 def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
@@ -140,8 +128,10 @@ def _replication_status(context: Context, name: NodeId) -> dict[str, object]:
         state = "unreachable"
     elif progress and progress.damaged:
         state = "repairing"
+    elif needs_snapshot or (lag or 0) > consensus.limits.catch_up_entries:
+        state = "behind"
     else:
-        state = "behind" if needs_snapshot or (lag or 0) > consensus.limits.catch_up_entries else "ready"
+        state = "ready"
     return {"state": state, "lag_entries": lag, "reason": (peer.refusal or None) if peer else None}
 
 

@@ -20,7 +20,7 @@ from ayder.http.messages import Answer, Headers, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
-_FOLDER: Final = Path(__file__).parents[2] / "console"
+_DIRECTORY: Final = Path(__file__).parents[2] / "console"
 _TYPES: Final = {
     ".css": b"text/css; charset=utf-8",
     ".html": b"text/html; charset=utf-8",
@@ -55,7 +55,7 @@ def _read(path: Path) -> _File:
     return _File(body, _TYPES[path.suffix], headers, etag)
 
 
-FILES: Final = {path.name: _read(path) for path in sorted(_FOLDER.iterdir()) if path.suffix in _TYPES}
+FILES: Final = {path.name: _read(path) for path in sorted(_DIRECTORY.iterdir()) if path.suffix in _TYPES}
 """The console's files, by name."""
 
 
@@ -75,8 +75,8 @@ def console_file(_context: Context, request: Request, parameters: tuple[bytes, .
 
 
 def _file_response(file: _File, request: Request) -> Response:
-    held = [tag.strip().removeprefix(b"W/") for tag in request.headers.get(b"if-none-match", b"").split(b",")]
-    if file.etag in held or b"*" in held:
+    tags = [tag.strip().removeprefix(b"W/") for tag in request.headers.get(b"if-none-match", b"").split(b",")]
+    if file.etag in tags or b"*" in tags:
         return Response(304, headers=file.headers, content_type=b"")
     return Response(200, file.body, file.content_type, file.headers)
 

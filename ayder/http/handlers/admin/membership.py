@@ -24,7 +24,7 @@ import trio
 
 from ayder.config.settings import MemberConfig, is_loopback
 from ayder.http.context import Context
-from ayder.http.handlers.admin.cluster import format_address, known_nodes, require_leader
+from ayder.http.handlers.admin.cluster import DEFAULT_PRIORITY, format_address, known_nodes, require_leader
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_json, invalid
 from ayder.http.router import Route, Scope
@@ -82,23 +82,23 @@ def change_membership(context: Context, request: Request, parameters: tuple[byte
     if change is not _add and body.this_node is not None:
         raise invalid("this_node", "applies only to add")
     require_leader(context)
-    return Work(partial(_bounded, context, change, body, names))
+    return Work(partial(_run_with_timeout, context, change, body, names))
 
 
 def _names(body: MemberBody) -> tuple[NodeId, ...]:
     if body.node_id is not None and body.node_ids is not None:
         raise invalid("node_ids", "cannot be combined with node_id")
-    names = body.node_ids or ([] if body.node_id is None else [body.node_id])
+    names = body.node_ids if body.node_id is None else [body.node_id]
     if not names:
         raise AyderError(ErrorCode.MISSING_FIELDS, "node_id: is required unless node_ids is given", parameter="node_id")
     return tuple(dict.fromkeys(names))
 
 
-async def _bounded(context: Context, change: _Change, body: MemberBody, names: tuple[NodeId, ...]) -> Response:
+async def _run_with_timeout(context: Context, change: _Change, body: MemberBody, names: tuple[NodeId, ...]) -> Response:
     with trio.move_on_after(context.config.http.default_produce_timeout_ms / 1000):
-        done = await change(context, body, names)
+        result = await change(context, body, names)
         named = {"node_id": body.node_id} if body.node_ids is None else {"node_ids": list(names)}
-        return json_response({"ok": True, **named, **done})
+        return json_response({"ok": True, **named, **result})
     raise AyderError(ErrorCode.COMMIT_TIMEOUT, "the membership change was not committed in time; it may still be committed")
 
 
@@ -113,11 +113,13 @@ async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) ->
         _require_same_endpoint(body.this_node, growth.endpoint)
     if name in consensus.membership.members:
         await confirm(driver)
-    if name not in consensus.membership.members:
-        endpoint, own = (growth.endpoint, None) if growth.endpoint is not None else _this_node(context, body)
+    if name not in consensus.membership.members:  # checked again, because an uncommitted membership may have been discarded
+        endpoint, own_address = growth.endpoint, None
+        if endpoint is None:  # this is a standalone node
+            endpoint, own_address = _this_node(context, body)
         addresses = [] if member is not None else [_address(context, body, name, endpoint)]
-        if own is not None:
-            await growth.begin(endpoint, own)
+        if own_address is not None:
+            await growth.begin(endpoint, own_address)
         if growth.address is not None:
             addresses.append(growth.address)
         await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses))
@@ -133,7 +135,7 @@ def _address(context: Context, body: MemberBody, name: NodeId, endpoint: PeerEnd
     if body.advertise_addr is None:
         raise invalid("advertise_addr", "is required, because this node_id is not listed in cluster.nodes")
     scheme = broker.client_urls.get(broker.driver.consensus.node_id, "http:").partition(":")[0]
-    priority = 10 if body.priority is None else body.priority
+    priority = DEFAULT_PRIORITY if body.priority is None else body.priority
     if not 0 <= priority <= 1_000:
         raise invalid("priority", "must be from 0 to 1000")
     try:
@@ -186,7 +188,7 @@ def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, Member
     try:
         host, port = parse_address(given.advertise_addr)
         http_addr = given.http_addr or format_address(host, config.http.port)
-        address = member_address(name, given.advertise_addr, http_addr, 10, scheme)
+        address = member_address(name, given.advertise_addr, http_addr, DEFAULT_PRIORITY, scheme)
     except ValueError as error:
         raise invalid("this_node", str(error)) from error
     return PeerEndpoint((host, port), _tls(context, given, host)), address
@@ -251,9 +253,9 @@ async def _remove(context: Context, _body: MemberBody, names: tuple[NodeId, ...]
     if not set(names) & set(consensus.membership.members):
         await confirm(driver)
     # A node that is neither a member nor configured is passed on too, so that the change reports it as unknown.
-    gone = [name for name in names if name in consensus.membership.members or context.config.cluster.member(name) is None]
-    if gone:
-        await settle(driver, lambda: consensus.remove(gone, _NO_TIME_MS))
+    removed = [name for name in names if name in consensus.membership.members or context.config.cluster.member(name) is None]
+    if removed:
+        await settle(driver, lambda: consensus.remove(removed, _NO_TIME_MS))
     return {"removed": True}
 
 

@@ -145,8 +145,8 @@ def _state(context: Context) -> int:
     driver = context.broker.driver
     if not context.node.starting_reasons:
         return _DEGRADED if driver.refuse_until_ns else _READY
-    leads = driver.consensus.role is Role.LEADER
-    return _INITIALIZING if driver.consensus.leader_id is None or (leads and not driver.ready) else _DEGRADED
+    is_new_leader = driver.consensus.role is Role.LEADER and not driver.ready
+    return _INITIALIZING if driver.consensus.leader_id is None or is_new_leader else _DEGRADED
 
 
 def _peers(context: Context) -> dict[str, PeerSample]:
@@ -181,35 +181,13 @@ def _raft_gauges(context: Context) -> dict[str, float]:
     }
 
 
-def _snapshot_gauges(context: Context) -> dict[str, float]:
-    streams = context.broker.driver.snapshots
+def _gauges(context: Context) -> dict[str, float]:
+    broker, scrubber = context.broker, context.cleaner.scrubber
+    segments, snapshots = broker.store.segments(), broker.driver.snapshots
     return {
-        "ayder_raft_snapshots_installing": int(streams is not None and streams.receiver.installing),
-        "ayder_raft_snapshots_pinned_index": 0 if streams is None else streams.sender.pinned_index or 0,
-    }
-
-
-def _snapshot_counters(context: Context) -> dict[str, float]:
-    streams = context.broker.driver.snapshots
-    counts = TransferCounts() if streams is None else streams.counts
-    return {
-        "ayder_raft_snapshots_pinned": counts.pinned,
-        "ayder_raft_snapshots_installed": counts.installed,
-        "ayder_raft_snapshots_failed": counts.failed,
-        "ayder_raft_snapshots_sent_bytes": counts.sent_bytes,
-        "ayder_raft_snapshots_received_bytes": counts.received_bytes,
-    }
-
-
-async def _sample(context: Context) -> Sample:
-    """Collect the metrics for one scrape. Other tasks run between slices of topics and groups, so it is not atomic."""
-    broker = context.broker
-    segments = broker.store.segments()
-    catalogue, groups = broker.state.catalogue, broker.state.groups
-    sample = Sample()
-    sample.gauges = {
         **_raft_gauges(context),
-        **_snapshot_gauges(context),
+        "ayder_raft_snapshots_installing": int(snapshots is not None and snapshots.receiver.installing),
+        "ayder_raft_snapshots_pinned_index": 0 if snapshots is None else snapshots.sender.pinned_index or 0,
         "ayder_ready": int(not context.node.starting_reasons),
         "ayder_tick_lateness_seconds": broker.driver.tick_lateness_s,
         "ayder_aof_files_total": len(segments),
@@ -221,26 +199,42 @@ async def _sample(context: Context) -> Sample:
         "ayder_log_last_index": broker.store.last_index,
         "ayder_log_collectable_index": context.cleaner.collectable_index,
         "ayder_tail_cache_bytes": broker.tail.size_bytes,
-        "ayder_topics": len(catalogue.by_name),
-        "ayder_consumer_groups": len(groups.committed),
+        "ayder_topics": len(broker.state.catalogue.by_name),
+        "ayder_consumer_groups": len(broker.state.groups.committed),
+        "ayder_rocket_memory_bytes": context.rocket.memory.used_bytes,
+        "ayder_rocket_memory_limit_bytes": context.rocket.memory.limit_bytes,
+        "ayder_scrub_last_pass_seconds": scrubber.last_pass_ms / 1000,
+        "ayder_scrub_damaged_files": len(scrubber.damages),
+        "ayder_kv_watchers": context.watchers.subscribers,
     }
-    sample.peers = _peers(context)
-    sample.gauges["ayder_rocket_memory_bytes"] = context.rocket.memory.used_bytes
-    sample.gauges["ayder_rocket_memory_limit_bytes"] = context.rocket.memory.limit_bytes
-    sample.counters["ayder_cold_reads"] = context.fetcher.cold_reads
-    sample.counters["ayder_rocket_refused"] = context.rocket.memory.refused
-    sample.counters["ayder_rocket_epochs"] = context.rocket.epochs
-    sample.counters["ayder_stream_steps"] = context.streams.steps
-    sample.counters["ayder_stream_records"] = context.streams.records
-    sample.counters |= _snapshot_counters(context)
-    scrubber = context.cleaner.scrubber
-    sample.gauges["ayder_scrub_last_pass_seconds"] = scrubber.last_pass_ms / 1000
-    sample.gauges["ayder_scrub_damaged_files"] = len(scrubber.damages)
-    sample.counters |= {"ayder_scrub_bytes": scrubber.bytes_read, "ayder_scrub_damages": scrubber.damages_found}
-    sample.gauges["ayder_kv_watchers"] = context.watchers.subscribers
-    sample.counters["ayder_schema_mismatches"] = context.schema_check.mismatches
-    sample.counters["ayder_kv_changes_sent"] = context.watchers.changes_sent
-    context.metrics.forget_topics(catalogue.by_id)
+
+
+def _counters(context: Context) -> dict[str, float]:
+    snapshots, scrubber = context.broker.driver.snapshots, context.cleaner.scrubber
+    counts = TransferCounts() if snapshots is None else snapshots.counts
+    return {
+        "ayder_cold_reads": context.fetcher.cold_reads,
+        "ayder_rocket_refused": context.rocket.memory.refused,
+        "ayder_rocket_epochs": context.rocket.epochs,
+        "ayder_stream_steps": context.streams.steps,
+        "ayder_stream_records": context.streams.records,
+        "ayder_raft_snapshots_pinned": counts.pinned,
+        "ayder_raft_snapshots_installed": counts.installed,
+        "ayder_raft_snapshots_failed": counts.failed,
+        "ayder_raft_snapshots_sent_bytes": counts.sent_bytes,
+        "ayder_raft_snapshots_received_bytes": counts.received_bytes,
+        "ayder_scrub_bytes": scrubber.bytes_read,
+        "ayder_scrub_damages": scrubber.damages_found,
+        "ayder_schema_mismatches": context.schema_check.mismatches,
+        "ayder_kv_changes_sent": context.watchers.changes_sent,
+    }
+
+
+async def _sample(context: Context) -> Sample:
+    """Collect the metrics for one scrape. Other tasks run between slices of topics and groups, so it is not atomic."""
+    sample = Sample()
+    sample.gauges, sample.counters, sample.peers = _gauges(context), _counters(context), _peers(context)
+    context.metrics.forget_topics(context.broker.state.catalogue.by_id)
     sample.gauges["ayder_log_payload_bytes"] = await _payload_bytes(context)
     sample.gauges["ayder_partitions"] = await _add_traffic(context, sample)
     await _add_lag(context, sample)
@@ -370,11 +364,9 @@ def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes,
     """Handle ``POST /admin/snapshot``: write the applied state to sealed segments, a checkpoint and a KV store export."""
 
     async def run() -> Response:
-        taken = await context.backups.snapshot()
-        body = {
-            "ok": True, "index": taken.index, "bytes": taken.size_bytes, "ms": taken.milliseconds, "kv_index": taken.kv_index
-        }  # fmt: skip
-        return json_response(body, headers=_NO_STORE)
+        snapshot = await context.backups.snapshot()
+        fields = {"index": snapshot.index, "bytes": snapshot.size_bytes, "ms": snapshot.milliseconds}
+        return json_response({"ok": True, **fields, "kv_index": snapshot.kv_index}, headers=_NO_STORE)
 
     return Work(run)
 
@@ -384,10 +376,10 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
 
     async def run() -> Response:
         context.backups.require_idle()
-        taken = await context.backups.snapshot()
+        snapshot = await context.backups.snapshot()
         context.backups.require_idle()  # another backup may have begun during the snapshot
-        named = b'attachment; filename="ayder-%d.tar"' % taken.index
-        headers = (*_NO_STORE, (b"content-disposition", named), (b"x-accel-buffering", b"no"))
+        disposition = b'attachment; filename="ayder-%d.tar"' % snapshot.index
+        headers = (*_NO_STORE, (b"content-disposition", disposition), (b"x-accel-buffering", b"no"))
         return Response(200, b"", b"application/x-tar", headers, stream=context.backups.send)
 
     return Work(run)
@@ -395,11 +387,12 @@ def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) 
 
 async def _payload_bytes(context: Context) -> int:
     """Return the total size of the keys and values that the log retains. Other tasks run between slices of partitions."""
-    total = unyielded = 0
+    total = in_slice = 0
     for topic in list(context.broker.state.catalogue.by_id.values()):
         total += sum([partition.retained_bytes for partition in topic.partitions])
-        if (unyielded := unyielded + len(topic.partitions)) >= _ITEMS_PER_SLICE:
-            unyielded = 0
+        in_slice += len(topic.partitions)
+        if in_slice >= _ITEMS_PER_SLICE:
+            in_slice = 0
             await trio.lowlevel.checkpoint()
     return total
 
@@ -408,23 +401,18 @@ def _size_bytes(context: Context) -> int:
     return sum(segment.size_bytes for segment in context.broker.store.segments())
 
 
+_ADMIN: Final = Scope("admin")
 ROUTES = (
     Route("GET", "/health", health, None, summary="Check that the process is alive"),
     Route("GET", "/ready", ready, None, summary="Check that the node is ready to serve requests"),
     Route("GET", "/metrics", metrics, None, summary="Get Prometheus metrics"),
     Route("GET", "/metrics_ha", metrics_ha, None, summary="Get the cluster's Prometheus metrics"),
     Route("GET", "/metrics/history", metrics_history, None, summary="Get rates and latencies for the last hour"),
-    Route("GET", "/admin/sealed/status", sealed_status, Scope("admin"), summary="Get the log's size and sync status"),
-    Route("POST", "/admin/sealed/gc", sealed_gc, Scope("admin"), summary="Reclaim disk space"),
-    Route("POST", "/admin/sealed/release", sealed_release, Scope("admin"), summary="Reclaim disk space (legacy name)"),
-    Route(
-        "POST",
-        "/admin/clock/confirm",
-        confirm_clock,
-        Scope("admin"),
-        summary="Confirm the wall clock and count downtime as elapsed",
-    ),
-    Route("POST", "/admin/snapshot", take_snapshot, Scope("admin"), summary="Write a snapshot of all state to disk"),
-    Route("GET", "/admin/backup", backup, Scope("admin"), summary="Download a consistent backup", audit=Audit.ALWAYS),
-    Route("POST", "/admin/compact", compact, Scope("admin"), summary="Reclaim disk space (legacy name)"),
+    Route("GET", "/admin/sealed/status", sealed_status, _ADMIN, summary="Get the log's size and sync status"),
+    Route("POST", "/admin/sealed/gc", sealed_gc, _ADMIN, summary="Reclaim disk space"),
+    Route("POST", "/admin/sealed/release", sealed_release, _ADMIN, summary="Reclaim disk space (legacy name)"),
+    Route("POST", "/admin/clock/confirm", confirm_clock, _ADMIN, summary="Confirm the wall clock and count downtime as elapsed"),
+    Route("POST", "/admin/snapshot", take_snapshot, _ADMIN, summary="Write a snapshot of all state to disk"),
+    Route("GET", "/admin/backup", backup, _ADMIN, summary="Download a consistent backup", audit=Audit.ALWAYS),
+    Route("POST", "/admin/compact", compact, _ADMIN, summary="Reclaim disk space (legacy name)"),
 )

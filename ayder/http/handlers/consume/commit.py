@@ -34,6 +34,7 @@ from ayder.http.auth import Principal
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, require_ready, topic_cursors
+from ayder.http.handlers.lookups import live_partition, require_topic_id
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import decode_json, invalid
@@ -75,6 +76,7 @@ class _Commit(NamedTuple):
     topic: Topic
     partition: Partition
     adjusted: bool = False
+    """Whether the request's ``offset`` was the high watermark, and was therefore lowered by one."""
 
 
 _warned: BoundedCache[str, bool] = BoundedCache(1024)
@@ -82,7 +84,6 @@ _warned: BoundedCache[str, bool] = BoundedCache(1024)
 _decode_commit = msgspec.json.Decoder(CommitBody | list[CommitBody]).decode
 
 
-# -- commit -------------------------------------------------------------------------------------------------------
 def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/commit``. The body is one commit or an array of commits."""
     require_ready(context)
@@ -107,7 +108,7 @@ def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -
 
 
 def max_expanded(context: Context) -> int:
-    """Return the maximum number of operations in a request, where a cursor counts once for each partition.
+    """Return the maximum number of operations in a commit or transaction, where a cursor counts once for each partition.
 
     The limit exists because all operations are applied in one step. A low ``topics.max_batch_records`` does not lower it,
     since the cursor of a topic with many partitions must still fit.
@@ -118,7 +119,7 @@ def max_expanded(context: Context) -> int:
 def _expand(context: Context, principal: Principal, bodies: list[CommitBody], requested: list[list[_Commit]]) -> Iterator[int]:
     """Validate each body and append its per-partition commits to ``requested``. Raise ``AyderError`` if one is invalid.
 
-    After each step, yield its estimated CPU time in microseconds.
+    After each body, yield the estimated CPU time in microseconds, so that ``run_steps`` can let other tasks run.
     """
     count, limit = 0, max_expanded(context)
     for body in bodies:
@@ -146,20 +147,20 @@ def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> No
 def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
     commits = [commit for body_commits in requested for commit in body_commits]
     commands = tuple([commit.command for commit in commits])
-    kinds = {commit.topic.storage == ROCKET for commit in commits}
-    if len(kinds) > 1:
+    is_rocket = commits[0].topic.storage == ROCKET
+    if any((commit.topic.storage == ROCKET) != is_rocket for commit in commits):
         raise invalid("topic", "one request cannot commit to both rocket and sealed topics atomically; send separate requests")
-    if kinds == {True}:
-        group_evictions(context, commands)
+    if is_rocket:
+        group_evictions(context, commands)  # raises if there are too many groups
         ignored = _ignored(commands, context.rocket.commit(_effective(commands)))
         return _response(body, _results(requested, ignored), batch_id=0, durable=False)
 
     async def run() -> Response:
         moved, log_index = [], context.broker.applied_index
-        if moving := _effective(commands):
+        if effective := _effective(commands):
             removed = group_evictions(context, commands)
-            enable_start_commits(context, moving)
-            result, log_index = await context.broker.execute(CommitOffsets((*removed, *moving)))
+            enable_start_commits(context, effective)
+            result, log_index = await context.broker.execute(CommitOffsets((*removed, *effective)))
             assert isinstance(result, Committed), result
             moved = list(result.moved[len(removed) :])
         return _response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index)
@@ -186,7 +187,7 @@ def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[s
     return results
 
 
-def _commits_high_watermark(body: CommitBody, partition: Partition) -> bool:
+def _is_high_watermark(body: CommitBody, partition: Partition) -> bool:
     """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
 
     Clients of the C implementation commit the offset that they will read next, meaning that all earlier records are
@@ -219,7 +220,7 @@ def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
 
 
 def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
-    """Return, for each commit, whether it was ignored. ``moved`` says which of ``_moving(commits)`` changed an offset."""
+    """Return, for each commit, whether it was ignored. ``moved`` says which of ``_effective(commits)`` changed an offset."""
     flags = iter(moved)
     return [(commit.offset < 0 and not commit.reset) or not next(flags) for commit in commits]
 
@@ -235,12 +236,14 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
         return cursor_commits(context, body, context.broker.topic(name), body.cursor)
     offset = last_processed(body)
     topic = context.broker.topic(name)
-    partition = context.broker.partition(topic, _partition_number(body))
-    if topic.storage == ROCKET:
-        partition = context.rocket.partition(topic, partition_of(partition.uid))
+    if body.partition is None:
+        raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
+    if body.partition == NO_PARTITION:
+        raise invalid("partition", "must be 0 or greater")
+    partition = live_partition(context, topic, body.partition)
     if body.epoch:
         require_epoch(body.epoch, partition)
-    adjusted = _commits_high_watermark(body, partition)
+    adjusted = _is_high_watermark(body, partition)
     return [_Commit(_commit_offset(body, topic, partition, offset - adjusted), topic, partition, adjusted)]
 
 
@@ -258,32 +261,11 @@ def cursor_commits(context: Context, body: CommitBody, topic: Topic, cursor: str
 def position_of(cursors: TopicCursors, cursor: str, name: str = "cursor") -> tuple[int, ...]:
     """Return the next offset in every partition for a cursor from a JSON body. Raise ``AyderError`` if it is invalid.
 
-    A cursor is at offset 0 in partitions that were added after it was issued.
-
-    The length is checked first, because a string in a body, unlike one in a query string, can be megabytes long.
+    A cursor is at offset 0 in partitions that were added after it was issued. ``name`` is the field to name in errors.
     """
-    if len(cursor) > _MAX_CURSOR_CHARACTERS:
+    if len(cursor) > _MAX_CURSOR_CHARACTERS:  # unlike a query parameter, a JSON string can be megabytes long
         raise invalid(name, "is too long to be a cursor; send the next_cursor of a page unchanged")
     return tuple(cursors.position(cursor.encode(), name).within(len(cursors.partitions)))
-
-
-def require_topic_id(context: Context, topic: Topic, topic_id: str | None) -> None:
-    """Raise ``AyderError`` (topic_not_found) if ``topic_id`` is given and is not the ID of ``topic``."""
-    if topic_id and topic_id != (current := topic.identity(context.broker.store.cluster_id)):
-        raise AyderError(
-            ErrorCode.TOPIC_NOT_FOUND,
-            f"topic {topic.name!r} does not have the given topic_id; it was deleted and recreated, so the offsets do not apply",
-            topic=topic.name,
-            topic_id=current,
-        )
-
-
-def _partition_number(body: CommitBody) -> int:
-    if body.partition is None:
-        raise AyderError(ErrorCode.MISSING_FIELDS, "partition: is required unless cursor is given", parameter="partition")
-    if body.partition == NO_PARTITION:
-        raise invalid("partition", "must be 0 or greater")
-    return body.partition
 
 
 def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset: int) -> CommitOffset:
@@ -325,17 +307,17 @@ def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tupl
 
 def last_processed(body: CommitBody) -> int:
     """Return the last processed offset that a commit stores, or -1 for the start. Raise ``AyderError`` if it is invalid."""
-    if body.offset is None and body.next_offset is None:
+    if body.next_offset is not None:
+        if body.offset is not None:
+            raise invalid("next_offset", "cannot be combined with offset")
+        return body.next_offset - 1
+    if body.offset is None:
         raise AyderError(
             ErrorCode.MISSING_FIELDS, "offset (the last record processed) or next_offset is required", parameter="offset"
         )
-    if body.offset is not None and body.next_offset is not None:
-        raise invalid("next_offset", "cannot be combined with offset")
-    offset = body.offset if body.next_offset is None else body.next_offset - 1
-    assert offset is not None
-    if offset < 0 and body.next_offset is None and not body.reset:
+    if body.offset < 0 and not body.reset:
         raise invalid("offset", '-1 deletes the committed offset and requires "reset":true')
-    return offset
+    return body.offset
 
 
 ROUTES = (

@@ -5,7 +5,8 @@ partitions in turn, oldest records first, which keeps it ahead of retention.
 
 Invariant: a response that ends normally contains every selected record. After a failure, the body ends with a line that is not
 JSON and the transfer is aborted, so that the failure is visible even through a proxy that hides the missing last chunk. A
-node that dies cannot write that line, so with ``end_marker=1`` a complete export ends with a line that a header announces.
+node that dies cannot write that line, so a client can request the opposite with ``end_marker=1``: a complete export then ends
+with the line given in the ``Ayder-End-Marker`` header.
 """
 
 from __future__ import annotations
@@ -30,15 +31,15 @@ from ayder.http.auth import TokenValidity
 from ayder.http.context import Context, read_with_consistency, topic_cursors
 from ayder.http.encoding.export_lines import decoded_lines, stored_lines
 from ayder.http.encoding.pages import NDJSON
-from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.partition import key_parameter, position_of, require_retained
+from ayder.http.handlers.lookups import path_name, require_topic_id
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import TopicPosition, check_name
+from ayder.model.records import TopicPosition
 from ayder.schemas.codecs import run_schema_work
 from ayder.schemas.field_types import type_of
 from ayder.schemas.topic_values import TopicValues, registered_for
@@ -110,7 +111,7 @@ def _time(query: Query, name: str) -> int | None:
 
 def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/topics/{topic}/export``."""
-    query, name = Query(request.query), check_name("topic", parameters[0].decode("utf-8", "replace"))
+    query, name = Query(request.query), path_name("topic", parameters[0])
     options = _options(query)
 
     def read() -> Work:
@@ -135,7 +136,7 @@ class _Export:
         self._partitions: Sequence[Partition] = tuple(cursors.partitions)
         self._ends = list(end_of(self._partitions))
         if options.partition is not None:
-            context.broker.partition(topic, options.partition)
+            context.broker.partition(topic, options.partition)  # raises if it does not exist
             if options.end_offset is not None:
                 self._require_stored(options.partition, options.end_offset)
                 self._ends[options.partition] = options.end_offset
@@ -158,12 +159,15 @@ class _Export:
         return Response(200, content_type=NDJSON, headers=tuple(headers), stream=partial(self._send, rights, first))
 
     def _given_start(self) -> Sequence[int | None]:
+        """Return each partition's start offset as given by ``cursor`` or ``offset``, or ``None`` if neither was given."""
         options, count = self._options, len(self._partitions)
-        return self._cursors.position(options.cursor).within(count)[:count] if options.cursor else [options.offset] * count
+        if options.cursor:
+            return self._cursors.position(options.cursor).within(count)[:count]
+        return [options.offset] * count
 
     async def _start_of(self, number: int, given: int | None) -> int:
         partition, options = self._partitions[number], self._options
-        if options.partition not in (None, number):
+        if options.partition not in (None, number):  # a partition that is not exported starts at its end
             return self._ends[number]
         if given is None:
             return await position_of(self._context, partition, options.start or "earliest")
@@ -201,12 +205,11 @@ class _Export:
         while True:
             mask = context.broker.erased.mask
             self._require_live()
-            page = await TopicRead(self._partitions, self._position, self._ends, _PAGE_RECORDS, _PAGE_BYTES).fetch(
-                context.fetcher
-            )
+            read = TopicRead(self._partitions, self._position, self._ends, _PAGE_RECORDS, _PAGE_BYTES)
+            page = await read.fetch(context.fetcher)
             self._require_live()
-            for number, offset, log_start in () if may_skip else page.skipped:
-                if offset < self._ends[number]:
+            for number, offset, log_start in page.skipped:
+                if not may_skip and offset < self._ends[number]:
                     raise AyderError(
                         ErrorCode.OFFSET_OUT_OF_RANGE, f"records of partition {number} were deleted before they were exported",
                         partition=number, offset=offset, log_start_offset=log_start,
@@ -248,7 +251,7 @@ def _first_records(slices: list[Slice], limit: int | None) -> tuple[list[Slice],
 
 def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/topics/{topic}/value-type``: describe the values that an export decodes with the topic's schema."""
-    name = check_name("topic", parameters[0].decode("utf-8", "replace"))
+    name = path_name("topic", parameters[0])
 
     async def describe() -> Response:
         schema, described = context.broker.topic(name).schema, None

@@ -14,8 +14,8 @@ from ayder.http.messages import ChunkSender, Request, Response, Work
 def note_group_read(context: Context, request: Request, topic: str, group: str, *, uses_commits: bool = True) -> bool:
     """Count ``request`` as a use of ``group``, on this node and on the leader, and return whether it counts.
 
-    It does not with a ``read`` scope, which must leave no trace. ``uses_commits`` is false if the client chooses its own offsets,
-    so that the absence of commits says nothing about its lag.
+    A token that has only the ``read`` scope must change nothing, so its requests do not count. ``uses_commits`` is false if the
+    client chooses its own offsets, in which case the absence of commits says nothing about its lag.
     """
     if not request.principal.allows("consume", topic):
         return False
@@ -27,24 +27,29 @@ def note_group_read(context: Context, request: Request, topic: str, group: str, 
 
 
 def _note_if_uncommitted(context: Context, name: str, group: str) -> None:
+    """If the group has never committed in this topic, register it as a reader, so that its lag is reported anyway."""
     state, activity = context.broker.state, context.broker.group_activity
     topic = state.catalogue.by_name[name]
     offsets = (context.rocket.groups if topic.storage == ROCKET else state.groups).committed.get(group)
     if offsets and any(partition.uid in offsets for partition in topic.partitions):
         return
-    if topic.topic_id not in activity.uncommitted.get(group, ()):
-        for partition in topic.partitions if topic.storage != ROCKET else ():
+    is_first_read = topic.topic_id not in activity.uncommitted.get(group, ())
+    if is_first_read and topic.storage != ROCKET:
+        for partition in topic.partitions:
             state.removed_records.start(group, partition)
     activity.read_without_commit(group, topic.topic_id)
 
 
 def as_group_read(
-    context: Context, request: Request, topic: str, group: str | None, answer: Response | Work, *, uses_commits: bool
+    context: Context, request: Request, topic: str, group: str | None, result: Response | Work, *, uses_commits: bool
 ) -> Response | Work:
-    """Return ``answer``, and keep ``group`` in use until the response, which may be an event stream, has ended."""
-    if group and note_group_read(context, request, topic, group, uses_commits=uses_commits) and isinstance(answer, Work):
-        return Work(partial(_run, context.broker.group_activity, group, answer))
-    return answer
+    """Count a read as a use of ``group``, and wrap its ``result`` so that the use lasts until the response or stream ends."""
+    if not group:
+        return result
+    is_counted = note_group_read(context, request, topic, group, uses_commits=uses_commits)
+    if is_counted and isinstance(result, Work):
+        return Work(partial(_run, context.broker.group_activity, group, result))
+    return result
 
 
 async def _run(activity: GroupActivity, group: str, work: Work) -> Response:

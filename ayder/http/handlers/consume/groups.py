@@ -17,7 +17,6 @@ from ayder.broker.group_lag import Lag
 from ayder.broker.idle_groups import removal, remove_groups
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
-from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.access.webhook_queues import require_group
@@ -25,6 +24,7 @@ from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready, topic_cursors
 from ayder.http.handlers.consume.commit import enable_start_commits
 from ayder.http.handlers.consume.partition import position_of
+from ayder.http.handlers.lookups import consumer_groups, live_partition, path_name
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -32,7 +32,7 @@ from ayder.http.parsing.params import Query, decode_json
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import NO_PARTITION, check_name, partition_uid, topic_of
+from ayder.model.records import NO_PARTITION, check_name, topic_of
 
 _MAX_PARTITION: Final = (1 << 31) - 1
 
@@ -80,7 +80,7 @@ async def _group_list(context: Context, principal: Principal, page: NamePage) ->
 async def _groups_of_topic(context: Context, topic: Topic, page: NamePage) -> Response:
     """Return a page of the groups that read ``topic``, each with its lag in that topic."""
     partitions = topic_cursors(context, topic).partitions
-    committed = (context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups).committed
+    committed = consumer_groups(context, topic).committed
     uncommitted = context.broker.group_activity.uncommitted
     uids, time_slice = dict.fromkeys(partition.uid for partition in partitions).keys(), TimeSlice()
 
@@ -109,7 +109,7 @@ def _lag_fields(lag: Lag) -> dict[str, object]:
 
 
 async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, Lag]]) -> None:
-    """Complete the lags of the groups that are queues."""
+    """For each group that is a queue, replace the lag's age and count of removed records with the queue's own."""
     by_name = context.broker.state.queues.by_name
     of_queue = {queue: lag for topic, group, lag in lags if (queue := by_name.get((topic.topic_id, group))) is not None}
     for queue, ages in (await context.queue_lag.measure(list(of_queue))).items():
@@ -118,7 +118,7 @@ async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, 
 
 def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /broker/groups/{group}``: return the committed offset, high watermark and lag of each partition."""
-    name = check_name("group", parameters[0].decode("utf-8", "replace"))
+    name = path_name("group", parameters[0])
     return linearizable(context, lambda: Work(partial(_group, context, request.principal, name)))
 
 
@@ -130,7 +130,8 @@ async def _group(context: Context, principal: Principal, name: str) -> Response:
         if (topic := context.broker.state.catalogue.by_id.get(topic_id)) is not None:
             status = _topic_status(context, name, topic)
             lags.append((topic, name, context.group_lag.measure(name, topic, topic_cursors(context, topic).partitions)))
-            encoded += [msgspec.json.encode(status)[1:-1]] if status else []
+            if status:  # encoded now, because all topics together could block the event loop
+                encoded.append(msgspec.json.encode(status)[1:-1])
         if time_slice.is_over:
             await time_slice.next()
     if not lags:
@@ -161,45 +162,38 @@ async def _describable(context: Context, principal: Principal, topic_ids: Iterab
 
 def _topic_status(context: Context, group: str, topic: Topic) -> list[dict[str, object]]:
     """Return the group's position in each partition. Empty partitions without a commit are omitted."""
-    groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
-    offsets, shown = groups.committed.get(group, {}), []
+    groups, statuses = consumer_groups(context, topic), list[dict[str, object]]()
     for number in range(len(topic.partitions)):
-        status, lag = _partition_status(context, group, topic, number)
-        if lag or partition_uid(topic.topic_id, number) in offsets:
-            shown.append(status)
-    return shown
-
-
-def _partition_status(context: Context, group: str, topic: Topic, number: int) -> tuple[dict[str, object], int]:
-    state = context.broker.state
-    partition, groups = topic.partitions[number], state.groups
-    if topic.storage == ROCKET:
-        partition, groups = context.rocket.partition(topic, number), context.rocket.committed()
-    committed = groups.get(group, partition.uid)
-    at_ms = groups.committed_at.get(group, {}).get(partition.uid)
-    lag = context.broker.skipped_copies.lag(group, partition, AT_START if committed is None else committed)
-    status: dict[str, object] = {
-        "topic": topic.name,
-        "partition": number,
-        "committed_offset": committed,
-        "committed_at_ms": None if at_ms is None else state.timestamps.timestamp_of(at_ms),
-        "log_start_offset": partition.log_start_offset,
-        "high_watermark": partition.next_offset,
-        "lag": lag,
-    }
-    return status, lag
+        partition = live_partition(context, topic, number)
+        committed = groups.get(group, partition.uid)
+        lag = context.broker.skipped_copies.lag(group, partition, AT_START if committed is None else committed)
+        if not lag and partition.uid not in groups.committed.get(group, ()):
+            continue
+        at_ms = groups.committed_at.get(group, {}).get(partition.uid)
+        statuses.append(
+            {
+                "topic": topic.name,
+                "partition": number,
+                "committed_offset": committed,
+                "committed_at_ms": None if at_ms is None else context.broker.state.timestamps.timestamp_of(at_ms),
+                "log_start_offset": partition.log_start_offset,
+                "high_watermark": partition.next_offset,
+                "lag": lag,
+            }
+        )
+    return statuses
 
 
 # -- reset and remove ---------------------------------------------------------------------------------------------
 def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/groups/{group}/reset``: move the group's position in one or all partitions of a topic."""
     require_ready(context)
-    group = check_name("group", parameters[0].decode("utf-8", "replace"))
+    group = path_name("group", parameters[0])
     body: ResetBody = decode_json(_decode_reset, request.body)
     require_group(context, request.principal, check_name("topic", body.topic), group)
     topic = context.broker.topic(body.topic)
     numbers = range(len(topic.partitions)) if body.partition in (None, NO_PARTITION) else [body.partition]
-    partitions = [_live_partition(context, topic, number) for number in numbers]
+    partitions = [live_partition(context, topic, number) for number in numbers]
 
     async def run() -> Response:
         positions = [await position_of(context, partition, body.to) for partition in partitions]
@@ -212,11 +206,6 @@ def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...
         return json_response({"ok": True, "group": group, "topic": topic.name, "partitions": moved, "batch_id": log_index})
 
     return Work(run)
-
-
-def _live_partition(context: Context, topic: Topic, number: int) -> Partition:
-    partition = context.broker.partition(topic, number)
-    return context.rocket.partition(topic, number) if topic.storage == ROCKET else partition
 
 
 async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ...]) -> int:
@@ -232,7 +221,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
 def remove_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /broker/groups/{group}``. A later group with the same name starts without committed offsets."""
     require_ready(context)
-    group = check_name("group", parameters[0].decode("utf-8", "replace"))
+    group = path_name("group", parameters[0])
     topics = context.broker.state.catalogue.by_id
     uncommitted = context.broker.group_activity.uncommitted
     committed = [*context.broker.state.groups.committed.get(group, ()), *context.rocket.committed().committed.get(group, ())]

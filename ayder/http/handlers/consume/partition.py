@@ -8,7 +8,7 @@ when the client disconnects. See guarantees C-1 to C-5.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import TypeVar
 
 import attrs
@@ -21,7 +21,7 @@ from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
-from ayder.broker.topic_reader import TopicPage, wait_for_records
+from ayder.broker.topic_reader import TopicPage
 from ayder.formats.rfc3339 import parse_time
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
@@ -29,14 +29,14 @@ from ayder.http.context import Context, linearizable, wants_local
 from ayder.http.encoding.large_pages import cost_us, is_slow, render_in_thread
 from ayder.http.encoding.pages import BINARY, NDJSON, page_fields, render
 from ayder.http.fan_out.records import PartitionHub
-from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
+from ayder.http.handlers.lookups import require_topic_id
 from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
 from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.records import TopicPosition, check_name
+from ayder.model.records import check_name
 
 DEFAULT_LIMIT = 100
 MAX_LIMIT = 10_000
@@ -53,6 +53,7 @@ class ReadOptions:
 
     offset: int | None
     start: str
+    """The ``from`` parameter."""
     limit: int
     max_bytes: int
     wait_ms: int
@@ -76,14 +77,14 @@ _cached_options: BoundedCache[bytes, ReadOptions] = BoundedCache(_CACHE_ENTRIES)
 
 def read_options(raw: bytes) -> ReadOptions:
     """Parse the read options from a query string. Raise ``AyderError`` (invalid_request) if one is invalid."""
-    cached = _cached_options.get(raw)
-    if cached is not None:
-        return cached
+    options = _cached_options.get(raw)
+    if options is not None:
+        return options
     query = Query(raw)
     offset = query.integer("offset", None, least=-1)
     options = ReadOptions(
-        offset=None if offset is None or offset < 0 else offset,
-        start="earliest" if offset is not None and offset < 0 else query.text("from"),
+        offset=None if offset == -1 else offset,
+        start="earliest" if offset == -1 else query.text("from"),
         limit=query.limit(DEFAULT_LIMIT, MAX_LIMIT),
         max_bytes=query.integer("max_bytes", DEFAULT_PAGE_BYTES, least=1, most=MAX_PAGE_BYTES) or DEFAULT_PAGE_BYTES,
         wait_ms=query.integer("wait_ms", 0) or 0,
@@ -121,6 +122,7 @@ class _Reader:
     skips: bool
     """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
     group: str = ""
+    """If not empty, records that a redrive copied for another group are left out."""
 
 
 def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -142,9 +144,9 @@ def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: b
     options = read_options(request.query)
 
     def read() -> Response | Work:
-        answer = _read_here(context, request, options, raw_topic, raw_partition, group)
+        result = _read_here(context, request, options, raw_topic, raw_partition, group)
         uses_commits = options.offset is None and not options.start
-        return as_group_read(context, request, raw_topic.decode(), group, answer, uses_commits=uses_commits)
+        return as_group_read(context, request, raw_topic.decode(), group, result, uses_commits=uses_commits)
 
     return read() if options.local else linearizable(context, read)
 
@@ -152,6 +154,7 @@ def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: b
 def _read_here(
     context: Context, request: Request, options: ReadOptions, raw_topic: bytes, raw_partition: bytes, group: str | None
 ) -> Response | Work:
+    """Read this node's state. The caller has confirmed leadership if the request needs that."""
     broker = context.broker
     topic = broker.topic(check_name("topic", raw_topic.decode("utf-8", "replace")))
     require_topic_id(context, topic, options.topic_id)
@@ -171,10 +174,12 @@ def _read_here(
         options.require_no_key()
         if not broker.driver.ready:
             raise broker.not_ready()  # even with ``consistency=local``: only the leader serves tails
-        resumed = resume_offset(request)
-        if resumed is not None and (resumed[1] or topic.storage == ROCKET):
-            require_epoch(resumed[1], partition)
-        return Work(lambda: _tail(reader, None if resumed is None else resumed[0]))
+        offset = None
+        if (resumed := resume_offset(request)) is not None:
+            offset, epoch = resumed
+            if epoch or topic.storage == ROCKET:
+                require_epoch(epoch, partition)
+        return Work(lambda: _tail(reader, offset))
     if options.key:
         return Work(lambda: _search(reader))
     start = _start_in_memory(reader)
@@ -217,21 +222,6 @@ async def _search(reader: _Reader) -> Response:
         reader.context, options.wait_ms, partition, read, lambda deadline: fetcher.wait_for_records(partition, at, deadline)
     )
     return await response_of(_response(reader, start, page))
-
-
-async def search_topic(context: Context, partitions: Sequence[Partition], at: TopicPosition, options: ReadOptions) -> TopicPage:
-    """Return a page of the records in any partition that have ``options.key``, waiting for one if the request is a long poll."""
-    fetcher = context.fetcher
-
-    async def read() -> TopicPage:
-        nonlocal at
-        page = await KeySearch(fetcher, options.key, options.limit, options.max_bytes).in_topic(partitions, at)
-        at = page.reached
-        return page
-
-    return await long_poll(
-        context, options.wait_ms, partitions[0], read, lambda deadline: wait_for_records(fetcher, partitions, at, deadline)
-    )
 
 
 P = TypeVar("P", Page, TopicPage)
@@ -288,7 +278,9 @@ def _start_in_memory(reader: _Reader) -> int | None:
 
 async def _start(reader: _Reader) -> int:
     start = _start_in_memory(reader)
-    return await position_of(reader.context, reader.partition, reader.options.start) if start is None else start
+    if start is None:
+        return await position_of(reader.context, reader.partition, reader.options.start)
+    return start
 
 
 def _position_in_memory(partition: Partition, start: str) -> int | None:
@@ -397,7 +389,9 @@ def page_response(
 
     if is_slow(slices, b64=b64, binary=content_type == BINARY):
         return Work(in_thread)
-    return Work(in_turn) if budget.is_spent and count else now()
+    if budget.is_spent and count:
+        return Work(in_turn)
+    return now()
 
 
 def page_type(accept: bytes) -> bytes:
@@ -430,13 +424,8 @@ def _page_headers(page: Page, committed: int | None, skipped: int | None) -> Hea
     return tuple(headers)
 
 
+_READ = Scope("read", 0)
 ROUTES = (
-    Route(
-        "GET",
-        "/broker/consume/{topic}/{group}/{partition}",
-        consume,
-        Scope("read", 0),
-        summary="Read a partition as a consumer group",
-    ),
-    Route("GET", "/broker/topics/{topic}/{partition}/records", records, Scope("read", 0), summary="Read a partition"),
+    Route("GET", "/broker/consume/{topic}/{group}/{partition}", consume, _READ, summary="Read a partition as a consumer group"),
+    Route("GET", "/broker/topics/{topic}/{partition}/records", records, _READ, summary="Read a partition"),
 )

@@ -16,15 +16,14 @@ import attrs
 import msgspec
 
 from ayder.broker.group_reader import TopicGroupReader, hides_records
+from ayder.broker.record_filter import KeySearch
 from ayder.broker.rocket import require_epoch
-from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of, start_of, wait_for_records
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, linearizable, topic_cursors
 from ayder.http.fan_out.records import TopicHub
-from ayder.http.handlers.consume.commit import require_topic_id
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.partition import (
     ReadOptions,
@@ -33,10 +32,10 @@ from ayder.http.handlers.consume.partition import (
     page_type,
     position_of,
     read_options,
-    search_topic,
 )
 from ayder.http.handlers.consume.tail import tail_response
-from ayder.http.messages import JSON, Answer, Request, Response, Work
+from ayder.http.handlers.lookups import consumer_groups, require_topic_id
+from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
@@ -83,11 +82,11 @@ def topic_records(context: Context, request: Request, parameters: tuple[bytes, .
         cursors = topic_cursors(context, topic)
         if options.epoch:
             require_epoch(options.epoch, cursors.partitions[0])
+        start: TopicPosition | None = None
         if cursor:
-            place = _CURSOR_HEADER if resumed else "cursor"
-            start: TopicPosition | None = cursors.position(cursor, place, may_be_ahead=options.local)
-        else:
-            start = None if options.start else _committed_position(context, topic, cursors, group)
+            start = cursors.position(cursor, _CURSOR_HEADER if resumed else "cursor", may_be_ahead=options.local)
+        elif not options.start:
+            start = _committed_position(context, topic, cursors, group)
         reader = _Reader(context, topic, cursors, options, request.header(b"accept") or b"", start, group)
         return as_group_read(context, request, name, group, _respond(reader), uses_commits=not options.start)
 
@@ -98,8 +97,7 @@ def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, g
     """Return the position after the group's committed offsets. Partitions without a commit begin at the log start."""
     if not group:
         return start_of(cursors.partitions)
-    groups = context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
-    committed = groups.committed.get(group, {})
+    committed = consumer_groups(context, topic).committed.get(group, {})
     offsets = [committed.get(partition.uid, AT_START) + 1 or partition.log_start_offset for partition in cursors.partitions]
     return context.group_turns.position(topic.topic_id, group, tuple(offsets))
 
@@ -141,7 +139,7 @@ async def _fetch(reader: _Reader) -> Response:
     start = await _start(reader)
     fetcher, partitions = reader.context.fetcher, reader.cursors.partitions
     if reader.options.key:
-        return await response_of(_page(reader, await search_topic(reader.context, partitions, start, reader.options)))
+        return await response_of(_page(reader, await _search(reader, start)))
     source = TopicGroupReader(fetcher, partitions, reader.group, start, reader.options.limit, reader.options.max_bytes)
     page = await long_poll(
         reader.context,
@@ -151,6 +149,22 @@ async def _fetch(reader: _Reader) -> Response:
         lambda deadline: wait_for_records(fetcher, partitions, source.position, deadline),
     )
     return await response_of(_page(reader, page))
+
+
+async def _search(reader: _Reader, position: TopicPosition) -> TopicPage:
+    """Return a page of the records that have the requested key. Each round of a long poll continues where the last one ended."""
+    context, options, partitions = reader.context, reader.options, reader.cursors.partitions
+
+    async def read() -> TopicPage:
+        nonlocal position
+        page = await KeySearch(context.fetcher, options.key, options.limit, options.max_bytes).in_topic(partitions, position)
+        position = page.reached
+        return page
+
+    async def wait(deadline: float) -> None:
+        await wait_for_records(context.fetcher, partitions, position, deadline)
+
+    return await long_poll(context, options.wait_ms, partitions[0], read, wait)
 
 
 async def _tail(reader: _Reader) -> Response:
@@ -174,19 +188,19 @@ def _page(reader: _Reader, page: TopicPage) -> Response | Work:
         "truncated": page.truncated,
     }
     if page.skipped:
-        metadata["skipped"] = [{"partition": gap[0], "from": gap[1], "log_start_offset": gap[2]} for gap in page.skipped]
+        metadata["skipped"] = [dict(zip(("partition", "from", "log_start_offset"), gap, strict=True)) for gap in page.skipped]
     if options.local:
         metadata["as_of_index"] = reader.context.broker.applied_index
     if cursors.epoch:
         require_epoch(cursors.epoch, cursors.partitions[0])  # the epoch may have ended during a long poll
         metadata["epoch"] = cursors.epoch
-    content_type = page_type(reader.accept)
+    content_type, fields = page_type(reader.accept), b""
+    headers: Headers = ()
     if content_type == JSON:
-        return page_response(
-            reader.context, reader.topic, page.parts, JSON, (), msgspec.json.encode(metadata)[1:], b64=options.b64
-        )
-    headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in metadata.items()])
-    return page_response(reader.context, reader.topic, page.parts, content_type, headers, b"", b64=options.b64)
+        fields = msgspec.json.encode(metadata)[1:]
+    else:
+        headers = tuple([(b"ayder-%b" % name.replace("_", "-").encode(), _header(value)) for name, value in metadata.items()])
+    return page_response(reader.context, reader.topic, page.parts, content_type, headers, fields, b64=options.b64)
 
 
 def _header(value: object) -> bytes:

@@ -190,9 +190,9 @@ _cached_read_options: BoundedCache[bytes, _ReadOptions] = BoundedCache(_CACHE_EN
 
 
 def _read_options(raw: bytes) -> _ReadOptions:
-    cached = _cached_read_options.get(raw)
-    if cached is not None:
-        return cached
+    options = _cached_read_options.get(raw)
+    if options is not None:
+        return options
     query = Query(raw)
     options = _ReadOptions(local=wants_local(query), raw_key=query.flag("raw_key"), watch=query.flag("watch"))
     if len(raw) <= _CACHED_QUERY_BYTES:

@@ -3,6 +3,8 @@
 Each record is delivered to one worker, so its JSON is not cached for other readers. Most topics hold text without keys or
 headers, and such records take a fast path: their values are encoded together as one string, and the JSON between them is
 shared. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
+
+A receipt has 32 hexadecimal digits: 16 for the record's offset, followed by 16 for its partition and lease.
 """
 
 from __future__ import annotations
@@ -32,17 +34,17 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
 
     ``attempts`` has each record's delivery attempt number, or is ``None`` if all records are on their first attempt.
     """
-    held_by = b"%016x" % (partition_of(page.uid) << LEASE_BITS | lease)
+    receipt_end = b"%016x" % (partition_of(page.uid) << LEASE_BITS | lease)
     encoded, done = list[bytes](), 0
     for piece in page.slices:
         count = piece.last - piece.first
         first = piece.cached.base_offset + piece.first
-        parts = _plain_parts(piece, first, held_by) if attempts is None and not b64 else None
+        parts = _plain_parts(piece, first, receipt_end) if attempts is None and not b64 else None
         if parts is None:
             numbers = [1] * count if attempts is None else attempts[done : done + count]
             messages = open_messages([piece], b64=b64)
             parts = [
-                b'%b,"receipt":"%016x%b","attempt":%d}' % (message, offset, held_by, attempt)
+                b'%b,"receipt":"%016x%b","attempt":%d}' % (message, offset, receipt_end, attempt)
                 for offset, (message, attempt) in enumerate(zip(messages, numbers, strict=True), first)
             ]
             encoded.append(b",".join(parts))
@@ -52,7 +54,7 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
     return b",".join(encoded)
 
 
-def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None:
+def _plain_parts(piece: Slice, first: int, receipt_end: bytes) -> list[bytes] | None:
     """Encode plain-text records as JSON fragments, from the first record's offset up to the last one's ``attempt`` field.
 
     Return ``None`` unless every record is plain text.
@@ -71,40 +73,42 @@ def _plain_parts(piece: Slice, first: int, held_by: bytes) -> list[bytes] | None
         values = _encode(text.decode())[1:-1].split(b"\\n")  # safe, because no value contains a backslash
     except UnicodeDecodeError:
         return None
-    offsets, receipts = first % 1000, first % 4096
-    if first < 1000 or offsets + count > 1000:
-        before, decimals = b"", [b"%d" % offset for offset in range(first, first + count)]
+    # The offset appears in decimal and, in the receipt, in hexadecimal. Each form is split into a prefix that all the records
+    # share and the remaining digits. The prefix is empty if the records' offsets differ in more than the last three digits.
+    low_decimal, low_hex = first % 1000, first % 4096
+    if first < 1000 or low_decimal + count > 1000:
+        decimal_prefix, decimal_digits = b"", [b"%d" % offset for offset in range(first, first + count)]
     else:
-        before, decimals = b"%d" % (first // 1000), _THOUSAND[offsets : offsets + count]
-    if receipts + count > 4096:
-        begin, digits = b"", [b"%016x" % offset for offset in range(first, first + count)]
+        decimal_prefix, decimal_digits = b"%d" % (first // 1000), _THOUSAND[low_decimal : low_decimal + count]
+    if low_hex + count > 4096:
+        hex_prefix, hex_digits = b"", [b"%016x" % offset for offset in range(first, first + count)]
     else:
-        begin, digits = b"%013x" % (first // 4096), _HEX[receipts : receipts + count]
-    parts = [b'%b","attempt":1},{"offset":%b' % (held_by, before)] * (6 * count)
-    parts[0::6] = decimals
+        hex_prefix, hex_digits = b"%013x" % (first // 4096), _HEX[low_hex : low_hex + count]
+    # Each record has six parts. The sixth, which fills the list at first, ends the record and begins the next one.
+    parts = [b'%b","attempt":1},{"offset":%b' % (receipt_end, decimal_prefix)] * (6 * count)
+    parts[0::6] = decimal_digits
     parts[1::6] = [b',"partition":%d,"key":"","timestamp_ms":%d,"value":"' % (partition_of(run.uid), cached.timestamp_ms)] * count
     parts[2::6] = values
-    parts[3::6] = [b'","receipt":"%b' % begin] * count
-    parts[4::6] = digits
-    parts[-1] = held_by + b'",'
-    parts[0] = before + parts[0]
+    parts[3::6] = [b'","receipt":"%b' % hex_prefix] * count
+    parts[4::6] = hex_digits
+    parts[-1] = receipt_end + b'",'
+    parts[0] = decimal_prefix + parts[0]
     return parts
 
 
 def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> bytes:
-    """Return the JSON of one record without its closing brace, for workers that receive one record at a time.
+    """Return the JSON of the record at index ``at`` of a run, without its closing brace, for a receive of one record.
 
-    The following records of the same stored batch are encoded too, and cached until the last of them has been requested.
+    Encoding in bulk is cheaper, so the following records are encoded too, and cached until the last of them has been requested.
     """
     ahead, reader = cached.ahead, (queue_id, b64)
     if ahead is None:
         ahead = cached.ahead = {}
-    cached_messages = ahead.get(reader)
-    if cached_messages is None or not 0 <= at - cached_messages[0] < len(cached_messages[1]):
+    first, messages = ahead.get(reader, (0, ()))
+    if not 0 <= at - first < len(messages):
         run = cached.run
         count = min(_AHEAD_RECORDS, cached.count - at) if run.record_bytes <= _AHEAD_BYTES * run.count else 1
-        cached_messages = ahead[reader] = at, open_messages([Slice(cached, at, at + count)], b64=b64)
-    first, messages = cached_messages
+        first, messages = ahead[reader] = at, open_messages([Slice(cached, at, at + count)], b64=b64)
     if at - first == len(messages) - 1:
         del ahead[reader]
     return messages[at - first]

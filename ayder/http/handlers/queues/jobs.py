@@ -1,7 +1,7 @@
 """Endpoints that pause a queue, list its jobs, and cancel, run or dead-letter single jobs.
 
 A job is a record as one queue sees it, and is identified by the record's partition and offset. A request for several jobs takes
-effect for those that are in the right state and lists the others in ``refused``. If there are none of the former, it fails.
+effect for those that are in the right state and lists the others in ``refused``. It fails if no job is in the right state.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.http.access.audit import audit_request
 from ayder.http.context import Context, linearizable, require_ready
-from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, refusal
+from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_json, invalid
@@ -74,8 +74,8 @@ def positions_of(jobs: Sequence[JobId]) -> list[Position]:
     return sorted({Position(job.partition, job.offset) for job in jobs})
 
 
-def refused_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[str, object]]:
-    """Return the ``refused`` field. Raises ``AyderError`` (wrong_job_state) if all ``requested`` jobs were refused."""
+def rejected_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[str, object]]:
+    """Return the ``refused`` field. Raises ``AyderError`` (wrong_job_state) if all ``requested`` jobs were rejected."""
     refused: list[dict[str, object]] = [{**position._asdict(), "reason": reasons[position]} for position in sorted(reasons)]
     if len(refused) == requested:
         (partition, offset), reason = min(reasons.items())
@@ -86,7 +86,8 @@ def refused_jobs(reasons: Mapping[Position, str], requested: int) -> list[dict[s
     return refused
 
 
-def _queue_of(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, Queue]:
+def queue_in_path(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, Queue]:
+    """Return the topic and the existing queue that a path names. Raises ``AyderError``."""
     topic, group = target(context, parameters)
     return topic, existing(context, topic, group)
 
@@ -104,7 +105,7 @@ def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
 
 def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> Answer:
     require_ready(context)
-    topic, queue = _queue_of(context, parameters)
+    topic, queue = queue_in_path(context, parameters)
     if request.body:
         decode_json(_decode_no_fields, request.body)
 
@@ -129,11 +130,11 @@ def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 def _change(context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str) -> Answer:
     require_ready(context)
-    topic, queue = _queue_of(context, parameters)
+    topic, queue = queue_in_path(context, parameters)
     positions = positions_of(decode_json(_decode_jobs, request.body).jobs)
 
     async def run() -> Response:
-        refused = refused_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
+        refused = rejected_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
         return json_response({"ok": True, count_field: len(positions) - len(refused), "refused": refused})
 
     return Work(run)
@@ -142,7 +143,7 @@ def _change(context: Context, request: Request, parameters: tuple[bytes, ...], k
 def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/queue/{topic}/{group}/dead-letter``."""
     require_ready(context)
-    topic, queue = _queue_of(context, parameters)
+    topic, queue = queue_in_path(context, parameters)
     body: DeadLetterBody = decode_json(_decode_dead_letter, request.body)
     if (body.receipts is None) == (body.jobs is None):
         raise invalid("receipts", "give either receipts or jobs")
@@ -155,7 +156,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
 
     async def run() -> Response:
         result = await context.queues.dead_letter(queue, topic, ranges, body.reason)
-        refused = [refusal(partition, lease, offset, why) for partition, lease, (offset, why) in result.refused]
+        refused = rejected_receipts(result)
         if not result.dead:
             raise lease_lost_error(refused)
         return json_response({"ok": True, "dead": result.dead, "refused": refused})
@@ -173,7 +174,7 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
             reasons[position] = _NOT_LEASED
     result = await context.queues.dead_letter(queue, topic, ranges, reason or "dead-lettered by an operator")
     reasons.update({Position(partition, offset): why for partition, _, (offset, why) in result.refused})
-    return json_response({"ok": True, "dead": result.dead, "refused": refused_jobs(reasons, len(positions))})
+    return json_response({"ok": True, "dead": result.dead, "refused": rejected_jobs(reasons, len(positions))})
 
 
 # -- listing ------------------------------------------------------------------------------------------------------
@@ -183,7 +184,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
     state, limit, cursor = query.text("state", choices=STATES), query.limit(_DEFAULT_LIMIT, MAX_JOBS), query.text("cursor")
 
     async def read() -> Response:
-        topic, queue = _queue_of(context, parameters)
+        topic, queue = queue_in_path(context, parameters)
         if state == DEAD:
             if queue.settings.dead_letter:
                 request.principal.require("read", queue.settings.dead_letter)
@@ -203,6 +204,7 @@ def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...])
 
 
 def _cursor(listed: Topic, position: Position) -> str:
+    """Encode a position in ``listed``, which is the queue's topic or, for dead jobs, its dead-letter topic."""
     return base64.urlsafe_b64encode(msgspec.msgpack.encode((listed.topic_id, JobId(*position)))).decode().rstrip("=")
 
 
@@ -230,7 +232,9 @@ def _job_fields(job: ListedJob) -> dict[str, object]:
         "preview": job.value.decode("utf-8", "replace"),
         "value_bytes": job.value_bytes,
     }
-    return fields if job.dead_letter is None else {**fields, "dead_letter": job.dead_letter._asdict()}
+    if job.dead_letter is not None:
+        fields["dead_letter"] = job.dead_letter._asdict()
+    return fields
 
 
 _CONSUME: Final = Scope("consume", 0)

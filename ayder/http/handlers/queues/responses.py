@@ -11,6 +11,7 @@ from typing import Final
 import msgspec
 import trio
 
+from ayder.broker.queues.last_attempts import NackResult
 from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.queues import BY_PARTITION, Queue
@@ -33,7 +34,7 @@ INCOMPLETE: Final = b',"incomplete":true'
 _MAX_UNSORTED_RANGES: Final = 1000
 
 
-# -- receive
+# -- receive ------------------------------------------------------------------------------------------------------
 class InlineAck:
     """Waits for the acknowledgements that are included in a receive request.
 
@@ -49,9 +50,10 @@ class InlineAck:
         self.extra = b""
         """Encoded JSON fields to append to the response."""
         self.settled: trio.Event | None = None
+        """Set once the outcome is known. It exists only if a task waits for that."""
 
     def applied(self, outcomes: Sequence[Outcome], _log_index: int) -> None:
-        refused = _refused(self._ranges, outcomes)
+        refused = _rejections(self._ranges, outcomes)
         acked = sum(count for _, _, count, _ in self._ranges) - len(refused)
         self.extra = b',"acked":%d,"refused":%b' % (acked, msgspec.json.encode(refused) if refused else b"[]")
         if self.settled is not None:
@@ -92,11 +94,17 @@ def received(
 ) -> Deferred | Work:
     """Return the pending response for records whose leases were just proposed. Large records are encoded in a thread."""
     if not is_slow(batch.slices, b64=b64):
-        answer = ReceiveResponse(context, queue, topic, batch, acked, b64)
-        batch.on_done = answer.applied
-        return answer
+        pending = ReceiveResponse(context, queue, topic, batch, acked, b64)
+        batch.on_done = pending.applied
+        return pending
     applied = Deferred()
-    batch.on_done = lambda error: applied.resolve(_outcome(error if acked is None else acked.error))
+
+    def on_done(error: AyderError | None) -> None:
+        if acked is not None:
+            error = acked.error  # a successful ack is reported even if the leases failed
+        applied.resolve(Response(200) if error is None else error_response(error))
+
+    batch.on_done = on_done
 
     async def encode() -> Response:
         with trio.CancelScope(shield=True):  # ``encoded_page`` releases the records if cancelled; the write has a timeout
@@ -108,12 +116,8 @@ def received(
     return Work(encode)
 
 
-def _outcome(error: AyderError | None) -> Response:
-    return Response(200) if error is None else error_response(error)
-
-
 async def encoded_page(context: Context, queue: Queue, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
-    """Encode leased records with their receipts and attempt numbers. Large records are encoded in a thread."""
+    """Return the same response as ``page_of``, but encode large records in a thread. They are released if that fails."""
     slices = [piece for leased in batch.leased for piece in leased.page.slices]
     if not is_slow(slices, b64=b64):
         return page_of(context, topic, batch, extra, b64=b64)
@@ -152,7 +156,7 @@ def page_of(context: Context, topic: Topic, batch: LeasedBatch, extra: bytes, *,
     return response
 
 
-# -- ack, nack and extend
+# -- ack, nack and extend -----------------------------------------------------------------------------------------
 class SettleResponse(Deferred):
     """The response to an ack, nack or extend request, sent once its operations are applied."""
 
@@ -165,7 +169,7 @@ class SettleResponse(Deferred):
         if not any(outcomes):
             self.succeed(b'{"ok":true,"%b":%d,"refused":[],"batch_id":%d}' % (self.count_field, self.count, log_index))
             return
-        refused = _refused(self.ranges, outcomes)
+        refused = _rejections(self.ranges, outcomes)
         if len(refused) == self.count:
             self.resolve(error_response(lease_lost_error(refused)))
             return
@@ -176,7 +180,7 @@ class SettleResponse(Deferred):
         self.resolve(error_response(error))
 
 
-def _refused(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
+def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, str]]:
     """Return the receipts that were rejected, each with the reason."""
     if not any(outcomes):
         return []
@@ -194,17 +198,22 @@ def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
     """
     try:
         ranges = read_receipts(receipts)
-    except ValueError as foreign:
-        raise invalid(
-            "receipts", f"{str(foreign)!r} is not a valid receipt; send receipts exactly as receive returned them"
-        ) from None
+    except ValueError as error:
+        message = f"{str(error)!r} is not a valid receipt; send receipts exactly as receive returned them"
+        raise invalid("receipts", message) from None
     if len(ranges) > _MAX_UNSORTED_RANGES and queue is not None and queue.settings.order != BY_PARTITION:
         return coalesced(ranges)
     return ranges
 
 
 def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, str]:
+    """Return the element of a response's ``refused`` field for one rejected receipt."""
     return {"receipt": write_receipts(partition, offset, 1, lease)[0].decode(), "reason": reason}
+
+
+def rejected_receipts(result: NackResult) -> list[dict[str, str]]:
+    """Return the ``refused`` field for the result of a nack, release or dead-letter operation."""
+    return [refusal(partition, lease, offset, reason) for partition, lease, (offset, reason) in result.refused]
 
 
 def lease_lost_error(refused: list[dict[str, str]]) -> AyderError:

@@ -6,7 +6,7 @@ their records in memory, get their response when their block is applied, without
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Annotated, Final
 
@@ -21,7 +21,8 @@ from ayder.broker.state.topics import Topic
 from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, require_ready
-from ayder.http.handlers.action_bodies import with_large_bodies
+from ayder.http.handlers.action_bodies import Handler, with_large_bodies
+from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.queues.responses import (
     InlineAck,
     Ranges,
@@ -30,7 +31,7 @@ from ayder.http.handlers.queues.responses import (
     lease_lost_error,
     ranges_of,
     received,
-    refusal,
+    rejected_receipts,
 )
 from ayder.http.handlers.queues.single_records import SingleAck, receive_one
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -103,8 +104,8 @@ def target(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, str]
     """Return the topic and group named in the path. Raises ``AyderError`` for a bad name or a missing or rocket topic."""
     names = _cached_names.get(parameters)
     if names is None:
-        name = check_name("topic", parameters[0].decode("utf-8", "replace"))
-        names = name, check_name("group", parameters[1].decode("utf-8", "replace"))
+        name = path_name("topic", parameters[0])
+        names = name, path_name("group", parameters[1])
         _cached_names.add(parameters, names)
     name, group = names
     topic = context.broker.state.catalogue.by_name.get(name) or context.broker.topic(name)
@@ -132,9 +133,9 @@ _cached_options: BoundedCache[bytes, _Options] = BoundedCache(_CACHE_ENTRIES)
 
 
 def _options(raw: bytes) -> _Options:
-    cached = _cached_options.get(raw)
-    if cached is not None:
-        return cached
+    options = _cached_options.get(raw)
+    if options is not None:
+        return options
     query = Query(raw)
     query.refuse_partition("is not supported, because a queue delivers records from all partitions")
     worker = query.text("worker")
@@ -197,7 +198,7 @@ def _acknowledge_and_receive(
     try:
         batch = context.queues.receive_nowait(queue, topic, options.wanted, acked)
     except AyderError:
-        batch = None
+        batch = None  # the acknowledgement is then proposed on its own
     if batch is not None:
         return received(context, queue, topic, batch, acked, b64=options.b64)
     context.queues.settle(queue, topic, acked.ops, acked)
@@ -234,23 +235,24 @@ async def _wait(
     return await encoded_page(context, queue, topic, batch, extra, b64=options.b64)
 
 
-# -- ack, nack and extend
+# -- ack, nack and extend -----------------------------------------------------------------------------------------
 def _settle(
     context: Context, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: bytes, receipts: Sequence[str], ms: int
 ) -> Answer:
+    """Propose an ack, nack or extension. ``ms`` is a nack's delay or an extension's lease time."""
     topic, group = target(context, parameters)
     queue = context.queues.find(topic, group)
     ranges = ranges_of(receipts, queue)
     queue = queue or existing(context, topic, group)
-    if kind is QueueOpKind.ACK and len(ranges) == 1 and ranges[0][2] == 1:
+    if kind is QueueOpKind.ACK and len(receipts) == 1:
         partition, offset, _, lease = ranges[0]
         single = SingleAck(count_field, ranges, 1)
         context.queues.dispatcher(queue, topic).batcher.acknowledge_one(partition, offset, lease, single)
         return single
-    answer = SettleResponse(count_field, ranges, sum(count for _, _, count, _ in ranges))
-    steps = [QueueOp(kind, partition, first, count, lease, ms) for partition, first, count, lease in ranges]
-    context.queues.settle(queue, topic, steps, answer)
-    return answer
+    pending = SettleResponse(count_field, ranges, sum(count for _, _, count, _ in ranges))
+    ops = [QueueOp(kind, partition, first, count, lease, ms) for partition, first, count, lease in ranges]
+    context.queues.settle(queue, topic, ops, pending)
+    return pending
 
 
 def existing(context: Context, topic: Topic, group: str) -> Queue:
@@ -293,12 +295,10 @@ def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> A
     return Work(settle_with_reason)
 
 
-async def _nack_last(
-    context: Context, topic: Topic, queue: Queue, ranges: Sequence[tuple[int, int, int, int]], delay_ms: int, reason: str
-) -> Response:
+async def _nack_last(context: Context, topic: Topic, queue: Queue, ranges: Ranges, delay_ms: int, reason: str) -> Response:
     """Nack records when some of them are on their last attempt and must be moved to the dead-letter topic."""
     result = await context.queues.nack(queue, topic, ranges, delay_ms, reason)
-    refused = [refusal(partition, lease, *rejection) for partition, lease, rejection in result.refused]
+    refused = rejected_receipts(result)
     if not result.waiting and not result.dead:
         raise lease_lost_error(refused)
     return json_response({"ok": True, "nacked": result.waiting + result.dead, "dead": result.dead, "refused": refused})
@@ -318,7 +318,7 @@ def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 async def _release(context: Context, topic: Topic, queue: Queue, ranges: Ranges, worker: str) -> Response:
     result = await context.queues.release(queue, topic, ranges, worker)
-    refused = [refusal(partition, lease, *rejection) for partition, lease, rejection in result.refused]
+    refused = rejected_receipts(result)
     if not result.waiting and not worker:
         raise lease_lost_error(refused)
     return json_response({"ok": True, "released": result.waiting, "refused": refused})
@@ -331,34 +331,15 @@ def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
     return _settle(context, parameters, QueueOpKind.EXTEND, b"extended", body.receipts, body.lease_ms)
 
 
-_CONSUME: Final = Scope("consume", 0)
-_QUEUE: Final = "/broker/queue/{topic}/{group}"
+def _route(action: str, handler: Handler, decode: Callable[[bytes], object], summary: str, *, long_poll: bool = False) -> Route:
+    path, handler = f"/broker/queue/{{topic}}/{{group}}/{action}", with_large_bodies(handler, decode)
+    return Route("POST", path, handler, Scope("consume", 0), Body.ACTIONS, summary, long_poll=long_poll, audit=Audit.NEVER)
+
+
 ROUTES = (
-    Route(
-        "POST",
-        f"{_QUEUE}/receive",
-        with_large_bodies(receive, _decode_receive),
-        _CONSUME,
-        Body.ACTIONS,
-        summary="Receive records from a queue and lease them",
-        long_poll=True,
-        audit=Audit.NEVER,
-    ),
-    *(
-        Route(
-            "POST",
-            f"{_QUEUE}/{action}",
-            with_large_bodies(handler, decode),
-            _CONSUME,
-            Body.ACTIONS,
-            summary=summary,
-            audit=Audit.NEVER,
-        )
-        for action, handler, decode, summary in (
-            ("ack", ack, _decode_ack, "Acknowledge records"),
-            ("nack", nack, _decode_nack, "Report failed attempts, so that the records are redelivered"),
-            ("release", release, _decode_release, "Return records without using an attempt, and give up partitions"),
-            ("extend", extend, _decode_extend, "Extend the leases of records"),
-        )
-    ),
+    _route("receive", receive, _decode_receive, "Receive records from a queue and lease them", long_poll=True),
+    _route("ack", ack, _decode_ack, "Acknowledge records"),
+    _route("nack", nack, _decode_nack, "Report failed attempts, so that the records are redelivered"),
+    _route("release", release, _decode_release, "Return records without using an attempt, and give up partitions"),
+    _route("extend", extend, _decode_extend, "Extend the leases of records"),
 )

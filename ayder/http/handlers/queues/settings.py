@@ -32,7 +32,7 @@ from ayder.http.auth import Principal
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
-from ayder.http.handlers.queues.jobs import JobIds, positions_of, refused_jobs
+from ayder.http.handlers.queues.jobs import JobIds, positions_of, queue_in_path, rejected_jobs
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, existing, target
 from ayder.http.handlers.streams.spec_body import spec_errors
 from ayder.http.messages import Answer, Request, Response, Work, json_response
@@ -155,9 +155,10 @@ def _changed(settings: QueueSettings, changes: QueueChanges) -> QueueSettings:
 def _warning(context: Context, topic: Topic, queue: Queue) -> dict[str, str]:
     """Return a ``warning`` field if retention deletes a failing record before its retries are over."""
     backoff, retries = queue.settings.backoff_ms, queue.settings.max_attempts - 1
-    waits_ms = (
-        sum(backoff) if retries < 0 or not backoff else sum(backoff[:retries]) + backoff[-1] * max(0, retries - len(backoff))
-    )
+    if retries < 0 or not backoff:  # with unlimited attempts, count each delay once
+        waits_ms = sum(backoff)
+    else:  # the last delay is repeated for all further retries
+        waits_ms = sum(backoff[:retries]) + backoff[-1] * max(0, retries - len(backoff))
     limits = (context.broker.state.catalogue.effective_retention(topic, number).ttl_ms for number in range(len(topic.partitions)))
     ttl_ms = min(filter(None, limits), default=None)
     if ttl_ms is None or waits_ms < ttl_ms:
@@ -230,8 +231,9 @@ async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueSta
     summary["lag_seconds"] = stats.lag_ms // 1000
     del summary["lag_ms"]
     summary["dead_letters"] = await context.queues.dead_letters.count(queue, topic)
-    problems = [problem._asdict() for problem in problems_of(context.broker, queue)]
-    return {**summary, "problems": problems} if problems else summary
+    if problems := [problem._asdict() for problem in problems_of(context.broker, queue)]:
+        summary["problems"] = problems
+    return summary
 
 
 def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
@@ -267,19 +269,16 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
             fields["reason"] = reasons[position]
         records.append(fields)
     summary["recent_workers"] = [poll._asdict() for poll in context.queues.recent_workers(queue)]
-    owners = {}
     if queue.settings.order == BY_PARTITION:
-        owners = {"workers": [records.owner or None for _, records in sorted(queue.in_flight.items())]}
-    body = {"ok": True, **summary, **owners}
-    return json_response({**body, **webhook, "records": records})
+        summary["workers"] = [in_flight.owner or None for _, in_flight in sorted(queue.in_flight.items())]
+    return json_response({"ok": True, **summary, **webhook, "records": records})
 
 
 # -- redrive and purge --------------------------------------------------------------------------------------------
 def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/queue/{topic}/{group}/redrive``: return dead letters to the topic, for this queue only."""
     require_ready(context)
-    topic, group = target(context, parameters)
-    queue = existing(context, topic, group)
+    topic, queue = queue_in_path(context, parameters)
     body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
     return _handle_dead_letters(context, request, topic, queue, body)
 
@@ -287,8 +286,7 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/queue/{topic}/{group}/discard``: give up dead letters, so that no redrive returns them."""
     require_ready(context)
-    topic, group = target(context, parameters)
-    queue = existing(context, topic, group)
+    topic, queue = queue_in_path(context, parameters)
     body: DiscardBody = decode_json(_decode_discard, request.body or b"{}")
     if body.all == bool(body.jobs or body.filter):
         raise invalid("jobs", 'choose the dead letters with jobs or filter, or discard all of them with only "all":true')
@@ -333,9 +331,9 @@ async def _locate(
     index, wanted, located = context.queues.dead_letters, set(positions_of(jobs)), dict[Position, Position]()
     if (dead := index.topic_of(queue)) is not None:
         located = await index.locate(queue, topic, dead, wanted, include_acknowledged=options.include_acknowledged)
-    refused = refused_jobs(dict.fromkeys(wanted - set(located.values()), "not_dead"), len(wanted))
+    refused = rejected_jobs(dict.fromkeys(wanted - set(located.values()), "not_dead"), len(wanted))
     assert dead is not None, "without a dead-letter topic, every job is refused"
-    ranges = [(0, 0)] * len(dead.partitions)
+    ranges = [(0, 0)] * len(dead.partitions)  # in each partition, from the first of these dead letters to after the last
     for partition, offset in sorted(located):
         start, end = ranges[partition]
         ranges[partition] = (start if end else offset, offset + 1)
@@ -350,6 +348,7 @@ def _parse_cursor(text: str) -> RedriveCursor:
 
 
 def _letter_filter(conditions: list[Condition], jobs: JobIds | None) -> Callable[[LeasedRecord], bool]:
+    """Return a predicate for the dead letters that satisfy all ``conditions`` and, if ``jobs`` is given, belong to one."""
     passes = predicate(conditions) if conditions else None
     wanted = set(positions_of(jobs or ()))
 
@@ -381,8 +380,7 @@ def _as_object(letter: LeasedRecord) -> dict[str, Any]:
 def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/queue/{topic}/{group}/purge``: acknowledge every record that is currently in the topic."""
     require_ready(context)
-    topic, group = target(context, parameters)
-    queue = existing(context, topic, group)
+    topic, queue = queue_in_path(context, parameters)
 
     async def run() -> Response:
         purged, commits = 0, []
@@ -390,7 +388,7 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
             in_flight = queue.in_flight[partition.uid]
             purged += in_flight.unread(partition.next_offset) + in_flight.size
             if partition.next_offset > 0:
-                commits.append(CommitOffset(topic.topic_id, number, group, partition.next_offset - 1, True))
+                commits.append(CommitOffset(topic.topic_id, number, queue.group, partition.next_offset - 1, reset=True))
         if commits:
             await context.broker.execute(CommitOffsets(tuple(commits)))
         return json_response({"ok": True, "purged": purged})

@@ -13,7 +13,7 @@ one. ``OpBatcher`` reports their outcomes in that order, which takes ``_SingleRe
 
 Invariants:
 
-* The dispatcher learns the outcome of a proposed lease exactly once. Until then, it cannot rebuild a stale view.
+* The dispatcher learns the outcome of a proposed lease exactly once. Until then, it cannot rebuild its view of the queue.
 * If the acknowledgement was applied and the lease was not, the response is an empty, incomplete page and not an error, because
   an error would say that nothing happened.
 * A record that is leased for a client that has disconnected is released, and so loses no attempt.
@@ -41,8 +41,14 @@ from ayder.model.queue_ops import LEASE_BITS
 class SingleAck(SettleResponse):
     """Waits for the acknowledgement of one record."""
 
-    def acknowledged(self, refused: str, log_index: int) -> None:
-        self.applied((((self.ranges[0][1], refused),),) if refused else (), log_index)
+    def acknowledged(self, rejection: str, log_index: int) -> None:
+        """Respond. ``rejection`` is the reason why the receipt was not accepted, or empty."""
+        if rejection:
+            _, offset, _, _ = self.ranges[0]
+            outcome = ((offset, rejection),)
+            self.applied([outcome], log_index)
+        else:
+            self.applied((), log_index)
 
     def leased(self, lease: int) -> None:
         """Never called, because no lease was requested."""
@@ -56,7 +62,7 @@ def receive_one(
     Return ``None`` unless the next record is small, cached and on its first delivery. In that case, and if ``AyderError`` is
     raised, nothing was changed.
     """
-    if ranges and (len(ranges) > 1 or ranges[0][2] > 1):
+    if ranges and (len(ranges) > 1 or ranges[0][2] > 1):  # more than one receipt
         return None
     dispatcher, now_ms = context.queues.dispatcher(queue, topic), context.broker.driver.clock_ms()
     unread = dispatcher.next_unread(now_ms)
@@ -101,11 +107,11 @@ class _SingleReceive(Deferred):
     """Whether the request only acknowledges a record, without leasing another."""
     is_lease_resolved: bool = False
 
-    def acknowledged(self, refused: str, _log_index: int) -> None:
+    def acknowledged(self, rejection: str, _log_index: int) -> None:
         self.extra = b',"acked":1,"refused":[]'
-        if refused and self.receipt is not None:
+        if rejection and self.receipt is not None:
             partition, offset, _, lease = self.receipt
-            self.extra = b',"acked":0,"refused":%b' % msgspec.json.encode([refusal(partition, lease, offset, refused)])
+            self.extra = b',"acked":0,"refused":%b' % msgspec.json.encode([refusal(partition, lease, offset, rejection)])
         if self.is_ack_only:
             self._respond(0)
         self.is_acknowledged = True

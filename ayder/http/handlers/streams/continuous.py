@@ -2,7 +2,10 @@
 
 A definition is validated as far as possible before it is written to the log: its topics, partitions, schemas (including
 whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
-``streams/continuous/supervisor.py`` runs the queries.
+``streams/continuous/supervisor.py`` runs the queries. The API calls a continuous query a *stream*.
+
+Repeating a ``PUT`` succeeds only if it leads to the same stored definition, byte for byte. The handler adds defaults to the
+request's body before storing it, and takes them from the existing query if there is one.
 """
 
 from __future__ import annotations
@@ -14,11 +17,13 @@ from decimal import Decimal
 from functools import partial
 from typing import Any, Final
 
+import attrs
 import msgspec
 import trio
 
 from ayder.broker.state.streams import Stream, StreamChanged
 from ayder.http.context import Context, read_with_consistency, require_ready
+from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.streams.spec_body import decode_body, read_spec, require_schema_access, spec_errors
 from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
@@ -26,14 +31,13 @@ from ayder.http.router import Route, Scope
 from ayder.model.commands import LEVEL_3, DeleteStream, PutStream, SetStreamState
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.fence import FAILED, PAUSED, RUNNING
-from ayder.model.records import check_name
 from ayder.schemas.errors import SpecRefused
 from ayder.streams.continuous.health import progress_of
 from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE, count_lost, resume_skipping_lost
 from ayder.streams.continuous.plan import build_machine, decode_spec, inputs_of, output_of, stored_inputs
 from ayder.streams.continuous.runner import STEP_RECORDS, STEP_S, read_round
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery, read_stream, sources_of, table_of
-from ayder.streams.continuous.steps import ContinuousMachine, StepTooLarge
+from ayder.streams.continuous.steps import ContinuousMachine, Effects, StepTooLarge
 from ayder.streams.continuous.stream_warnings import silent_partitions, stream_warnings
 from ayder.streams.continuous.watermark import PartitionRead
 from ayder.streams.feature_gates import STREAMS_LEVEL, features_of_level_2, features_of_level_3, gated_features
@@ -55,10 +59,6 @@ _VERSION_WITH_RULES: Final = 3
 
 
 # -- authorization ------------------------------------------------------------------------------------------------
-def _name(parameters: tuple[bytes, ...]) -> str:
-    return check_name("stream", parameters[0].decode("utf-8", "replace"))
-
-
 def _authorize(request: Request, spec: StreamQuery | StreamJoin) -> None:
     """Raise ``AyderError`` (forbidden) unless the token may read all inputs of the query and write all its outputs."""
     principal = request.principal
@@ -95,9 +95,9 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
         raise AyderError(ErrorCode.STREAM_NOT_FOUND, f"there is no continuous query {name!r}", stream=name)
     try:
         _authorize_stored(request, stream)
-    except AyderError as refusal:
-        if refusal.code is ErrorCode.FORBIDDEN:
-            refusal.details["stream"] = name
+    except AyderError as error:
+        if error.code is ErrorCode.FORBIDDEN:
+            error.details["stream"] = name
         raise
     return stream
 
@@ -105,7 +105,7 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
 # -- put ----------------------------------------------------------------------------------------------------------
 def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /streams/{name}``: create a query or, with ``dry_run=1``, return the output that it would produce."""
-    name, query = _name(parameters), Query(request.query)
+    name, query = path_name("stream", parameters[0]), Query(request.query)
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
     _authorize(request, spec)
     require_schema_access(request, *(source.decode for source in sources_of(spec)))
@@ -116,7 +116,9 @@ def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]
     rules, warnings = _choose_rules(context, body, existing)
     _use_topic_schemas(context, spec, body, existing, rules)
     spec = read_stream({**body, "rules": rules})
-    return Work(lambda: _dry_run(context, spec) if is_dry_run else _create(context, name, spec, body, warnings))
+    if is_dry_run:
+        return Work(partial(_dry_run, context, spec))
+    return Work(partial(_create, context, name, spec, body, warnings))
 
 
 def _choose_rules(context: Context, body: dict[str, Any], existing: Stream | None) -> tuple[Rules, list[str]]:
@@ -130,12 +132,13 @@ def _choose_rules(context: Context, body: dict[str, Any], existing: Stream | Non
         return body["rules"], []
     if existing is not None:
         return _decode(existing.spec).get("rules", FIRST), []
-    oldest, older = _members_without_rules(context), context.node.levels.members_below(STREAMS_LEVEL)
-    if oldest or older:
-        rules: Rules = FIRST if oldest else SECOND
+    without_rules, below_level = _members_without_rules(context), context.node.levels.members_below(STREAMS_LEVEL)
+    if without_rules or below_level:
+        rules: Rules = FIRST if without_rules else SECOND
+        members = ", ".join(below_level or without_rules)
         warning = (
-            f"the query uses rules {rules}, which have no per-partition watermarks, because {', '.join(older or oldest)} may "
-            "run an older release; recreate it after the upgrade"
+            f"the query uses rules {rules}, which have no per-partition watermarks, because {members} may run an older release; "
+            "recreate it after the upgrade"
         )
         return rules, [warning]
     if context.broker.state.level < LEVEL_3:
@@ -217,7 +220,7 @@ async def _create(
     if spec.rules != FIRST:  # release 0.1.0 rejects the field
         body["rules"] = spec.rules
     _require_features(context, body)
-    inputs_of(broker, spec)
+    inputs_of(broker, spec)  # raises if an input is missing or unsuitable
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
@@ -230,12 +233,14 @@ async def _create(
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
     _require_creatable(context, name, text)
-    output_of(broker, spec)
+    output_of(broker, spec)  # raises if the output topic is unsuitable
     result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     response = {"ok": True, "stream": name, "created": result.changed}
-    return Response(200, _encode(response | ({"warnings": warnings} if warnings else {})))
+    if warnings:
+        response["warnings"] = warnings
+    return Response(200, _encode(response))
 
 
 async def _sample_warnings(context: Context, spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
@@ -247,8 +252,11 @@ async def _sample_warnings(context: Context, spec: StreamQuery | StreamJoin, mac
 
 
 def _trial_warnings(spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
-    silent = "" if spec.idle_ms else silent_partitions(spec, machine)
-    return [*stream_warnings(spec, machine), *filter(None, [silent])]
+    """Return the warnings about the records that ``machine`` has read in a sample or dry run."""
+    warnings = list(stream_warnings(spec, machine))
+    if not spec.idle_ms and (silent := silent_partitions(spec, machine)):
+        warnings.append(silent)
+    return warnings
 
 
 def _require_creatable(context: Context, name: str, text: bytes) -> None:
@@ -273,60 +281,73 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     clock_ms = context.streams.now_ms()
     await context.streams.row_check.check_specification(spec)
     deadline = trio.current_time() + spec.max_ms / 1000
-    left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
-    rows: list[bytes] = []
-    values: list[bytes] = []
-    table: dict[bytes, bytes] = {}
-    done = False
-    max_rows, max_bytes = _bounds(spec)
+    records_left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
+    output, done = _DryRunOutput.limited_by(spec), False
     async with node_scheduler().admitted(deadline):
-        while not done and left > 0 and trio.current_time() < deadline and _below_limits(rows, table, max_rows, max_bytes):
+        while not done and records_left > 0 and trio.current_time() < deadline and output.has_room:
             for reader in inputs:  # a round stops at records that retention has deleted
                 reader.next_offset = max(reader.next_offset, reader.partition.log_start_offset)
             before = machine.counters.records_in
-            max_records = min(left, STEP_RECORDS)
+            max_records = min(records_left, STEP_RECORDS)
             try:
                 ended = await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=max_records, seconds=STEP_S)
                 if ended:
-                    machine.advance_clock(
-                        clock_ms + spec.idle_ms, [PartitionRead(reader.source, reader.number, False, True) for reader in inputs]
-                    )
+                    reads = [PartitionRead(reader.source, reader.number, had_records=False, at_end=True) for reader in inputs]
+                    machine.advance_clock(clock_ms + spec.idle_ms, reads)
                 effects = machine.take()
             except StepTooLarge as error:
                 raise AyderError(ErrorCode.INVALID_REQUEST, str(error)) from None
-            left -= machine.counters.records_in - before
-            rows += [_encode_row(row.key, row.value) for row in effects.rows]
-            values += [row.value for row in effects.rows]
-            table = {key: row for key, row in (table | effects.table).items() if row is not None}
+            records_left -= machine.counters.records_in - before
+            output.add(effects)
             done = ended and not machine.has_effects
     if spec.into.topic is not None:
-        await context.streams.row_check.check_rows(spec.into.topic, values)
-    counters = machine.counters
-    head = _encode(
-        {
-            "ok": True,
-            "dry_run": True,
-            "truncated": not done or max(len(rows), len(table)) > max_rows,
-            "records_in": counters.records_in,
-            "undecodable": counters.undecodable,
-            "late": counters.late,
-            "watermark_ms": machine.watermark_ms,
-        }
-        | ({"warnings": warnings} if (warnings := _trial_warnings(spec, machine)) else {})
-    )
-    shown = b",".join(rows[:max_rows])
-    keys = b",".join([_encode_row(key, row) for key, row in list(table.items())[:max_rows]])
-    return Response(200, head[:-1] + b',"rows":[%b],"table":[%b]}' % (shown, keys))
+        await context.streams.row_check.check_rows(spec.into.topic, output.values)
+    fields: dict[str, object] = {
+        "ok": True,
+        "dry_run": True,
+        "truncated": not done or output.count > output.max_rows,
+        "records_in": machine.counters.records_in,
+        "undecodable": machine.counters.undecodable,
+        "late": machine.counters.late,
+        "watermark_ms": machine.watermark_ms,
+    }
+    if warnings := _trial_warnings(spec, machine):
+        fields["warnings"] = warnings
+    return Response(200, b"%b,%b}" % (_encode(fields)[:-1], output.json_fields()))
 
 
-def _bounds(spec: StreamQuery | StreamJoin) -> tuple[int, int]:
-    """Return a dry run's maximum rows and bytes. The byte limit is checked only between batches, so it can be exceeded."""
-    rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
-    return min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES)
+@attrs.define
+class _DryRunOutput:
+    """What a dry run would have written to its topic and its KV table. The limits are checked only between steps."""
 
+    max_rows: int
+    max_bytes: int
+    rows: list[bytes] = attrs.Factory(list)
+    """Each record for the topic, as a JSON object with its key and value."""
+    values: list[bytes] = attrs.Factory(list)
+    table: dict[bytes, bytes] = attrs.Factory(dict)
 
-def _below_limits(rows: list[bytes], table: dict[bytes, bytes], max_rows: int, max_bytes: int) -> bool:
-    return max(len(rows), len(table)) < max_rows and sum(map(len, rows)) + sum(map(len, table.values())) < max_bytes
+    @classmethod
+    def limited_by(cls, spec: StreamQuery | StreamJoin) -> _DryRunOutput:
+        rows = spec.emit.max_rows if isinstance(spec, StreamJoin) else spec.transform.emit_rows or DRY_ROWS
+        return cls(min(rows, DRY_ROWS), min(spec.max_bytes, DRY_BYTES))
+
+    @property
+    def count(self) -> int:
+        return max(len(self.rows), len(self.table))
+
+    @property
+    def has_room(self) -> bool:
+        return self.count < self.max_rows and sum(map(len, (*self.rows, *self.table.values()))) < self.max_bytes
+
+    def add(self, effects: Effects) -> None:
+        self.rows += [_encode_row(row.key, row.value) for row in effects.rows]
+        self.values += [row.value for row in effects.rows]
+        self.table = {key: row for key, row in (self.table | effects.table).items() if row is not None}
+
+    def json_fields(self) -> bytes:
+        table = [_encode_row(key, row) for key, row in list(self.table.items())[: self.max_rows]]
+        return b'"rows":[%b],"table":[%b]' % (b",".join(self.rows[: self.max_rows]), b",".join(table))
 
 
 def _encode_row(key: bytes, value: bytes) -> bytes:
@@ -367,7 +388,7 @@ def _summary(context: Context, stream: Stream) -> dict[str, Any]:
 
 def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /streams/{name}``."""
-    name = _name(parameters)
+    name = path_name("stream", parameters[0])
     return read_with_consistency(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
 
 
@@ -376,34 +397,32 @@ def _status(context: Context, stream: Stream) -> Response:
     counters = progress.counters
     definition = _decode(stream.spec)
     rules = definition.pop("rules", FIRST)
-    return Response(
-        200,
-        _encode(
-            {
-                "ok": True,
-                "stream": stream.name,
-                "state": stream.state,
-                "reason": stream.reason or None,
-                "waits_for": context.streams.trouble(stream) or None,
-                "steps": stream.seq,
-                "stepped_at_ms": context.broker.state.timestamps.timestamp_of(stream.stepped_at_ms),
-                "inputs": _inputs(context, stream),
-                "lag": _lag(context, stream),
-                "watermark_ms": progress.watermark_ms,
-                "records_in": counters.records_in,
-                "rows_out": counters.rows_out,
-                "undecodable": counters.undecodable,
-                "late": counters.late,
-                "without_time": counters.without_time,
-                "without_key": counters.without_key,
-                "dropping": context.streams.health.is_dropping(stream),
-                "rules": rules,
-                "definition": definition,
-            }
-            | ({"without_number": counters.without_number} if counters.without_number else {})
-            | ({"warnings": warnings} if (warnings := context.streams.warnings(stream)) else {})
-        ),
-    )
+    body = {
+        "ok": True,
+        "stream": stream.name,
+        "state": stream.state,
+        "reason": stream.reason or None,
+        "waits_for": context.streams.trouble(stream) or None,
+        "steps": stream.seq,
+        "stepped_at_ms": context.broker.state.timestamps.timestamp_of(stream.stepped_at_ms),
+        "inputs": _inputs(context, stream),
+        "lag": _lag(context, stream),
+        "watermark_ms": progress.watermark_ms,
+        "records_in": counters.records_in,
+        "rows_out": counters.rows_out,
+        "undecodable": counters.undecodable,
+        "late": counters.late,
+        "without_time": counters.without_time,
+        "without_key": counters.without_key,
+        "dropping": context.streams.health.is_dropping(stream),
+        "rules": rules,
+        "definition": definition,
+    }
+    if counters.without_number:
+        body["without_number"] = counters.without_number
+    if warnings := context.streams.warnings(stream):
+        body["warnings"] = warnings
+    return Response(200, _encode(body))
 
 
 def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
@@ -424,24 +443,24 @@ def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
 
 
 def _lag(context: Context, stream: Stream) -> int:
-    return sum(reader["lag"] for reader in _inputs(context, stream))
+    return sum(partition["lag"] for partition in _inputs(context, stream))
 
 
 # -- change -------------------------------------------------------------------------------------------------------
 def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /streams/{name}/pause``. The query writes no more output after the response."""
-    return _change(context, request, SetStreamState(_name(parameters), 0, PAUSED))
+    return _change(context, request, SetStreamState(path_name("stream", parameters[0]), 0, PAUSED))
 
 
 def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /streams/{name}/resume``: continue after a pause or a failure."""
     reason = SKIP_LOST if Query(request.query).flag("skip_lost") else ""
-    return _change(context, request, SetStreamState(_name(parameters), 0, RUNNING, reason))
+    return _change(context, request, SetStreamState(path_name("stream", parameters[0]), 0, RUNNING, reason))
 
 
 def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``DELETE /streams/{name}``. The query's output is kept."""
-    return _change(context, request, DeleteStream(_name(parameters)))
+    return _change(context, request, DeleteStream(path_name("stream", parameters[0])))
 
 
 def _change(context: Context, request: Request, command: SetStreamState | DeleteStream) -> Answer:

@@ -41,13 +41,17 @@ class OneLineQuery:
     limit: int | None
     """The number in the ``limit`` clause."""
     words: list[Word]
+    """The unquoted words that could be either a field name or a string. ``resolve_words`` decides."""
     warnings: list[str] = attrs.Factory(list)
 
     @classmethod
     def parse(cls, request: TextRequest) -> OneLineQuery:
         """Parse the request's text."""
         with _syntax_errors():
-            parsed, words = (parse_join(request.query), []) if is_join(request.query) else parse_with_words(request.query)
+            if is_join(request.query):
+                join = parse_join(request.query)
+                return cls(request, join.sorted_body(), join.limit, [])
+            parsed, words = parse_with_words(request.query)
         return cls(request, parsed.sorted_body(), parsed.limit, words)
 
     def sample_options(self) -> ReadOptions:

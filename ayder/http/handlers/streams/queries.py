@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import hashlib
 from collections.abc import Hashable, Iterable, Mapping, Sequence
+from functools import partial
 from typing import Any, Final
 
 import attrs
@@ -18,6 +19,7 @@ from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.handlers.consume.group_reads import note_group_read
+from ayder.http.handlers.lookups import consumer_groups, live_partition
 from ayder.http.handlers.streams.one_line import OneLineQuery
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
@@ -129,7 +131,6 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
     return read_with_consistency(context, Query(request.query), read)
 
 
-# -- the request --------------------------------------------------------------------------------------------------
 def _as_of(context: Context, request: Request) -> dict[str, Any]:
     return {"as_of_index": context.broker.applied_index} if wants_local(Query(request.query)) else {}
 
@@ -151,36 +152,29 @@ class _ResolvedSource:
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
-        """Resolve a source. Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range)."""
+        """Resolve a source. ``side`` is its side of a join, or 0, and ``records`` is the default of its ``limit``.
+
+        Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range).
+        """
         broker = context.broker
         request.principal.require("read", source.topic)
         topic = broker.topic(source.topic)
         numbers = _numbers(source, len(topic.partitions))
-        for name in source.offsets or ():
-            broker.partition(topic, int(name))
-        partitions = {number: broker.partition(topic, number) for number in numbers}
-        groups = broker.state.groups
-        if topic.storage == ROCKET:
-            partitions, groups = (
-                {number: context.rocket.partition(topic, number) for number in numbers},
-                context.rocket.committed(),
-            )
+        for number in (*map(int, source.offsets or ()), *numbers):
+            broker.partition(topic, number)  # raises if it does not exist
+        partitions = {number: live_partition(context, topic, number) for number in numbers}
+        groups = consumer_groups(context, topic)
         if source.group is not None:
             note_group_read(context, request, topic.name, source.group)
         starts, skipped = dict[int, int](), dict[int, int]()
+        cursors, budget = [], Budget(source.limit or records)
         for number, partition in partitions.items():
-            starts[number] = _start(groups, source, number, partition, skipped)
-        budget = Budget(source.limit or records)
-        cursors = tuple(
-            Cursor(
-                side, number, PartitionReader(context.fetcher, partition, partition.next_offset),
-                starts[number], max(starts[number], partition.next_offset), budget,
-            )
-            for number, partition in partitions.items()
-        )  # fmt: skip
+            start = starts[number] = _start(groups, source, number, partition, skipped)
+            reader = PartitionReader(context.fetcher, partition, partition.next_offset)
+            cursors.append(Cursor(side, number, reader, start, max(start, partition.next_offset), budget))
         decode = implied_decode(source, topic.schema, context.schemas) or source.decode
         epoch = context.rocket.partition(topic, 0).epoch if topic.storage == ROCKET else ""
-        return cls(source, cursors, starts, skipped, decode, (topic.topic_id, epoch))
+        return cls(source, tuple(cursors), starts, skipped, decode, (topic.topic_id, epoch))
 
     async def codec(self, schemas: SchemaRegistry, name: str, options: ReadOptions) -> Codec:
         """Build the codec for the source, which is in the request field ``name``. Raise ``AyderError`` (invalid_request)."""
@@ -221,9 +215,9 @@ class _ResolvedSource:
             fields |= {"partition": self.source.partition, "next_offset": offsets[self.source.partition]}
         else:
             fields |= {"partitions": self.source.partitions, "next_offsets": _by_name(offsets)}
-        skipped = self.skipped | {
-            cursor.partition: cursor.deleted.stop for cursor in self.cursors if cursor.deleted and self.source.group
-        }
+        skipped = dict(self.skipped)
+        if self.source.group:
+            skipped |= {cursor.partition: cursor.deleted.stop for cursor in self.cursors if cursor.deleted}
         if skipped:
             fields["skipped_to"] = _by_name(skipped) if self.source.partition is None else next(iter(skipped.values()))
         return fields
@@ -244,6 +238,7 @@ def _numbers(source: Source, count: int) -> Iterable[int]:
 
 
 def _start(groups: ConsumerGroups, source: Source, number: int, partition: Partition, skipped: dict[int, int]) -> int:
+    """Return a partition's start offset. If retention has deleted the group's next record, also note that in ``skipped``."""
     requested = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
     log_start = partition.log_start_offset
     if requested is not None:
@@ -284,7 +279,8 @@ async def _run_query(
     row_limit = None if text is None or spec.is_grouped else text.limit
     codec = await opened.codec(schemas, "source", read_options(spec))
     ends = {cursor.partition: cursor.end_offset for cursor in opened.cursors if cursor.has_more and spec.is_whole_topic}
-    run, is_whole_topic = QueryMachine(spec, codec, row_limit=row_limit, ends=ends), spec.is_whole_topic or text is not None
+    run = QueryMachine(spec, codec, row_limit=row_limit, ends=ends)
+    is_whole_topic = spec.is_whole_topic or text is not None
     is_long = is_whole_topic and opened.records > MAX_RECORDS
     scheduler, deadline = node_scheduler(), trio.current_time() + spec.max_ms / 1000
     async with scheduler.admitted(deadline, is_long=is_long):
@@ -306,15 +302,15 @@ async def _run_query(
     deleted = {"source": opened.deleted}
     shortfall = query_shortfall(spec, run, opened.records) if spec.is_grouped or text else None
     tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=shortfall, deleted=deleted) | as_of
-    warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more), *_about_deleted(deleted)]
+    warnings = [*(text.warnings if text else ()), *query_warnings(spec, run, has_more=has_more), *_deletion_warnings(deleted)]
     if warnings:
         tail["warnings"] = warnings
     if spec.explain:
         without_number = [
             {"field": field, **example} for field, omitted in run.without_number.items() for example in omitted.examples
         ]
-        known = {"undecodable": run.decoder.omitted.examples, "without_time": run.missing_time.examples}
-        tail["explain"] = {**known, "without_number": without_number}
+        examples = {"undecodable": run.decoder.omitted.examples, "without_time": run.missing_time.examples}
+        tail["explain"] = {**examples, "without_number": without_number}
     return _response(
         [b'{"ok":true,"rows":[', *run.rows.all(), b'],"aggregates":[', *run.aggregates.all(), b"],", encode(tail)[1:]]
     )
@@ -361,7 +357,7 @@ async def _run_join(
     is_paged = text is None and run.stopped_by != "memory"
     tail |= completeness(has_more=has_more, stopped_by=run.stopped_by, shortfall=None if is_paged else shortfall, deleted=deleted)
     tail |= as_of
-    if warnings := [*join_warnings(spec, run.sides, run.pairs), *_about_deleted(deleted)]:
+    if warnings := [*join_warnings(spec, run.sides, run.pairs), *_deletion_warnings(deleted)]:
         tail["warnings"] = warnings
     if spec.explain:
         tail["explain"] = {}
@@ -393,7 +389,7 @@ def _join_stats(spec: JoinRequest, run: JoinMachine) -> dict[str, Any]:
     return {**stats, "rows": run.rows.count, "watermark_ms": run.watermark_ms, "dedupe_once": spec.once}
 
 
-def _about_deleted(deleted: Mapping[str, int]) -> list[str]:
+def _deletion_warnings(deleted: Mapping[str, int]) -> list[str]:
     return [
         f"{name}: retention deleted {count} records before the query had read them" for name, count in deleted.items() if count
     ]
@@ -411,24 +407,8 @@ def _response(pieces: list[bytes]) -> Response:
     return Response(200, stream=send)
 
 
-_READ: Final = Scope("read")
+_query_route = partial(Route, "POST", scope=Scope("read"), read_only=True, time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS)
 ROUTES = (
-    Route(
-        "POST",
-        "/broker/query",
-        query,
-        _READ,
-        summary="Filter, group and aggregate records",
-        read_only=True,
-        time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
-    ),
-    Route(
-        "POST",
-        "/broker/join",
-        join,
-        _READ,
-        summary="Join two sources by key within a time window",
-        read_only=True,
-        time_limit_ms=MAX_SCAN_MS + _RESPONSE_MS,
-    ),
+    _query_route("/broker/query", query, summary="Filter, group and aggregate records"),
+    _query_route("/broker/join", join, summary="Join two sources by key within a time window"),
 )

@@ -46,17 +46,18 @@ def spec_errors() -> Iterator[None]:
     """Convert a ``SpecRefused`` into an ``AyderError`` that lists each validation error in ``mistakes``."""
     try:
         yield
-    except SpecRefused as faults:
-        refused = SpecRefused([_in_json_terms(problem) for problem in faults.mistakes])
-        code = ErrorCode.MISSING_FIELDS if all(problem.missing for problem in refused.mistakes) else ErrorCode.INVALID_REQUEST
-        mistakes = [{"path": problem.path, "message": problem.message} for problem in refused.mistakes]
-        raise AyderError(code, str(refused), mistakes=mistakes) from None
+    except SpecRefused as error:
+        violations = [_in_json_terms(violation) for violation in error.mistakes]
+        code = ErrorCode.MISSING_FIELDS if all(violation.missing for violation in violations) else ErrorCode.INVALID_REQUEST
+        details = [{"path": violation.path, "message": violation.message} for violation in violations]
+        raise AyderError(code, str(SpecRefused(violations)), mistakes=details) from None
 
 
-def _in_json_terms(mistake: Violation) -> Violation:
-    if not mistake.message.startswith("Expected "):
-        return mistake
-    return attrs.evolve(mistake, message=describe_field_error(mistake.message, None, mistake.path))
+def _in_json_terms(violation: Violation) -> Violation:
+    """Reword a type error from msgspec, which names Python types, for the author of a JSON document."""
+    if not violation.message.startswith("Expected "):
+        return violation
+    return attrs.evolve(violation, message=describe_field_error(violation.message, None, violation.path))
 
 
 def require_schema_access(request: Request, *decodes: Decode) -> None:

@@ -1,0 +1,42 @@
+"""Resolves the names in a request to topics, partitions and committed offsets, for sealed and rocket topics alike.
+
+The replicated catalogue lists every topic, but the records and committed offsets of a rocket topic are only in the leader's
+memory (``broker/rocket_topics.py``).
+"""
+
+from __future__ import annotations
+
+from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.groups import ConsumerGroups
+from ayder.broker.state.partition import Partition
+from ayder.broker.state.topics import Topic
+from ayder.http.context import Context
+from ayder.model.errors import AyderError, ErrorCode
+from ayder.model.records import check_name
+
+
+def path_name(kind: str, segment: bytes) -> str:
+    """Return the name of a topic, group or other ``kind`` in a path segment. Raises ``AyderError`` (invalid_request)."""
+    return check_name(kind, segment.decode("utf-8", "replace"))
+
+
+def live_partition(context: Context, topic: Topic, number: int) -> Partition:
+    """Return the object that holds a partition's records. Raises ``AyderError`` (partition_not_found, not_leader, no_quorum)."""
+    partition = context.broker.partition(topic, number)
+    return context.rocket.partition(topic, number) if topic.storage == ROCKET else partition
+
+
+def consumer_groups(context: Context, topic: Topic) -> ConsumerGroups:
+    """Return the table that holds the offsets committed in a topic."""
+    return context.rocket.committed() if topic.storage == ROCKET else context.broker.state.groups
+
+
+def require_topic_id(context: Context, topic: Topic, topic_id: str | None) -> None:
+    """Raise ``AyderError`` (topic_not_found) if ``topic_id`` is given and is not the ID of ``topic``."""
+    if topic_id and topic_id != (current := topic.identity(context.broker.store.cluster_id)):
+        raise AyderError(
+            ErrorCode.TOPIC_NOT_FOUND,
+            f"topic {topic.name!r} does not have the given topic_id; it was deleted and recreated, so the offsets do not apply",
+            topic=topic.name,
+            topic_id=current,
+        )
