@@ -39,25 +39,26 @@ _WITH_UNIT: Final = re.compile(r"-?[$€£¥] ?-?[0-9.,]{1,30}|-?[0-9.,]{1,30}\s
 _MAX_QUOTED_CHARACTERS: Final = 40
 
 NumberReader = Callable[[str], str | None]
+"""Converts a cell to a number in JSON syntax, or returns ``None`` if it is text."""
 
 
 class Column:
     """Collects the kinds of cells in one column."""
 
     def __init__(self, name: str, *, is_strict: bool, drops_markers: bool) -> None:
-        """``is_strict`` turns off warnings, and ``drops_markers`` turns markers into ``null``."""
+        """Create a column. ``is_strict`` turns off warnings, and ``drops_markers`` turns markers such as NA into ``null``."""
         self.name = name
         self._is_strict = is_strict
         self._drops_markers = drops_markers
         self._examples: dict[tuple[bool, bool], str] = {}
-        """The first cell of each kind, by its ``number_formats``, apart from booleans and markers."""
+        """The first cell for each result of ``number_formats``. Booleans and markers are not included."""
         self._boolean = self._marker = self._serial = ""
-        """The first cell of each of these kinds."""
+        """The first boolean, the first marker and the first possible date serial, or empty strings."""
         self._has_codes = False
         self._may_be_dates = bool(_DATE_NAME.search(_WORD_START.sub(" ", name)))
 
     def observe(self, cells: Iterable[str]) -> None:
-        """Note the kinds of some cells."""
+        """Update the column's statistics with these cells."""
         for cell in filter(None, dict.fromkeys(cells)):
             word = cell.lower()
             if word in _BOOLEANS:
@@ -70,10 +71,11 @@ class Column:
                 if not any(formats):
                     self._has_codes = self._has_codes or bool(_CODE.fullmatch(cell))
                 elif self._may_be_dates:
-                    self._may_be_dates, self._serial = bool(_SERIAL.fullmatch(cell)), self._serial or cell
+                    self._may_be_dates = bool(_SERIAL.fullmatch(cell))
+                    self._serial = self._serial or cell
 
     def _text(self, number: NumberReader) -> str:
-        """Return a cell that keeps the column from being all numbers or all booleans, or an empty string."""
+        """Return an example of the text in this column, or an empty string if it has only numbers or only booleans."""
         mixed_boolean = self._boolean if self._examples else ""
         return next((cell for cell in self._examples.values() if number(cell) is None), mixed_boolean)
 
@@ -90,7 +92,8 @@ class Column:
             digits = number(cell)
             return cell if digits is None else msgspec.Raw(digits.encode())
 
-        if self._boolean and not self._examples and (self._drops_markers or not self._marker):
+        is_boolean = self._boolean and not self._examples
+        if is_boolean and (self._drops_markers or not self._marker):
             return lambda cell: _BOOLEANS.get(cell.lower())
         if self._drops_markers and self._has_missing_values(number):
             return lambda cell: None if cell.lower() in _MARKERS else plain(cell)
@@ -99,19 +102,20 @@ class Column:
         return plain
 
     def warnings(self, number: NumberReader) -> Iterator[str]:
-        """Yield what a user should know about how the column is stored."""
+        """Yield a warning for each way in which the column's values may be stored differently than a user expects."""
         if self._is_strict:
             return
         column = f"column {self.name[:_MAX_QUOTED_CHARACTERS]!r}"
         has_numbers = any(number(cell) for cell in self._examples.values())
+        text = self._text(number)
         if self._has_missing_values(number) and not self._drops_markers:
             yield (
                 f"{column}: {self._marker!r} looks like a missing value, and makes SQL treat the column as text; pass "
                 "missing=null to store it as null"
             )
-        elif has_numbers and not self._has_codes and (text := self._text(number)):
+        elif has_numbers and not self._has_codes and text:
             yield f"{column} mixes numbers with text such as {text[:_MAX_QUOTED_CHARACTERS]!r}, so SQL will treat it all as text"
-        elif _WITH_UNIT.fullmatch(text := self._text(number)):
+        elif _WITH_UNIT.fullmatch(text):
             yield f"{column} has amounts such as {text!r}, which stay text; remove the unit to get numbers"
         if self._may_be_dates and self._serial:
             day = _SERIAL_ZERO + timedelta(int(self._serial[:5]))

@@ -66,7 +66,7 @@ def _json_number(cell: str) -> str | None:
 
 
 def number_formats(cell: str) -> tuple[bool, bool]:
-    """Return whether a cell that is not empty is a number with a decimal point, and whether it is one with a decimal comma."""
+    """Return whether a non-empty cell is a valid number in the ``point`` format, and whether it is in the ``comma`` format."""
     return _read("point", cell) is not None, _read("comma", cell) is not None
 
 
@@ -81,32 +81,37 @@ def _regular(cell: str) -> str:
 def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[str], delimiter: str) -> Decimals:
     """Infer the number format from the cells that are unambiguous.
 
-    Informal numbers count only if no other cell has a separator, and they stay text rather than make a file ambiguous.
+    Informal numbers, such as ``+1.5`` and ``.5``, count only if no other number has a separator. If they do not settle the
+    format, they stay text instead of causing an error.
     """
-    first: dict[str, str] = {}
+    first: dict[str, str] = {}  # the location of the first cell of each kind
     informal: set[str] = set()
     for line, row in rows:
         for name, cell in zip(names, row, strict=False):
             if ("," not in cell and "." not in cell) or cell[0] not in _STARTS or len(cell) > _MAX_NUMBER_CHARACTERS:
                 continue
             number = _regular(cell)
-            is_point, is_comma = (bool(_FORMATS[one].fullmatch(number)) for one in ("point", "comma"))
-            if is_point and is_comma and delimiter == "," and "." in number:
-                is_comma = False  # Spreadsheets that use a decimal comma choose another delimiter.
-            if is_point or is_comma:
-                kind = "either" if is_point and is_comma else "point" if is_point else "comma"
-                if _INFORMAL.match(cell):
-                    informal.add(kind)
-                elif kind not in first:
-                    first[kind] = f"line {line}: {name!r} is {cell}"
+            is_point, is_comma = _FORMATS["point"].fullmatch(number), _FORMATS["comma"].fullmatch(number)
+            if is_point and is_comma:
+                # Spreadsheets that use a decimal comma choose another delimiter.
+                kind = "point" if delimiter == "," and "." in number else "either"
+            elif is_point or is_comma:
+                kind = "point" if is_point else "comma"
+            else:
+                continue
+            if _INFORMAL.match(cell):
+                informal.add(kind)
+            elif kind not in first:
+                first[kind] = f"line {line}: {name!r} is {cell}"
     if "point" in first and ("comma" not in first or delimiter == ","):
         return "point"
     if "comma" in first and "point" not in first:
         return "comma"
     if not first:
-        if informal - {"either"} == {"comma"}:
+        unambiguous = informal - {"either"}
+        if unambiguous == {"comma"}:
             return "comma"
-        return "point" if not informal or informal - {"either"} == {"point"} else "json"
+        return "point" if not informal or unambiguous == {"point"} else "json"
     if "point" in first:
         what = f"{first['comma']}, and in {first['point']}"
     else:

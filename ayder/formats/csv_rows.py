@@ -51,7 +51,12 @@ def delimiter_of(lines: Sequence[bytes]) -> str | None:
     texts = [_QUOTED.sub(_CELL, line.decode("utf-8", "replace")).strip() for line in lines]
     if len(texts) < 2 or any(text.startswith(("{", "[")) or "\n" in text for text in texts):
         return None
-    return next((one for one in _DELIMITERS if texts[0].count(one) and len({text.count(one) for text in texts}) == 1), None)
+    return next((delimiter for delimiter in _DELIMITERS if delimiter in texts[0] and _is_even(delimiter, texts)), None)
+
+
+def _is_even(delimiter: str, lines: Sequence[str]) -> bool:
+    """Return whether a delimiter occurs equally often in every line."""
+    return len({line.count(delimiter) for line in lines}) == 1
 
 
 def csv_objects(
@@ -72,11 +77,10 @@ def csv_objects(
     """
     text = decode_text(data)
     meter.allocate(sys.getsizeof(text))
-    given = _SEPARATOR_LINE.match(text)
-    if given is not None:
-        text = text[given.end() :]
-    delimiter = given[1] if given is not None else _delimiter(text)
-    lines_before = 0 if given is None else 1
+    if separator_line := _SEPARATOR_LINE.match(text):
+        text, delimiter, lines_before = text[separator_line.end() :], separator_line[1], 1
+    else:
+        delimiter, lines_before = _delimiter(text), 0
     names, rows = _table(_Rows(text, delimiter, lines_before, meter), max_rows)
     columns = [Column(name, is_strict=decimals == "json", drops_markers=drops_markers) for name in names]
     observed = _observed(rows, columns)
@@ -96,11 +100,11 @@ def csv_objects(
 def _delimiter(text: str) -> str:
     """Detect the header's delimiter. If there are several candidates, prefer one that occurs equally often in every line."""
     lines = list(islice(filter(str.strip, _QUOTED.sub(_CELL, text[:_SAMPLE_CHARACTERS]).splitlines()), _SAMPLE_LINES))
-    found = [one for one in _DELIMITERS if lines and one in lines[0]]
-    if not found:  # a table of one column, or a title above the table
+    candidates = [delimiter for delimiter in _DELIMITERS if lines and delimiter in lines[0]]
+    if not candidates:  # a table of one column, or a title above the table
         return delimiter_of([line.encode() for line in lines[1:]]) or ","
-    even = [one for one in found if len({line.count(one) for line in lines}) == 1]
-    return max(even or found, key=lines[0].count)
+    even = [delimiter for delimiter in candidates if _is_even(delimiter, lines)]
+    return max(even or candidates, key=lines[0].count)
 
 
 class _Rows:
@@ -123,21 +127,23 @@ class _Rows:
         return self._reader.line_num + self._line_shift
 
     def _blocks(self, text: str, delimiter: str) -> Generator[list[str], None, None]:
+        """Yield the text as lists of lines. ``_is_partial`` is true while the reader has a line that was cut short."""
         boundary = re.compile(rf"\r\n?|\n|({re.escape(delimiter)})(?=[^\r\n])")
         start = 0
         while start < len(text):
             after = start + _BLOCK_CHARACTERS
-            found = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
-            end = min(len(text), after + _MAX_CELL_CHARACTERS) if found is None else found.end()
+            match = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
+            end = min(len(text), after + _MAX_CELL_CHARACTERS) if match is None else match.end()
             lines = io.StringIO(text[start:end], newline="").readlines()
             self._meter.spend(len(lines) // 4)
-            if end == len(text) or (found is not None and found[1] is None):
+            ends_at_line_break = match is not None and match[1] is None
+            if end == len(text) or ends_at_line_break:
                 yield lines
             else:
                 yield lines[:-1]
                 self._is_partial = True
                 yield lines[-1:]
-                if found is None:
+                if match is None:
                     raise ValueError(f"a cell is longer than {_MAX_CELL_CHARACTERS} characters")
                 self._is_partial = False
                 self._line_shift -= 1
@@ -208,7 +214,7 @@ def _require_matching_row(names: list[str], row: list[str]) -> None:
 
 
 def _observed(rows: Iterator[tuple[int, list[str]]], columns: list[Column]) -> Iterator[tuple[int, list[str]]]:
-    """Yield the rows unchanged while showing their cells to the columns."""
+    """Yield the rows unchanged, after passing their cells to ``Column.observe``."""
     while block := list(islice(rows, 1 + _CELLS_AT_ONCE // max(len(columns), 1))):
         for column, cells in zip(columns, zip(*(row for _, row in block), strict=False), strict=False):
             column.observe(cells)

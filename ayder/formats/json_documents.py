@@ -71,10 +71,10 @@ def _end_of_value(text: memoryview, at: int) -> int | None:
     try:
         _skip_value(text[at:])
     except msgspec.DecodeError as error:
-        found = _TRAILING.search(str(error))
-        if found is None:
+        match = _TRAILING.search(str(error))
+        if match is None:
             raise
-        return at + int(found[1]) - 1
+        return at + int(match[1]) - 1
     except RecursionError:
         raise msgspec.DecodeError("the value is nested too deeply") from None
     return None
@@ -93,9 +93,9 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
     Return ``None`` if the text is anything else, or if each object is on its own line and can be stored unchanged. Raise
     ``InvalidJson`` for a syntax error in pretty-printed objects, or if the text ends inside an object of several lines.
     """
-    view, found, at = memoryview(text), list[bytes](), 0
-    are_lines = True
-    while len(found) <= max_records:
+    view, records, at = memoryview(text), list[bytes](), 0
+    are_lines = True  # whether each object so far is on a line of its own
+    while len(records) <= max_records:
         try:
             end = _end_of_value(view, at)
         except msgspec.DecodeError as error:
@@ -104,7 +104,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
                 raise _invalid_json(text, at, error) from None
             return None
         value = _value_between(text, at, end, meter)
-        found.append(value)
+        records.append(value)
         are_lines = are_lines and b"\n" not in value
         if end is None:
             break
@@ -112,7 +112,7 @@ def joined_objects(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             return None
         are_lines = are_lines and text[end - 1 : end] != b"}" and b"\n" in text[text.rindex(b"}", at, end) : end]
         at = end
-    return None if are_lines else found
+    return None if are_lines else records
 
 
 def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) -> list[bytes] | None:
@@ -121,10 +121,10 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
     An array of several lines may be followed by more arrays, as when pages of results are concatenated. Raise ``InvalidJson``
     if the array starts with an object and has a syntax error or no end.
     """
-    view, found, first = memoryview(text), list[bytes](), text.index(b"[")
+    view, records, first = memoryview(text), list[bytes](), text.index(b"[")
     has_objects = _ARRAY_OF_OBJECTS.match(text, 0, _OPENING_BYTES) is not None
     at, is_first_array = first, True
-    while len(found) <= max_records:  # ``at`` is the position of an opening bracket or a comma
+    while len(records) <= max_records:  # ``at`` is the position of an opening bracket or a comma
         end: int | None = _after_blanks(text, at + 1)
         if not (text.startswith(b"[", at) and text.startswith(b"]", end)):
             try:
@@ -133,7 +133,7 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
                 if has_objects:
                     raise _invalid_json(text, at + 1, error) from None
                 return None
-            found.append(_value_between(text, at + 1, end, meter))
+            records.append(_value_between(text, at + 1, end, meter))
         if end is None and has_objects:
             raise _truncated(text)
         if end is None or text[end : end + 1] not in (b",", b"]"):
@@ -143,13 +143,13 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             meter.spend(_VALUE_US)
             at = _after_blanks(text, end + 1)
             if at == len(text):
-                return found
+                return records
             if text[at : at + 1] != b"[" or (is_first_array and text.find(b"\n", first, end) < 0):
                 return None
             is_first_array = False
-    return found
+    return records
 
 
 def _after_blanks(text: bytes, at: int) -> int:
-    found = _BLANKS.match(text, at)
-    return at if found is None else found.end()
+    match = _BLANKS.match(text, at)
+    return at if match is None else match.end()

@@ -64,17 +64,17 @@ def as_utf8(data: bytes) -> bytes:
 
 def _lone_surrogates(data: bytes) -> list[tuple[int, int]]:
     """Return the (start, end) positions of the escapes of lone surrogates."""
-    found: list[tuple[int, int]] = []
+    lone: list[tuple[int, int]] = []
     high: tuple[int, int] | None = None
     for escape in _ESCAPE.finditer(data, 0, _MAX_SEARCHED_BYTES):
         kind = 0 if escape[1] is None else int(escape[1], 16) >> 10
         follows = high is not None and high[1] == escape.start()
         if high is not None and not (kind == _LOW and follows):
-            found.append(high)
+            lone.append(high)
         if kind == _LOW and not follows:
-            found.append(escape.span())
+            lone.append(escape.span())
         high = escape.span() if kind == _HIGH else None
-    return found if high is None else [*found, high]
+    return lone if high is None else [*lone, high]
 
 
 def replace_lone_surrogates(data: bytes) -> bytes:
@@ -92,8 +92,14 @@ def _finite(data: bytes, *, quoted: bool) -> bytes:
     """Replace ``NaN`` and ``Infinity`` with ``null``, or with strings if ``quoted``. Returns ``data`` itself if there is none."""
     if (b"NaN" not in data and b"Infinity" not in data) or len(data) > _MAX_SEARCHED_BYTES:
         return data
-    found = _NOT_FINITE.sub(lambda one: one[0] if one[1] is None else b'"%b"' % one[1] if quoted else b"null", data)
-    return data if found == data else found
+
+    def replace(match: re.Match[bytes]) -> bytes:
+        if match[1] is None:  # a string
+            return match[0]
+        return b'"%b"' % match[1] if quoted else b"null"
+
+    replaced = _NOT_FINITE.sub(replace, data)
+    return data if replaced == data else replaced
 
 
 def readable(data: bytes, *, quoted: bool = False) -> bytes:

@@ -85,7 +85,7 @@ def json_values(
 
     Args:
         text: The result of ``normalised``.
-        max_records: The number of records beyond which the caller has no interest in the rest.
+        max_records: The caller's limit. One more record is returned to show that it was exceeded.
         meter: Receives reports of the work done.
         are_objects: The result of ``lines_start_with_objects``, if known. It saves parsing ordinary NDJSON.
         splits_lines: Whether one line may hold several records, as an array of objects or as concatenated objects.
@@ -94,16 +94,20 @@ def json_values(
     try:
         if begin == b"[":
             return _elements(text, max_records, meter, splits_lines=splits_lines)
-        if begin != b"{" or (are_objects and b"}{" not in text and (b"\n" in text or b"}\r{" not in text)):
+        is_ndjson = are_objects and b"}{" not in text and (b"\n" in text or b"}\r{" not in text)
+        if begin != b"{" or is_ndjson:
             return None
         records = joined_objects(text, max_records, meter)
     except InvalidJson as error:
         line, byte = _line_and_byte(text, error.at)
         raise InvalidFile(f"invalid JSON in line {line}, byte {byte}: {error}", line, is_truncated=error.is_truncated) from None
-    return records if records is None or splits_lines or any(b"\n" in value for value in records) else None
+    if records is not None and not splits_lines and not any(b"\n" in value for value in records):
+        return None
+    return records
 
 
 def _elements(text: bytes, max_records: int, meter: WorkMeter, *, splits_lines: bool) -> list[bytes] | None:
+    """Split a JSON array. An array on a single line is a valid record itself, so it is split only if it holds only objects."""
     if b"\n" in text.strip(_BLANK):
         return array_elements(text, max_records, meter)
     values = array_elements(text, max_records, meter) if splits_lines else None
@@ -126,21 +130,19 @@ def check_utf8(text: bytes, *, is_json: bool, first_line: int = 1) -> None:
 
     ``is_json`` says that the whole text is JSON. Otherwise the text is rejected only if the offending line is a JSON object.
     """
-    if text.isascii() or text.lstrip(_BLANK)[:1] not in (b"{", b"[") or (at := _first_invalid_byte(text)) is None:
+    if text.isascii() or text.lstrip(_BLANK)[:1] not in (b"{", b"["):
+        return
+    try:
+        text.decode()
+    except UnicodeDecodeError as error:
+        at = error.start
+    else:
         return
     line, byte = _line_and_byte(text, at)
     if is_json or _is_object(text[at - byte + 1 :].partition(b"\n")[0]):
         line += first_line - 1
         what = f"line {line}, byte {byte} (0x{text[at]:02x}) is not UTF-8"
         raise InvalidFile(f"{what}: save the file as UTF-8, or convert it, for example with iconv", line)
-
-
-def _first_invalid_byte(text: bytes) -> int | None:
-    try:
-        text.decode()
-    except UnicodeDecodeError as error:
-        return error.start
-    return None
 
 
 def _line_and_byte(text: bytes, at: int) -> tuple[int, int]:

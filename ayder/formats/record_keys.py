@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -23,9 +24,12 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
         while True:
             meter.spend(3 + len(value) // 20)
             fields = _decode_object(value)
-            name, _, rest = (rest, "", "") if rest in fields else rest.partition(".")
+            if rest in fields:
+                name, rest = rest, ""
+            else:
+                name, _, rest = rest.partition(".")
             if name not in fields:
-                known = ", ".join(one[:40] for one, _ in zip(fields, range(_SHOWN_FIELDS), strict=False))
+                known = ", ".join(known_name[:40] for known_name in islice(fields, _SHOWN_FIELDS))
                 raise LookupError(f"it has no field {field!r} (found: {known or 'none'})")
             value = bytes(fields[name])
             if not rest:

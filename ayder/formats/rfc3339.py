@@ -10,8 +10,8 @@ import datetime
 import re
 from typing import Final
 
-_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_MILLISECOND: Final = datetime.timedelta(milliseconds=1)
+EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
+MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 _LEAP_SECOND: Final = re.compile(r"(?<=:59):60(?![0-9])")
 
 
@@ -26,4 +26,4 @@ def parse_time(text: str, *, default_zone: datetime.tzinfo | None = None) -> int
         if default_zone is None:
             raise ValueError("it has no time zone")
         moment = moment.replace(tzinfo=default_zone)
-    return (moment - _EPOCH) // _MILLISECOND + 1000 * leap_seconds
+    return (moment - EPOCH) // MILLISECOND + 1000 * leap_seconds

@@ -1,4 +1,6 @@
-"""Removes trace headers from the JSON text of records, so that a retry under a new span looks like the first attempt.
+"""Removes trace headers from the JSON body of a request, before its digest is computed for an idempotency key.
+
+A retry has a new tracing span, and would otherwise be rejected as a different request under the same key.
 
 The text is edited rather than parsed and written again. The result is then exactly what the same client would have sent without
 tracing, and so has the digest that every release computes for that.
@@ -23,10 +25,11 @@ _HEADERS: Final = re.compile(
 
 
 def without_trace_headers(body: bytes, values: Iterable[bytes]) -> bytes:
-    """Return the bytes that identify a request, whatever its records' ``traceparent``, ``tracestate`` and ``baggage`` headers.
+    """Return ``body`` without its records' ``traceparent``, ``tracestate`` and ``baggage`` headers.
 
-    That is ``body`` itself if it has none. ``values`` are the values in the body. One that is given as ``json`` may contain
-    something that looks like a record's headers. It is data, and is appended so that it still counts in full.
+    ``values`` are the values of those records. A value that is given as ``json`` may itself contain a ``headers`` object, which
+    is stripped too although it is user data. Each such value is appended to the result, so that requests that differ only there
+    still get different digests.
     """
     stripped = _strip(body)
     if len(stripped) == len(body):
@@ -42,6 +45,7 @@ def _strip(text: bytes) -> bytes:
 
 
 def _untraced_field(field: re.Match[bytes]) -> bytes:
+    """Return a match of ``_HEADERS`` without its trace headers. If no others remain, the whole field is removed."""
     kept = [(comma, member) for comma, member in _LISTED_MEMBER.findall(field["members"]) if not member.startswith(_NAMES)]
     if kept:
         others = [comma + member for comma, member in kept[1:]]

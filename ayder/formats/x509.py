@@ -34,12 +34,12 @@ def common_validity(pem: str) -> Validity:
     Raises ``ValueError`` if the file has no certificate or a malformed one.
     """
     try:
-        found = [validity_of_der(base64.b64decode(one)) for one in _PEM.findall(pem)]
+        periods = [validity_of_der(base64.b64decode(certificate)) for certificate in _PEM.findall(pem)]
     except binascii.Error as error:
         raise ValueError(f"a certificate is not valid base64: {error}") from error
-    if not found:
+    if not periods:
         raise ValueError("the file contains no certificate")
-    return Validity(max(one.begins_s for one in found), min(one.ends_s for one in found))
+    return Validity(max(period.begins_s for period in periods), min(period.ends_s for period in periods))
 
 
 def validity_of_der(der: bytes) -> Validity:
