@@ -2,6 +2,9 @@
 
 Other type names are looked up in the entry point group ``ayder.codecs``. A plug-in is a callable that takes a ``Decode`` and
 returns a ``Codec`` or raises ``SchemaRefused``. Building is asynchronous because ``.proto`` text is compiled in a subprocess.
+
+The schema is given as text, by its name in the registry, or by the id in each value's Confluent header. A codec with a schema
+is wrapped in ``_Bounded``, which limits the size of values, or in ``SlowCodec`` if even a small value can be slow to decode.
 """
 
 from __future__ import annotations
@@ -45,8 +48,9 @@ async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None,
 
     Raises ``SpecRefused`` with an error located under ``path``, or ``AyderError`` (storage_damaged).
     """
+    is_lenient = decode.type in ("avro", "proto") and not options.like_first_release
     try:
-        if decode.type in ("avro", "proto") and not options.released:
+        if is_lenient:
             decode = _with_plain_texts(decode)
         if decode.type == "json" and decode.schema is None and decode.version is None:
             codec: Codec = JsonCodec(msgspec.structs.replace(decode, framing="none"), options)
@@ -55,23 +59,25 @@ async def build_codec(decode: Decode, path: str, schemas: Schemas | None = None,
     except SchemaRefused as error:
         where = f"{path}.schema_text" if decode.schema_text is not None else path
         raise SpecRefused([Violation(f"{where} {error.path}".rstrip(), error.reason)]) from None
-    is_json = decode.type in ("avro", "proto") and decode.encoding == "json" and decode.framing == "none"
-    is_saved_json, is_protobuf_json = is_json and not options.released, decode.type == "proto" and decode.encoding == "json"
+    repairs_json = is_lenient and decode.encoding == "json" and decode.framing == "none"
+    is_protobuf_json = decode.type == "proto" and decode.encoding == "json"
     if is_protobuf_json or isinstance(codec, CodecBySchemaId):
-        return SlowCodec(codec, is_saved_json=is_saved_json, header_decides=not is_protobuf_json)
-    return _Bounded(codec, is_saved_json=is_saved_json)
+        return SlowCodec(codec, repairs_json=repairs_json, header_decides=not is_protobuf_json)
+    return _Bounded(codec, repairs_json=repairs_json)
 
 
 async def _codec_with_schema(decode: Decode, path: str, schemas: Schemas | None, options: ReadOptions) -> Codec:
-    if schemas is not None and (decode.schema is not None or _needs_schema_ids(decode)):
-        return await _from_registry(decode, schemas, options)
-    if schemas is None and decode.schema is not None:
-        raise SchemaRefused("registered schemas are not available here; use schema_text")
+    if decode.schema is not None:
+        if schemas is None:
+            raise SchemaRefused("registered schemas are not available here; use schema_text")
+        return await _by_name(decode.schema, decode, schemas, options)
     if decode.version is not None:
         raise SchemaRefused("version requires schema, the name of a registered schema")
-    if decode.type == "avro":
-        return await run_schema_work(partial(_avro, decode, options), decode.schema_text, decode.writer_schema_text)
-    return await _protobuf(decode, options) if decode.type == "proto" else _plug_in(decode, path)
+    if decode.type not in ("avro", "proto"):
+        return _plug_in(decode, path)
+    if schemas is not None and decode.framing == "confluent" and decode.writer_schema_text is None:
+        return await _by_schema_id(decode, schemas, options)
+    return await _from_text(decode, options)
 
 
 def _with_plain_texts(decode: Decode) -> Decode:
@@ -96,62 +102,52 @@ async def in_worker(work: Callable[[], Made]) -> Made:
     return await trio.to_thread.run_sync(work, limiter=limiter)
 
 
-def _needs_schema_ids(decode: Decode) -> bool:
-    """Return whether the writer's schema comes from each value's schema id rather than from the request."""
-    return decode.framing == "confluent" and decode.type in ("avro", "proto") and decode.writer_schema_text is None
-
-
-async def _from_registry(decode: Decode, schemas: Schemas, options: ReadOptions) -> Codec:
-    if decode.schema is not None and decode.schema_text is not None:
+async def _by_name(name: str, decode: Decode, schemas: Schemas, options: ReadOptions) -> Codec:
+    """Build a codec whose reader's schema is registered under ``name``."""
+    if decode.schema_text is not None:
         raise SchemaRefused("schema and schema_text cannot be given together")
-    if decode.schema is None and decode.version is not None:
-        raise SchemaRefused("version requires schema, the name of a registered schema")
-    encoding = decode.encoding or "binary"
-    if decode.schema is not None:
-        found = schemas.find(decode.schema, decode.version)
-        if found is None:
-            raise SchemaRefused(f"the registry has no schema {decode.schema!r}" + _version(decode.version))
-        kind = found.content.type
-        if decode.type != kind:
-            raise SchemaRefused(f"schema {decode.schema!r} has type {kind}, not {decode.type}")
-        text = found.content.text
-        given = await run_schema_work(partial(codec_of, found, decode, encoding, options), text, decode.writer_schema_text)
-        if decode.framing == "none" or decode.writer_schema_text is not None:
-            return given
-        if kind == "proto":
-            return _by_writers_message(found.content.compiled, text, decode, schemas, options, given)
-        return CodecBySchemaId(schemas, lambda writer: written_with(writer, decode, encoding, text, kind, options), None, text)
-    reader = decode.schema_text
-    if decode.type == "proto" and reader is not None:
-        given = await _protobuf(decode, options)
-        return _by_writers_message(await compiled(reader), reader, decode, schemas, options, given)
-    unknown = None if reader is None else await run_schema_work(partial(_avro, decode, options), reader)
-    return CodecBySchemaId(
-        schemas, lambda writer: written_with(writer, decode, encoding, reader, decode.type, options), unknown, reader
-    )
+    reader = schemas.find(name, decode.version)
+    if reader is None:
+        version = "" if decode.version is None else f" with version {decode.version}"
+        raise SchemaRefused(f"the registry has no schema {name!r}{version}")
+    if decode.type != reader.content.type:
+        raise SchemaRefused(f"schema {name!r} has type {reader.content.type}, not {decode.type}")
+    text = reader.content.text
+    codec = await run_schema_work(partial(codec_of, reader.content, decode, options), text, decode.writer_schema_text)
+    if decode.framing == "none" or decode.writer_schema_text is not None:
+        return codec
+    if decode.type == "proto":
+        return _by_writers_message(reader.content.compiled, text, decode, schemas, options, codec)
+    return CodecBySchemaId(schemas, lambda writer: written_with(writer, decode, text, options), None, text)
+
+
+async def _by_schema_id(decode: Decode, schemas: Schemas, options: ReadOptions) -> Codec:
+    """Build a codec that finds each value's writer's schema by its id. The reader's schema is ``schema_text``, if it is given."""
+    text, fallback = decode.schema_text, None
+    if text is not None:
+        fallback = await _from_text(decode, options)
+        if decode.type == "proto":
+            return _by_writers_message(await compiled(text), text, decode, schemas, options, fallback)
+    return CodecBySchemaId(schemas, lambda writer: written_with(writer, decode, text, options), fallback, text)
 
 
 def _by_writers_message(
-    descriptor_set: bytes, text: str, decode: Decode, schemas: Schemas, options: ReadOptions, given: Codec
+    descriptor_set: bytes, text: str, decode: Decode, schemas: Schemas, options: ReadOptions, fallback: Codec
 ) -> Codec:
     """Return a codec for framed Protobuf values that looks up each value's message name in the writer's schema.
 
-    ``given`` decodes with the reader's schema alone. It is used for all values if the request names a message, and otherwise
-    for values whose id is not that of a registered Protobuf schema.
+    ``descriptor_set`` and ``text`` are the reader's schema, and ``fallback`` decodes with that schema alone. It is used for all
+    values if the request names a message, and otherwise for values whose id is not that of a registered Protobuf schema.
     """
-    if decode.message is not None or options.released:
-        return given
+    if decode.message is not None or options.like_first_release:
+        return fallback
 
     def make(writer: Registered) -> Codec:
         if writer.content.type != "proto":
-            return given
-        return protobuf_codec(descriptor_set, decode, decode.encoding or "binary", None, options, writer=writer.content.compiled)
+            return fallback
+        return protobuf_codec(descriptor_set, decode, None, options, writer=writer.content.compiled)
 
-    return CodecBySchemaId(schemas, make, given, text)
-
-
-def _version(version: int | None) -> str:
-    return "" if version is None else f" with version {version}"
+    return CodecBySchemaId(schemas, make, fallback, text)
 
 
 class _FramedJson:
@@ -167,12 +163,12 @@ class _FramedJson:
 class _Bounded:
     """Wraps a codec to reject values so large that decoding them would block the event loop.
 
-    With ``is_saved_json``, values are JSON, and the same quirks are tolerated as in plain JSON (see ``readable``).
+    With ``repairs_json``, values are JSON, and the same quirks are tolerated as in plain JSON (see ``readable``).
     """
 
-    def __init__(self, codec: Codec, *, is_saved_json: bool) -> None:
+    def __init__(self, codec: Codec, *, repairs_json: bool) -> None:
         self._decode = codec.decode
-        self._is_saved_json = is_saved_json
+        self._repairs_json = repairs_json
 
     def decode(self, value: bytes, /) -> object:
         if len(value) > MAX_VALUE_BYTES:
@@ -188,7 +184,7 @@ class _Bounded:
     def _readable(self, value: bytes) -> bytes:
         """Return the value as strict JSON, or the same object if it needs no repair or cannot be repaired."""
         try:
-            return readable(value, quoted=True) if self._is_saved_json else value
+            return readable(value, quoted=True) if self._repairs_json else value
         except ValueError:
             return value
 
@@ -200,9 +196,13 @@ class SlowCodec(_Bounded):
     task, because codecs are not thread-safe.
     """
 
-    def __init__(self, codec: Codec, *, is_saved_json: bool, header_decides: bool) -> None:
-        """Wrap ``codec``. Set ``header_decides`` if the only slow work is building the codec for a new schema id."""
-        super().__init__(codec, is_saved_json=is_saved_json)
+    def __init__(self, codec: Codec, *, repairs_json: bool, header_decides: bool) -> None:
+        """Wrap ``codec``.
+
+        ``header_decides`` means that a value is slow only if its header has a new schema id, for which a codec must be built.
+        ``first_slow`` can then skip batches whose headers it has seen before.
+        """
+        super().__init__(codec, repairs_json=repairs_json)
         self._header_decides = header_decides
         self._quick_headers: set[bytes] = set()
         self._codec = codec
@@ -215,10 +215,10 @@ class SlowCodec(_Bounded):
         headers = {value[:HEADER_BYTES] for value in values} if self._header_decides else set()
         if headers and headers <= self._quick_headers:
             return None
-        found = next((index for index, value in enumerate(values) if self._is_slow(value)), None)
-        if found is None:
+        index_of_slow = next((index for index, value in enumerate(values) if self._is_slow(value)), None)
+        if index_of_slow is None:
             self._quick_headers = headers
-        return found
+        return index_of_slow
 
     def _is_slow(self, value: bytes) -> bool:
         return is_slow(self._codec, value) and value is not self._prepared
@@ -226,8 +226,8 @@ class SlowCodec(_Bounded):
     async def prepare(self, value: bytes) -> None:
         """Do the slow part of ``decode`` in a worker thread, for the value that ``first_slow`` found."""
         codec = self._codec
-        if isinstance(codec, CodecBySchemaId) and (found := codec.unbuilt(schema_id_of(value))) is not None:
-            await run_schema_work(partial(codec.build, found), found.content.text, codec.reader_text)
+        if isinstance(codec, CodecBySchemaId) and (writer := codec.unbuilt(schema_id_of(value))) is not None:
+            await run_schema_work(partial(codec.build, writer), writer.content.text, codec.reader_text)
         if self._is_slow(value):  # the codec has been built, so the thread will not read the registry
             try:
                 self._result = await in_worker(partial(super().decode, value))
@@ -244,19 +244,16 @@ class SlowCodec(_Bounded):
         return result
 
 
-def _avro(decode: Decode, options: ReadOptions) -> Codec:
-    if decode.schema_text is None:
-        raise SchemaRefused("Avro decoding requires schema or schema_text")
-    return avro_codec(decode.schema_text, decode, decode.encoding or "binary", options)
-
-
-async def _protobuf(decode: Decode, options: ReadOptions) -> Codec:
-    if decode.schema_text is None:
-        raise SchemaRefused("Protobuf decoding requires schema or schema_text")
+async def _from_text(decode: Decode, options: ReadOptions) -> Codec:
+    """Build an Avro or Protobuf codec from ``schema_text``, without the registry."""
+    text = decode.schema_text
+    if text is None:
+        raise SchemaRefused(f"{'Avro' if decode.type == 'avro' else 'Protobuf'} decoding requires schema or schema_text")
+    if decode.type == "avro":
+        return await run_schema_work(partial(avro_codec, text, decode, options), text, decode.writer_schema_text)
     reject_writer_schema(decode)  # fail before compiling the schema
-    descriptor_set = await compiled(decode.schema_text)
-    make = partial(protobuf_codec, descriptor_set, decode, decode.encoding or "binary", decode.message, options)
-    return await run_schema_work(make, decode.schema_text)
+    descriptor_set = await compiled(text)
+    return await run_schema_work(partial(protobuf_codec, descriptor_set, decode, decode.message, options), text)
 
 
 async def compiled(text: str) -> bytes:

@@ -17,15 +17,9 @@ from typing import Any, Final, Literal
 from google.protobuf import descriptor_pb2
 
 from ayder.schemas.avro.logical_types import logical_type
-from ayder.schemas.avro.names import (
-    PROMOTIONS,
-    Definitions,
-    definitions,
-    kind_of,
-    resolved,
-    source_field,
-)
+from ayder.schemas.avro.names import PROMOTIONS, Definitions, definitions, kind_of, resolved, source_field
 from ayder.schemas.avro.unions import ReaderUnions
+from ayder.schemas.descriptors import own_file_of
 
 Compatibility = Literal["none", "backward", "forward", "full"]
 """``backward``: the new version can read the previous version's data. ``forward``: the reverse. ``full``: both."""
@@ -55,36 +49,36 @@ class _AvroComparison:
             return [f"{reason} (a branch of the writer's union)" for reason in islice(each, _MAX_REASONS)]
         if isinstance(reader, list):
             branch = self._unions.branch_for(reader, writer)
-            return (
-                [f"{path}: no branch of the union can read {kind_of(writer)}"]
-                if branch is None
-                else self.reasons(branch, writer, path)
-            )
+            if branch is None:
+                return [f"{path}: no branch of the union can read {kind_of(writer)}"]
+            return self.reasons(branch, writer, path)
         kind, written = kind_of(reader), kind_of(writer)
-        own, source = logical_type(reader), logical_type(writer)
-        if own != source or (kind != written and kind not in PROMOTIONS.get(written, ())):
-            return [f"{path}: {own or kind} cannot read {source or written}"]
+        logical, written_logical = logical_type(reader), logical_type(writer)
+        is_readable = kind == written or kind in PROMOTIONS.get(written, ())
+        if logical != written_logical or not is_readable:
+            return [f"{path}: {logical or kind} cannot read {written_logical or written}"]
         if kind != written:
             return []
+        reasons = []
         match kind:
             case "record":
                 pair = id(reader), id(writer)
                 if pair not in self._records:
                     self._records[pair] = list(islice(self._record(reader, writer, path), _MAX_REASONS))
-                return self._records[pair]
+                reasons = self._records[pair]
             case "enum":
-                gone = None if "default" in reader else self._unknown_symbol(reader, writer)
-                unknown = [] if gone is None else [f"{path}: the enum has no symbol {gone!r} and no default"]
-                return self._same_name(reader, writer, path) + unknown
+                reasons = self._name_reasons(reader, writer, path)
+                if "default" not in reader and (symbol := self._unknown_symbol(reader, writer)) is not None:
+                    reasons.append(f"{path}: the enum has no symbol {symbol!r} and no default")
             case "fixed":
-                sizes = reader["size"], writer["size"]
-                wrong = [] if sizes[0] == sizes[1] else [f"{path}: a fixed of {sizes[0]} bytes cannot read one of {sizes[1]}"]
-                return self._same_name(reader, writer, path) + wrong
+                reasons = self._name_reasons(reader, writer, path)
+                if reader["size"] != writer["size"]:
+                    reasons.append(f"{path}: a fixed of {reader['size']} bytes cannot read one of {writer['size']}")
             case "array":
-                return self.reasons(reader["items"], writer["items"], f"{path}.items")
+                reasons = self.reasons(reader["items"], writer["items"], f"{path}.items")
             case "map":
-                return self.reasons(reader["values"], writer["values"], f"{path}.values")
-        return []
+                reasons = self.reasons(reader["values"], writer["values"], f"{path}.values")
+        return reasons
 
     def _unknown_symbol(self, reader: Any, writer: Any) -> str | None:
         pair = id(reader), id(writer)
@@ -92,13 +86,13 @@ class _AvroComparison:
             self._unknown_symbols[pair] = min(set(writer["symbols"]) - set(reader["symbols"]), default=None)
         return self._unknown_symbols[pair]
 
-    def _same_name(self, reader: Any, writer: Any, path: str) -> list[str]:
+    def _name_reasons(self, reader: Any, writer: Any, path: str) -> list[str]:
         if self._unions.reads_name(reader, writer):
             return []
         return [f"{path}: {reader['name']} cannot read {writer['name']}"]
 
     def _record(self, reader: Any, writer: Any, path: str) -> Iterator[str]:
-        yield from self._same_name(reader, writer, path)
+        yield from self._name_reasons(reader, writer, path)
         written = {field["name"]: field for field in writer["fields"]}
         for field in reader["fields"]:
             source = source_field(field, written)
@@ -138,17 +132,17 @@ def protobuf_reasons(reader: bytes, writer: bytes, *, is_older: bool = False) ->
 
 def _messages(descriptor_set: bytes) -> dict[str, Any]:
     """Return the schema's own message types by full name, excluding the entry types that protoc generates for maps."""
-    own = descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file[-1]
-    found: dict[str, Any] = {}
+    own = own_file_of(descriptor_set)
+    by_name: dict[str, Any] = {}
 
     def walk(prefix: str, messages: Any) -> None:
-        for one in messages:
-            if not one.options.map_entry:
-                found[f"{prefix}{one.name}"] = one
-                walk(f"{prefix}{one.name}.", one.nested_type)
+        for message in messages:
+            if not message.options.map_entry:
+                by_name[f"{prefix}{message.name}"] = message
+                walk(f"{prefix}{message.name}.", message.nested_type)
 
     walk(f"{own.package}." if own.package else "", own.message_type)
-    return found
+    return by_name
 
 
 def _message_reasons(name: str, reader: Any, writer: Any) -> list[str]:

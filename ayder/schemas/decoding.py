@@ -47,7 +47,7 @@ class JsonCodec:
 
     def __init__(self, decode: Decode, options: ReadOptions | None = None) -> None:
         """Build the codec, or raise ``SchemaRefused`` if ``decode`` sets fields that apply only to other codecs."""
-        self._only_strict_json = options is not None and options.released
+        self._only_strict_json = options is not None and options.like_first_release
         if decode.encoding == "binary":
             raise SchemaRefused("JSON has no binary encoding")
         others = {"schema_text": decode.schema_text, "message": decode.message, "writer_schema_text": decode.writer_schema_text}
@@ -67,12 +67,11 @@ class JsonCodec:
         if len(value) > MAX_JSON_DEPTH and nests_too_deeply(value):  # most values are shorter
             raise Undecodable(TOO_DEEP)
         try:
-            found: object = _decode_json(value)
+            return _decode_json(value)
         except _NOT_JSON as error:
-            return self._decode_saved(value, error)
-        return found
+            return self._decode_repaired(value, error)
 
-    def _decode_saved(self, value: bytes, error: Exception) -> object:
+    def _decode_repaired(self, value: bytes, error: Exception) -> object:
         """Retry a value that the strict parser rejected, after repairing common quirks with ``readable``."""
         try:
             text = value if self._only_strict_json else readable(value)
@@ -120,9 +119,9 @@ class ReadOptions:
     """Field names used by the request. A Protobuf field whose ``.proto`` name is listed keeps that name in the result."""
     proto_names: bool = False
     """Whether every Protobuf field keeps its ``.proto`` name, unless ``names`` has its JSON name."""
-    valued: frozenset[str] = frozenset()
+    needs_default: frozenset[str] = frozenset()
     """Names of the fields that must appear even when proto3 omits them for holding their default (0, ``""`` or ``false``)."""
-    released: bool = False
+    like_first_release: bool = False
     """Whether to decode as release 0.1.0 did, for continuous queries that were created with that release."""
 
 

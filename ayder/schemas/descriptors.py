@@ -28,7 +28,7 @@ def files_of(descriptor_set: bytes) -> list[File]:
     own = files[-1]
     if _nodes(own.message_type) + len(own.enum_type) > MAX_NODES:
         raise SchemaRefused(f"the schema has more than {MAX_NODES} types and fields")
-    for name in _names(_package_of(own), own):
+    for name in _names(f"{own.package}." if own.package else "", own):
         if name.startswith(WELL_KNOWN):
             raise SchemaRefused(f"{name}: this package is reserved for the well-known types")
     return files
@@ -73,25 +73,25 @@ def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Des
     """Find a message in a file by its full name or its name within the package. Return ``None`` if there is none."""
     for full in (name, f"{file.package}.{name}" if file.package else name):
         try:
-            found = file.pool.FindMessageTypeByName(full)
+            kind = file.pool.FindMessageTypeByName(full)
         except KeyError:
             continue
-        if found.file.name == file.name:
-            return found
+        if kind.file.name == file.name:
+            return kind
     return None
 
 
 def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
     """Return the package and relative name of the message at these message indexes, or raise ``Undecodable``.
 
-    Generated map entry types have an index too, but are never a payload's type. If an index points at one, the producer must
-    have counted without them.
+    The entry types that protoc generates for map fields have an index too, but are never a payload's type. An index that points
+    at one shows that the producer does not count them, so it is applied again without them.
     """
     names: list[str] = []
     nested: Sequence[Any] = file.message_type
     for index in indexes:
         if 0 <= index < len(nested) and nested[index].options.map_entry:
-            nested = [one for one in nested if not one.options.map_entry]
+            nested = [kind for kind in nested if not kind.options.map_entry]
         if not 0 <= index < len(nested):
             within = f" in {'.'.join(names)}" if names else ""
             raise Undecodable(f"no message has the indexes {list(indexes)}: the number of messages{within} is {len(nested)}")
@@ -100,10 +100,14 @@ def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
     return file.package, ".".join(names)
 
 
+def _messages_in(scope: Any) -> Any:
+    """Return the messages that a file or a message defines directly."""
+    return scope.message_type if isinstance(scope, File) else scope.nested_type
+
+
 def _symbols(scope: Any) -> int:
     """Count the enum symbols in a file or message."""
-    nested = scope.message_type if isinstance(scope, File) else scope.nested_type
-    return sum(len(one.value) for one in scope.enum_type) + sum(map(_symbols, nested))
+    return sum(len(enum.value) for enum in scope.enum_type) + sum(map(_symbols, _messages_in(scope)))
 
 
 def size_of(file: File) -> int:
@@ -113,27 +117,23 @@ def size_of(file: File) -> int:
 
 def message_levels(messages: Any) -> int:
     """Return the maximum nesting depth of message definitions."""
-    return max((1 + message_levels(one.nested_type) for one in messages if not one.options.map_entry), default=0)
+    return max((1 + message_levels(kind.nested_type) for kind in messages if not kind.options.map_entry), default=0)
 
 
 def widest(messages: Any) -> int:
     """Return the field count of the widest message, plus four for the overhead of the message itself."""
-    return max((max(4 + len(one.field), widest(one.nested_type)) for one in messages), default=4)
-
-
-def _package_of(file: File) -> str:
-    return f"{file.package}." if file.package else ""
+    return max((max(4 + len(kind.field), widest(kind.nested_type)) for kind in messages), default=4)
 
 
 def _names(prefix: str, scope: Any) -> Iterator[str]:
     """Yield the full names of the messages and enums in a file or message."""
-    for one in scope.enum_type:
-        yield prefix + one.name
-    for one in scope.message_type if isinstance(scope, File) else scope.nested_type:
-        yield prefix + one.name
-        yield from _names(f"{prefix}{one.name}.", one)
+    for enum in scope.enum_type:
+        yield prefix + enum.name
+    for kind in _messages_in(scope):
+        yield prefix + kind.name
+        yield from _names(f"{prefix}{kind.name}.", kind)
 
 
 def _nodes(messages: Any) -> int:
     """Count the types, fields and enums in these messages."""
-    return sum(1 + len(one.field) + len(one.enum_type) + _nodes(one.nested_type) for one in messages)
+    return sum(1 + len(kind.field) + len(kind.enum_type) + _nodes(kind.nested_type) for kind in messages)

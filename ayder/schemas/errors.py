@@ -31,22 +31,19 @@ _FRAME_BYTES: Final = 5
 MAY_BE_FRAMED: Final = 'it may have Confluent framing, which needs "framing": "confluent"'
 
 
-class SchemaRefused(Exception):
+class _ErrorAtPath(Exception):
+    def __init__(self, reason: str, path: str = "") -> None:
+        super().__init__(f"{path}: {reason}" if path else reason)
+        self.path = path
+        self.reason = reason
+
+
+class SchemaRefused(_ErrorAtPath):
     """A schema is invalid or unsupported. ``path`` is the JSON path of the problem, or empty for the whole schema."""
 
-    def __init__(self, reason: str, path: str = "") -> None:
-        super().__init__(f"{path}: {reason}" if path else reason)
-        self.path = path
-        self.reason = reason
 
-
-class Undecodable(Exception):
+class Undecodable(_ErrorAtPath):
     """A payload does not match its schema. ``path`` is the JSON path of the mismatch, if known."""
-
-    def __init__(self, reason: str, path: str = "") -> None:
-        super().__init__(f"{path}: {reason}" if path else reason)
-        self.path = path
-        self.reason = reason
 
 
 def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool = False) -> str:
@@ -54,15 +51,17 @@ def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool =
 
     ``is_framed`` means that a Confluent header has already been removed.
     """
-    message = str(error)
     if payload.startswith(b"Obj\x01"):
         return "the value is an Avro file (.avro) containing many values; produce each of them as a separate record"
-    reason = (
-        message if " " in message else f"the bytes do not match the schema ({type(error).__name__}{message and f': {message}'})"
-    )
+    reason = str(error)
+    if " " not in reason:
+        cause = f"{type(error).__name__}: {reason}" if reason else type(error).__name__
+        reason = f"the bytes do not match the schema ({cause})"
     if payload.startswith(b"\0\0") and len(payload) > _FRAME_BYTES and not is_framed:
         return f"{reason}; {MAY_BE_FRAMED}"
-    return f'{reason}; it looks like JSON, which needs "encoding": "json"' if payload.lstrip()[:1] == b"{" else reason
+    if payload.lstrip().startswith(b"{"):
+        return f'{reason}; it looks like JSON, which needs "encoding": "json"'
+    return reason
 
 
 def check_json_complexity(value: bytes) -> None:
@@ -107,10 +106,13 @@ class Violation:
     missing: bool = False
     """Whether the error is a missing required field."""
 
+    def __str__(self) -> str:
+        return f"{self.path}: {self.message}" if self.path else self.message
+
 
 class SpecRefused(Exception):
-    """A request is invalid. ``mistakes`` lists all of its errors."""
+    """A request is invalid. ``mistakes`` lists all of its errors, and becomes the response field of that name."""
 
     def __init__(self, mistakes: Iterable[Violation]) -> None:
         self.mistakes = tuple(mistakes)
-        super().__init__("; ".join(f"{one.path}: {one.message}" if one.path else one.message for one in self.mistakes))
+        super().__init__("; ".join(map(str, self.mistakes)))

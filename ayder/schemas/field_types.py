@@ -39,13 +39,15 @@ def type_of(content: SchemaContent) -> FieldType:
         return walk.avro(schema, definitions(schema))
     files = files_of(content.compiled)
     file = pool_of(files).FindFileByName(files[-1].name)
-    name = content.message or (files[-1].message_type[0].name if len(files[-1].message_type) == 1 else "")
+    name, messages = content.message, files[-1].message_type
+    if not name and len(messages) == 1:
+        name = messages[0].name
     kind = message_called(file, name) if name else None
     return "json" if kind is None else walk.message(kind, ())
 
 
 class _Walk:
-    """Expands references to named types. Their number is limited, because the expansion can grow exponentially."""
+    """Expands references to named types. Beyond ``MAX_NODES`` fields it yields ``"json"``, as expansion is exponential."""
 
     def __init__(self) -> None:
         self._fields_left = MAX_NODES
@@ -58,9 +60,12 @@ class _Walk:
         schema = resolved(schema, known)
         match kind := kind_of(schema):
             case "union":
-                branches = [found for branch in schema if (found := self.avro(branch, known)) != "null"] or ["null"]
-                are_scalars = all(isinstance(one, str) and one != "json" for one in branches)
-                return branches[0] if len(branches) == 1 else "mixed" if are_scalars else "json"
+                types = [self.avro(branch, known) for branch in schema]
+                types = [field_type for field_type in types if field_type != "null"] or ["null"]
+                if len(types) == 1:
+                    return types[0]
+                are_scalars = all(isinstance(field_type, str) and field_type != "json" for field_type in types)
+                return "mixed" if are_scalars else "json"
             case "record" if self._has_capacity(len(schema["fields"])):
                 return {"struct": {field["name"]: self.avro(field["type"], known) for field in schema["fields"]}}
             case "record":

@@ -34,10 +34,10 @@ def _without_doc(schema: Any) -> Any:
         return [_without_doc(branch) for branch in schema]
     if not isinstance(schema, dict):
         return schema
-    found = {name: value for name, value in schema.items() if name != "doc"}
+    stripped = {name: value for name, value in schema.items() if name != "doc"}
     for part in ("type", "items", "values"):
-        if part in found:
-            found[part] = _without_doc(found[part])
-    if isinstance(found.get("fields"), list):
-        found["fields"] = [_without_doc(field) for field in found["fields"]]
-    return found
+        if part in stripped:
+            stripped[part] = _without_doc(stripped[part])
+    if isinstance(stripped.get("fields"), list):
+        stripped["fields"] = [_without_doc(field) for field in stripped["fields"]]
+    return stripped

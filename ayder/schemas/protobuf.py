@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import Mapping, Sequence
 from typing import Any, Final
 
+import attrs
 from google.protobuf import descriptor, json_format, message
 
 from ayder.formats.json_depth import TOO_DEEP, nests_too_deeply
@@ -34,7 +35,7 @@ The library visits every field of each object. Payloads above the limit are deco
 _MAX_JSON_VALUES: Final = 5_000
 _SMALL_JSON_BYTES: Final = 10_000
 """JSON payloads up to this size are accepted without counting their values."""
-_REFUSALS: Final = (
+_LIBRARY_ERRORS: Final = (
     message.DecodeError, json_format.Error, RecursionError, ValueError, TypeError, LookupError, AttributeError, ArithmeticError,
 )  # fmt: skip
 """Exceptions that the library raises for invalid payloads. They have no common base class."""
@@ -67,8 +68,7 @@ class ProtobufCodec:
         its names, to its name in the result or to a list of alternative spellings in JSON payloads.
         """
         files = files_of(descriptor_set)
-        pool = pool_of(files)
-        self._pool = pool
+        pool = self._pool = pool_of(files)
         self._file = pool.FindFileByName(files[-1].name)
         self._writer_file = files[-1] if writer_descriptor_set is None else own_file_of(writer_descriptor_set)
         max_fields = widest(files[-1].message_type)
@@ -84,18 +84,18 @@ class ProtobufCodec:
         self._classes = message_classes(self._file)
         self._class = self._classes[chosen[0].full_name]
         self._indexed: dict[tuple[int, ...], type[message.Message]] = {}
+        """The message class for each list of message indexes that has occurred."""
         aliases = dict(field_aliases or {})
         self._new_names = {name: given if isinstance(given, str) else name for name, given in aliases.items()}
         self._spellings = {name: given for name, given in aliases.items() if not isinstance(given, str)}
-        valued = {*options.valued, *(name for name, new_name in self._new_names.items() if new_name in options.valued)}
-        self._plain = PlainMessages(
-            pool, apply_defaults=apply_defaults, names=options.names, valued=valued, proto_names=options.proto_names
-        )
+        renamed = [name for name, new_name in self._new_names.items() if new_name in options.needs_default]
+        options = attrs.evolve(options, needs_default=options.needs_default.union(renamed))
+        self._plain = PlainMessages(pool, options, apply_defaults=apply_defaults)
         self._top_level_converters: dict[str, Converter] = {}
         """Top-level converters with ``field_aliases`` applied, keyed by full message name."""
         self._check_aliases(chosen)
         for kind in chosen:
-            self._top_level_converters[kind.full_name] = self._outermost(kind)
+            self._top_level_converters[kind.full_name] = self._top_level_converter(kind)
 
     def decode(self, payload: bytes) -> Any:
         """Decode a payload to plain values, or raise ``Undecodable``."""
@@ -107,18 +107,17 @@ class ProtobufCodec:
         try:
             if self._json:
                 self._parse_json(payload, value)
+            elif len(payload) > self._max_payload_bytes:
+                raise Undecodable(
+                    f"the value has {len(payload)} bytes, but at most {self._max_payload_bytes} can be parsed with "
+                    "messages that have this many fields"
+                )
             else:
-                if len(payload) > self._max_payload_bytes:
-                    raise Undecodable(
-                        f"the value has {len(payload)} bytes, but at most {self._max_payload_bytes} can be parsed with "
-                        "messages that have this many fields"
-                    )
                 value.ParseFromString(payload)
             return self._top_level_converters[value.DESCRIPTOR.full_name](value)
-        except _REFUSALS as error:
-            raise Undecodable(
-                str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
-            ) from error
+        except _LIBRARY_ERRORS as error:
+            reason = str(error) if self._json else describe_binary_error(payload, error, is_framed=self._framed)
+            raise Undecodable(reason) from error
 
     def to_binary(self, payload: bytes) -> bytes:
         """Convert an unframed JSON payload to the binary encoding, or raise ``Undecodable``."""
@@ -126,7 +125,7 @@ class ProtobufCodec:
         try:
             self._parse_json(payload, value)
             return value.SerializePartialToString(deterministic=True)
-        except _REFUSALS as error:
+        except _LIBRARY_ERRORS as error:
             raise Undecodable(str(error)) from error
 
     def message_indexes(self) -> list[int]:
@@ -167,10 +166,10 @@ class ProtobufCodec:
             if len(messages) != 1:
                 raise SchemaRefused(f"the schema has {len(messages)} messages; set 'message' to choose one", "message")
             return next(iter(messages.values()))
-        found = message_called(self._file, name)
-        if found is None:
+        kind = message_called(self._file, name)
+        if kind is None:
             raise SchemaRefused(f"the schema has no message {name!r}", "message")
-        return found
+        return kind
 
     def _unframed(self, payload: bytes) -> tuple[bytes, type[message.Message]]:
         """Strip the header and return the payload and its message class. A message named in the request overrides the indexes."""
@@ -186,15 +185,15 @@ class ProtobufCodec:
         """Return the reader's message type for the writer's message at these indexes, or raise ``Undecodable``."""
         package, name = message_name_at(self._writer_file, indexes)
         full_name = f"{package}.{name}" if package else name
-        found = message_called(self._file, full_name) or message_called(self._file, name)
-        if found is None:
+        kind = message_called(self._file, full_name) or message_called(self._file, name)
+        if kind is None:
             raise Undecodable(f"the value has message type {full_name!r}, which the schema does not define")
-        if found.full_name not in self._top_level_converters:
+        if kind.full_name not in self._top_level_converters:
             try:
-                self._top_level_converters[found.full_name] = self._outermost(found)
-            except SchemaRefused as refused:
-                raise Undecodable(str(refused)) from None
-        return found
+                self._top_level_converters[kind.full_name] = self._top_level_converter(kind)
+            except SchemaRefused as error:
+                raise Undecodable(str(error)) from None
+        return kind
 
     # -- field_aliases --------------------------------------------------------------------------------------------
     def _check_aliases(self, kinds: list[descriptor.Descriptor]) -> None:
@@ -207,24 +206,25 @@ class ProtobufCodec:
             by_name = _by_name(kind)
             for name, spellings in self._spellings.items():
                 for spelling in spellings:
-                    if name in by_name and by_name.get(spelling, by_name[name]) != by_name[name]:
+                    if name in by_name and spelling in by_name and by_name[spelling] != by_name[name]:
                         raise SchemaRefused(
                             f"{spelling!r} cannot be an alias of {name!r}, because it is the name of another field",
                             "field_aliases",
                         )
 
-    def _respelled(self, found: dict[str, Any], kind: Any) -> dict[str, Any]:
+    def _respelled(self, fields: dict[str, Any], kind: Any) -> dict[str, Any]:
         """Rename aliased fields in a JSON payload to their real names. A field present under its real name takes precedence."""
         for name, spellings in self._spellings.items():
             field = kind.fields_by_name.get(name) or kind.fields_by_camelcase_name.get(name)
-            if field is None or field.name in found or field.json_name in found:
+            if field is None or field.name in fields or field.json_name in fields:
                 continue
-            given = next((spelling for spelling in spellings if spelling in found), None)
+            given = next((spelling for spelling in spellings if spelling in fields), None)
             if given is not None:
-                found[field.json_name] = found.pop(given)
-        return found
+                fields[field.json_name] = fields.pop(given)
+        return fields
 
-    def _outermost(self, kind: descriptor.Descriptor) -> Converter:
+    def _top_level_converter(self, kind: descriptor.Descriptor) -> Converter:
+        """Return the converter for a payload's own message type, which also applies the new names in ``field_aliases``."""
         if not self._new_names:
             return self._plain.of_type(kind)
         by_name = _by_name(kind)
@@ -237,8 +237,8 @@ class ProtobufCodec:
                 )
         fields = [field for field in kind.fields if field.json_name in renamed]
         names = {name: renamed[field.json_name] for field in fields for name in self._plain.names_of(field)}
-        unnamed = self._plain.of_type(kind)
-        return lambda value: {names.get(name, name): one for name, one in unnamed(value).items()}
+        convert = self._plain.of_type(kind)
+        return lambda value: {names.get(name, name): plain for name, plain in convert(value).items()}
 
 
 def _by_name(kind: descriptor.Descriptor) -> dict[str, str]:
@@ -253,7 +253,7 @@ def _count_values(value: Any) -> int:
         container = containers.pop()
         inner = container.values() if isinstance(container, dict) else container
         count += len(inner)
-        containers += [one for one in inner if isinstance(one, (dict, list))]
+        containers += [item for item in inner if isinstance(item, (dict, list))]
     return count
 
 

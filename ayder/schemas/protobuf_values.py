@@ -11,11 +11,12 @@ from __future__ import annotations
 
 import base64
 import math
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from typing import Any, Final
 
 from google.protobuf import descriptor, descriptor_pool, json_format, message
 
+from ayder.schemas.decoding import ReadOptions
 from ayder.schemas.descriptors import WELL_KNOWN
 from ayder.schemas.errors import Undecodable
 from ayder.schemas.single_precision import shortest_decimal
@@ -40,26 +41,17 @@ _Field = descriptor.FieldDescriptor
 class PlainMessages:
     """Converts the Protobuf messages of one schema to plain (JSON-like) values."""
 
-    def __init__(
-        self,
-        pool: descriptor_pool.DescriptorPool,
-        *,
-        apply_defaults: bool,
-        names: Collection[str],
-        valued: Collection[str] = (),
-        proto_names: bool = False,
-    ) -> None:
+    def __init__(self, pool: descriptor_pool.DescriptorPool, options: ReadOptions, *, apply_defaults: bool) -> None:
         """Create a converter for the message types in ``pool``.
 
-        Fields listed in ``names`` keep their ``.proto`` name instead of the lowerCamelCase one. Proto3 omits fields that hold
-        their default: ``apply_defaults`` restores all of them, and otherwise only the scalar fields in ``valued`` are
-        restored. With ``proto_names``, the ``.proto`` name is also the default for fields that are not listed by either name.
+        ``options`` selects the fields' names. Proto3 omits fields that hold their default: ``apply_defaults`` restores all of
+        them, and otherwise only the scalar fields in ``options.needs_default`` are restored.
         """
         self._pool = pool
         self._apply_defaults = apply_defaults
-        self._names = frozenset(names)
-        self._proto_names = proto_names
-        self._valued = frozenset(valued)
+        self._names = options.names
+        self._proto_names = options.proto_names
+        self._needs_default = options.needs_default
         self._values = 0
         """Number of values in the current payload, counted towards ``_MAX_VALUES``."""
         self._convert: dict[str, Converter] = {}
@@ -81,7 +73,7 @@ class PlainMessages:
         if not has_proto_name:
             return [field.json_name]
         if kind.full_name not in self._json_names:
-            self._json_names[kind.full_name] = {one.json_name for one in kind.fields}
+            self._json_names[kind.full_name] = {sibling.json_name for sibling in kind.fields}
         if field.name in self._json_names[kind.full_name]:
             return [field.json_name]
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
@@ -94,7 +86,7 @@ class PlainMessages:
         return convert
 
     def _declare(self, kind: descriptor.Descriptor) -> Converter:
-        """Return the converter for a message type, queuing its fields for later. Empty ``_unfinished`` before calling it."""
+        """Return the converter for a message type. It cannot be used until the callbacks in ``_unfinished`` have run."""
         name = kind.full_name
         if name in self._convert:
             return self._convert[name]
@@ -103,19 +95,19 @@ class PlainMessages:
             return lambda value: value.value if inner is None else inner(value.value)
         if name in _AS_JSON:
             return self._canonical
-        fields: dict[int, tuple[str, Converter | None]] = {}
-        missing: list[tuple[str, Any]] = []
-        second_names: list[tuple[str, str]] = []
+        fields: dict[int, tuple[str, Converter | None]] = {}  # each field's name and converter, by field number
+        missing: list[tuple[str, Any]] = []  # the name and default of each field to restore
+        second_names: list[tuple[str, str]] = []  # both names of each field that appears under two
 
         def convert(value: message.Message) -> dict[str, Any]:
             self._count(1 + (len(missing) if self._apply_defaults else len(missing) // _SCALARS_PER_VALUE))
             plain: dict[str, Any] = {name: default() if callable(default) else default for name, default in missing}
-            for field, one in value.ListFields():
+            for field, item in value.ListFields():
                 if field.number not in fields:  # an extension, written as in canonical JSON
                     fields[field.number] = (f"[{field.full_name}]", self._field(field))
                     self.of_type(kind)  # finishes the types that the extension uses
                 field_name, convert_field = fields[field.number]
-                plain[field_name] = one if convert_field is None else convert_field(one)
+                plain[field_name] = item if convert_field is None else convert_field(item)
             for field_name, second in second_names:
                 if field_name in plain:
                     plain[second] = plain[field_name]
@@ -135,7 +127,7 @@ class PlainMessages:
 
     def _has_value(self, field: descriptor.FieldDescriptor) -> bool:
         """Return whether the request needs this scalar field even when it holds its default."""
-        return not field.is_repeated and not self._valued.isdisjoint((field.name, field.json_name))
+        return not field.is_repeated and not self._needs_default.isdisjoint((field.name, field.json_name))
 
     def _scalars(self, values: Any) -> list[Any]:
         self._count(len(values) // _SCALARS_PER_VALUE)
@@ -158,12 +150,14 @@ class PlainMessages:
         """Return the converter for a field, or ``None`` if its values are already plain."""
         kind = field.message_type
         if kind is not None and kind.GetOptions().map_entry:
-            key, value = kind.fields_by_name["key"], self._field(kind.fields_by_name["value"])
-            text = _map_key(key)
+            key_text = _boolean_text if kind.fields_by_name["key"].type == _Field.TYPE_BOOL else str
+            convert_value = self._field(kind.fields_by_name["value"])
 
             def convert_map(entries: Any) -> dict[str, Any]:
                 self._count(len(entries))
-                return {text(one): entries[one] if value is None else value(entries[one]) for one in entries}
+                if convert_value is None:
+                    return {key_text(key): entries[key] for key in entries}
+                return {key_text(key): convert_value(entries[key]) for key in entries}
 
             return convert_map
         if field.enum_type is not None:
@@ -177,7 +171,7 @@ class PlainMessages:
 
         def convert(values: Any) -> list[Any]:
             self._count(len(values))
-            return [each(one) for one in values]
+            return [each(item) for item in values]
 
         return convert
 
@@ -203,11 +197,13 @@ def _floating(value: float) -> float | str:
     """Return the number, or a string for infinities and NaN, which JSON cannot represent."""
     if math.isfinite(value):
         return value
-    return "NaN" if math.isnan(value) else "Infinity" if value > 0 else "-Infinity"
+    if math.isnan(value):
+        return "NaN"
+    return "Infinity" if value > 0 else "-Infinity"
 
 
-def _map_key(key: descriptor.FieldDescriptor) -> Callable[[Any], str]:
-    return (lambda one: "true" if one else "false") if key.type == _Field.TYPE_BOOL else str
+def _boolean_text(value: object) -> str:
+    return "true" if value else "false"
 
 
 def _default(field: descriptor.FieldDescriptor, convert: Converter | None) -> Any:

@@ -154,7 +154,7 @@ class SchemaRegistry:
         try:
             text = plain_schema_text(text, kind)
             content = SchemaContent(kind, text, message, await compiled(text) if kind == "proto" else b"")
-            await run_schema_work(partial(codec_of, Registered("", 0, 0, content), Decode(message=message), "binary"), text)
+            await run_schema_work(partial(codec_of, content, Decode(message=message)), text)
         except SchemaRefused as refused:
             path = refused.path or "$"
             raise AyderError(ErrorCode.INVALID_SCHEMA, f"{path}: {refused.reason}", path=path, reason=refused.reason) from None

@@ -16,7 +16,7 @@ from ayder.schemas.avro.codec import AvroCodec
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.compatibility import Compatibility, avro_reasons, protobuf_reasons
 from ayder.schemas.confluent import schema_id_of
-from ayder.schemas.decoding import STRICT, Codec, Decode, Encoding, ReadOptions
+from ayder.schemas.decoding import STRICT, Codec, Decode, ReadOptions
 from ayder.schemas.errors import SchemaRefused, Undecodable
 from ayder.schemas.protobuf import ProtobufCodec
 from ayder.schemas.subjects import Registered, SchemaContent
@@ -35,23 +35,17 @@ class Schemas(Protocol):
         """Return the version with this id, or ``None`` if it does not exist."""
 
 
-def codec_of(
-    found: Registered, decode: Decode, encoding: Encoding, options: ReadOptions = STRICT, *, writer: bytes | None = None
-) -> Codec:
-    """Build the codec for a registered version, using the options in ``decode``, or raise ``SchemaRefused``.
-
-    ``writer`` is the compiled Protobuf schema that framed values were written with, if it differs.
-    """
-    content = found.content
+def codec_of(content: SchemaContent, decode: Decode, options: ReadOptions = STRICT) -> Codec:
+    """Build the codec for a registered schema, using the options in ``decode``, or raise ``SchemaRefused``."""
     if content.type == "avro":
-        return avro_codec(content.text, decode, encoding, options)
-    message_name = decode.message or (None if decode.framing == "confluent" else content.message)
-    return protobuf_codec(content.compiled, decode, encoding, message_name, options, writer=writer)
+        return avro_codec(content.text, decode, options)
+    message_name = decode.message
+    if not message_name:  # the header of a framed value selects its message
+        message_name = None if decode.framing == "confluent" else content.message
+    return protobuf_codec(content.compiled, decode, message_name, options)
 
 
-def avro_codec(
-    schema_text: str, decode: Decode, encoding: Encoding, options: ReadOptions = STRICT, *, writer_text: str | None = None
-) -> Codec:
+def avro_codec(schema_text: str, decode: Decode, options: ReadOptions, *, writer_text: str | None = None) -> Codec:
     """Build an Avro codec for a reader's schema, using the options in ``decode``, or raise ``SchemaRefused``.
 
     ``writer_text`` overrides ``decode.writer_schema_text``.
@@ -65,7 +59,7 @@ def avro_codec(
         raise SchemaRefused("proto_names applies only to Protobuf")
     return AvroCodec(
         schema_text,
-        encoding=encoding,
+        encoding=decode.encoding or "binary",
         writer_schema_text=decode.writer_schema_text if writer_text is None else writer_text,
         apply_defaults=decode.apply_defaults,
         framing=decode.framing,
@@ -75,13 +69,7 @@ def avro_codec(
 
 
 def protobuf_codec(
-    descriptor_set: bytes,
-    decode: Decode,
-    encoding: Encoding,
-    message_name: str | None,
-    options: ReadOptions = STRICT,
-    *,
-    writer: bytes | None = None,
+    descriptor_set: bytes, decode: Decode, message_name: str | None, options: ReadOptions, *, writer: bytes | None = None
 ) -> Codec:
     """Build a Protobuf codec for a compiled schema, using the options in ``decode``, or raise ``SchemaRefused``.
 
@@ -91,7 +79,7 @@ def protobuf_codec(
     return ProtobufCodec(
         descriptor_set,
         message_name=message_name,
-        encoding=encoding,
+        encoding=decode.encoding or "binary",
         apply_defaults=decode.apply_defaults,
         field_aliases=decode.field_aliases,
         framing=decode.framing,
@@ -106,23 +94,16 @@ def reject_writer_schema(decode: Decode) -> None:
         raise SchemaRefused("writer_schema_text applies only to Avro")
 
 
-def written_with(
-    writer: Registered,
-    decode: Decode,
-    encoding: Encoding,
-    reader_text: str | None,
-    kind: str,
-    options: ReadOptions = STRICT,
-) -> Codec:
+def written_with(writer: Registered, decode: Decode, reader_text: str | None, options: ReadOptions) -> Codec:
     """Build the codec for values written with ``writer``, or raise ``SchemaRefused``.
 
     ``reader_text`` is the reader's Avro schema, or ``None`` to read with the writer's.
     """
-    if writer.content.type != kind:
-        raise SchemaRefused(f"schema {writer.id} has type {writer.content.type}, not {kind}")
-    if kind != "avro" or reader_text is None:
-        return codec_of(writer, decode, encoding, options)
-    return avro_codec(reader_text, decode, encoding, options, writer_text=writer.content.text)
+    if writer.content.type != decode.type:
+        raise SchemaRefused(f"schema {writer.id} has type {writer.content.type}, not {decode.type}")
+    if decode.type != "avro" or reader_text is None:
+        return codec_of(writer.content, decode, options)
+    return avro_codec(reader_text, decode, options, writer_text=writer.content.text)
 
 
 def is_slow(codec: Codec | None, value: bytes) -> bool:
@@ -130,24 +111,20 @@ def is_slow(codec: Codec | None, value: bytes) -> bool:
     return isinstance(codec, (ProtobufCodec, CodecBySchemaId)) and codec.is_slow(value)
 
 
+@attrs.define(eq=False)
 class CodecBySchemaId:
-    """Decodes each framed value with the codec for its schema id."""
+    """Decodes each framed value with the codec for its schema id, which is built when the id first occurs."""
 
-    def __init__(
-        self, schemas: Schemas, make: Callable[[Registered], Codec], unknown: Codec | None, reader_text: str | None = None
-    ) -> None:
-        """Create a codec that calls ``make`` to build a codec for each schema id that it meets.
-
-        ``unknown``, if given, decodes values with unregistered ids. ``reader_text`` is the reader's schema that ``make``
-        parses.
-        """
-        self._schemas = schemas
-        self._make = make
-        self._unknown = unknown
-        self.reader_text = reader_text
-        self._codecs: dict[int, Codec] = {}
-        self._refusals: dict[int, str] = {}
-        """Cached build errors by schema id, because a failed build takes as long as a successful one."""
+    _schemas: Schemas
+    _make: Callable[[Registered], Codec]
+    """Builds the codec for values that were written with a registered schema."""
+    _fallback: Codec | None
+    """The codec for values whose id is not registered. Without one, they are undecodable."""
+    reader_text: str | None
+    """The reader's schema. ``_make`` parses it, so its length helps to decide whether that runs in a thread."""
+    _codecs: dict[int, Codec] = attrs.field(factory=dict)
+    _errors: dict[int, str] = attrs.field(factory=dict)
+    """Cached build errors by schema id, because a failed build takes as long as a successful one."""
 
     def decode(self, value: bytes, /) -> object:
         number = schema_id_of(value)
@@ -164,31 +141,31 @@ class CodecBySchemaId:
     def unbuilt(self, number: int) -> Registered | None:
         """Return the registered schema with this id if its codec still has to be built, otherwise ``None``.
 
-        An unregistered id is assigned the fallback codec ``unknown``, if there is one.
+        An unregistered id is assigned the fallback codec, if there is one.
         """
-        if number in self._codecs or number in self._refusals or len(self._codecs) >= _MAX_SCHEMA_IDS:
+        if number in self._codecs or number in self._errors or len(self._codecs) >= _MAX_SCHEMA_IDS:
             return None
-        found = self._schemas.with_id(number)
-        if found is None and self._unknown is not None:
-            self._codecs[number] = self._unknown
-        return found
+        writer = self._schemas.with_id(number)
+        if writer is None and self._fallback is not None:
+            self._codecs[number] = self._fallback
+        return writer
 
-    def build(self, found: Registered) -> None:
+    def build(self, writer: Registered) -> None:
         """Build the codec for a schema returned by ``unbuilt``. This does not read the registry, so it can run in a thread."""
         try:
-            self._codecs[found.id] = self._make(found)
-        except SchemaRefused as refused:
-            self._refusals[found.id] = f"schema {found.id}: {refused}"
+            self._codecs[writer.id] = self._make(writer)
+        except SchemaRefused as error:
+            self._errors[writer.id] = f"schema {writer.id}: {error}"
 
     def _new(self, number: int) -> Codec:
         if len(self._codecs) >= _MAX_SCHEMA_IDS:
             raise Undecodable(
                 f"the records use more than {_MAX_SCHEMA_IDS} schema ids, which is the limit for one source of a query"
             )
-        if (found := self.unbuilt(number)) is not None:
-            self.build(found)
+        if (writer := self.unbuilt(number)) is not None:
+            self.build(writer)
         if number not in self._codecs:
-            raise Undecodable(self._refusals.get(number, f"no schema has the id {number}"))
+            raise Undecodable(self._errors.get(number, f"no schema has the id {number}"))
         return self._codecs[number]
 
 
@@ -198,12 +175,13 @@ def incompatibilities(new: SchemaContent, old: SchemaContent, rule: Compatibilit
         return []
     if new.type != old.type:
         return [f"$: the schema type cannot change from {old.type} to {new.type}"]
-    backward = [] if rule == "forward" else _read_reasons(new, old)
-    forward = [] if rule == "backward" else _read_reasons(old, new, is_older=True)
-    if rule != "full":
-        return backward + forward
-    new_version, version_before = " (read by the new version)", " (read by the previous version)"
-    return [f"{reason}{new_version}" for reason in backward] + [f"{reason}{version_before}" for reason in forward]
+    if rule == "backward":
+        return _read_reasons(new, old)
+    forward = _read_reasons(old, new, is_older=True)
+    if rule == "forward":
+        return forward
+    backward = [f"{reason} (read by the new version)" for reason in _read_reasons(new, old)]
+    return backward + [f"{reason} (read by the previous version)" for reason in forward]
 
 
 def _read_reasons(reader: SchemaContent, writer: SchemaContent, *, is_older: bool = False) -> list[str]:

@@ -42,8 +42,8 @@ def _without_mark(text: str) -> str:
         text = decode_text(text.encode("utf-8", "surrogatepass"))
     except ValueError as error:
         raise SchemaRefused(str(error)) from None
-    before, found, _ = text.partition(_REPLACEMENT)
-    if found:
+    before, replacement, _ = text.partition(_REPLACEMENT)
+    if replacement:
         line, column = before.count("\n") + 1, len(before) - before.rfind("\n")
         raise SchemaRefused(f"line {line}, character {column} was lost because the file is not UTF-8; save it as UTF-8")
     return text

@@ -25,10 +25,10 @@ def shortest_decimal(value: float) -> float:
 def _single(value: float) -> float:
     """Round to single precision, returning infinity on overflow."""
     try:
-        found: float = _SINGLE.unpack(_SINGLE.pack(value))[0]
+        rounded: float = _SINGLE.unpack(_SINGLE.pack(value))[0]
     except OverflowError:
         return math.inf
-    return found
+    return rounded
 
 
 def nearest_single(number: int) -> float:

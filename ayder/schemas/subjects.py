@@ -66,11 +66,11 @@ class Subject(msgspec.Struct, array_like=True, frozen=True):
 
     def with_digest(self, digest: bytes) -> VersionEntry | None:
         """Return the newest version with this digest, or ``None``."""
-        return next((one for one in reversed(self.versions) if one.digest == digest), None)
+        return next((entry for entry in reversed(self.versions) if entry.digest == digest), None)
 
     def numbered(self, version: int) -> VersionEntry | None:
         """Return the version with this number, or ``None``."""
-        return next((one for one in self.versions if one.version == version), None)
+        return next((entry for entry in self.versions if entry.version == version), None)
 
 
 class Directory(msgspec.Struct, array_like=True, frozen=True):

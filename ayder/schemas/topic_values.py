@@ -35,14 +35,14 @@ _encode = msgspec.json.Encoder(decimal_format="number").encode
 
 def registered_for(registry: SchemaRegistry, schema: TopicSchema) -> Registered:
     """Return the version that a topic's schema setting refers to. Raises ``AyderError`` (schema_not_found)."""
-    found = registry.find(schema.name, schema.version or None)
-    if found is None:
+    registered = registry.find(schema.name, schema.version or None)
+    if registered is None:
         raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}", schema=schema.name)
-    return found
+    return registered
 
 
 def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
-    """Return the way to decode a topic's values as ``reader``."""
+    """Return the ``Decode`` that reads a topic's values, in its encoding and framing, with the schema version ``reader``."""
     return Decode(
         type=reader.content.type,
         schema=reader.name,
@@ -54,8 +54,11 @@ def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
 
 
 def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> list[Decode]:
-    """Return the ways to decode values that were written with versions before ``reader``, the newest first."""
-    if decode.type != "avro" or decode.framing != "none":  # only then does a value need, but not identify, its writer's schema
+    """Return a copy of ``decode`` for each version before ``reader``, newest first, with that version as the writer's schema.
+
+    Only unframed Avro needs these. Protobuf is decoded without the writer's schema, and a framed value identifies its own.
+    """
+    if decode.type != "avro" or decode.framing != "none":
         return []
     writers = filter(None, (schemas.find(reader.name, version) for version in range(reader.version - 1, 0, -1)))
     return [
@@ -75,7 +78,7 @@ def _stored_value(schema: TopicSchema, writer: Registered, payload: bytes) -> by
     content, is_binary = writer.content, schema.encoding == "binary"
     header, value = header_for(writer.id), payload
     if not is_binary:
-        codec_of(writer, Decode(type=content.type, apply_defaults=True), "json").decode(payload)
+        codec_of(content, Decode(type=content.type, encoding="json", apply_defaults=True)).decode(payload)  # only validates
     if content.type == "proto":
         codec = ProtobufCodec(content.compiled, message_name=content.message, encoding="json")
         header += encode_message_indexes(codec.message_indexes())
@@ -103,7 +106,7 @@ class TopicValues:
     """Decodes the values of one topic. An instance must be used by only one task."""
 
     def __init__(self, registry: SchemaRegistry, schema: TopicSchema | None) -> None:
-        """Raises ``AyderError`` (schema_not_found)."""
+        """Look up the topic's schema, if it has one. Raises ``AyderError`` (schema_not_found)."""
         self._registry = registry
         self._schema = schema
         self._reader = None if schema is None else registered_for(registry, schema)
@@ -135,7 +138,8 @@ class TopicValues:
             if not reason or value.lstrip().startswith(b"{"):
                 return _single_line(value)
         except _NOT_JSON as error:
-            reason = reason or "not JSON" + (f": {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "")
+            if not reason:
+                reason = f"not JSON: {describe_value_error(value, error)}" if len(value) <= MAX_VALUE_BYTES else "not JSON"
         raise Undecodable(reason)
 
     async def _build_codecs(self) -> list[Codec]:
@@ -145,7 +149,7 @@ class TopicValues:
             return []
         current = topic_decode(schema, reader)
         decodes = [current, *earlier_decodes(self._registry, current, reader)]
-        return [codec for one in decodes if (codec := await self._build(one)) is not None]
+        return [codec for decode in decodes if (codec := await self._build(decode)) is not None]
 
     async def _framed_codec(self, value: bytes) -> Codec | None:
         """Return the codec for a value in the Confluent wire format, or ``None`` if its schema id is not registered."""
@@ -153,9 +157,14 @@ class TopicValues:
             number = schema_id_of(value)
         except Undecodable:
             return None
-        if number not in self._by_id and len(self._by_id) < _MAX_SCHEMA_IDS and (found := self._registry.with_id(number)):
+        should_build = number not in self._by_id and len(self._by_id) < _MAX_SCHEMA_IDS
+        if should_build and (registered := self._registry.with_id(number)):
             decode = Decode(
-                type=found.content.type, schema=found.name, version=found.version, framing="confluent", apply_defaults=True
+                type=registered.content.type,
+                schema=registered.name,
+                version=registered.version,
+                framing="confluent",
+                apply_defaults=True,
             )
             self._by_id[number] = await self._build(decode)
         return self._by_id.get(number)

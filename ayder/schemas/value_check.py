@@ -47,7 +47,8 @@ class _Checker:
     """A separate codec for the worker thread, because codecs update counters while decoding."""
 
     def is_cheap(self, value: bytes) -> bool:
-        return len(value) <= SMALL_BYTES and not is_slow(self.codec, value)
+        """Return whether the codec has been built, and can check this value without blocking the event loop."""
+        return self.codec is not None and len(value) <= SMALL_BYTES and not is_slow(self.codec, value)
 
     def check(self, value: bytes) -> None:
         if self.codec is None:
@@ -85,7 +86,7 @@ class SchemaCheck:
             checker = self._checker_for(schema, value)
         except (Undecodable, AyderError):
             return False
-        return checker.codec is not None and checker.is_cheap(value)
+        return checker.is_cheap(value)
 
     def check(self, schema: TopicSchema, value: bytes) -> None:
         """Check one value. Raises ``AyderError``: schema_mismatch, schema_not_found."""
@@ -105,7 +106,8 @@ class SchemaCheck:
                     while True:
                         value = values[number]
                         checker = self._checker_for(schema, value) if schema.framing == "confluent" else unframed
-                        if not (is_quick := checker.codec is not None and checker.is_cheap(value)):
+                        is_quick = checker.is_cheap(value)
+                        if not is_quick:
                             break
                         checker.check(value)
                         number += 1
@@ -118,6 +120,7 @@ class SchemaCheck:
             raise self._mismatch(schema, number, error, unframed) from None
 
     async def _check_slowly(self, checker: _Checker, value: bytes) -> None:
+        """Check a value that needs its codec to be built first, or that must be decoded in a thread."""
         if len(value) > MAX_VALUE_BYTES:
             raise Undecodable(f"the value has {len(value)} bytes, but topics with a schema accept at most {MAX_VALUE_BYTES}")
         async with self._worker_lock:
@@ -134,40 +137,42 @@ class SchemaCheck:
         return self._checker(schema, schema_id_of(value)) if schema.framing == "confluent" else checker
 
     def _checker(self, schema: TopicSchema, schema_id: int | None) -> _Checker:
+        """Return the checker for the version with this id, or without an id for the version that the topic specifies."""
         self._registry.directory()  # brings ``version`` up to date
         if self._registry.version != self._registry_version or len(self._chosen) > _MAX_CHECKERS:
             self._chosen.clear()
             self._registry_version = self._registry.version
         checker = self._chosen.get((schema, schema_id))
         if checker is None:
-            found = self._named_version(schema) if schema_id is None else self._version_with_id(schema, schema_id)
-            key = found.id, schema.encoding, schema.framing
-            checker = self._checkers.pop(key, None) or _new_checker(found, schema)
+            registered = self._named_version(schema) if schema_id is None else self._version_with_id(schema, schema_id)
+            key = registered.id, schema.encoding, schema.framing
+            checker = self._checkers.pop(key, None) or _new_checker(registered, schema)
             self._chosen[schema, schema_id] = self._checkers[key] = checker
             if len(self._checkers) > _MAX_CHECKERS:
                 self._checkers.popitem(last=False)
         return checker
 
     def _named_version(self, schema: TopicSchema) -> Registered:
-        found = self._registry.find(schema.name, schema.version or None)
-        if found is None:
+        registered = self._registry.find(schema.name, schema.version or None)
+        if registered is None:
             which = f" with version {schema.version}" if schema.version else ""
             raise AyderError(ErrorCode.SCHEMA_NOT_FOUND, f"the registry has no schema {schema.name!r}{which}", schema=schema.name)
-        return found
+        return registered
 
     def _version_with_id(self, schema: TopicSchema, number: int) -> Registered:
-        found = self._registry.with_id(number)
-        if found is None:
+        registered = self._registry.with_id(number)
+        if registered is None:
             raise Undecodable(f"no schema has the id {number}")
-        if found.name != schema.name:
-            raise Undecodable(f"schema {number} is a version of {found.name!r}, not of {schema.name!r}")
-        if schema.version not in (0, found.version):
-            raise Undecodable(f"schema {number} is version {found.version}, but the topic requires version {schema.version}")
-        return found
+        if registered.name != schema.name:
+            raise Undecodable(f"schema {number} is a version of {registered.name!r}, not of {schema.name!r}")
+        if schema.version not in (0, registered.version):
+            raise Undecodable(f"schema {number} is version {registered.version}, but the topic requires version {schema.version}")
+        return registered
 
     def _mismatch(
         self, schema: TopicSchema, number: int, fault: Undecodable | SchemaRefused, used: _Checker | None = None
     ) -> AyderError:
+        """Count a rejected request and return its error. ``number`` is the invalid value's index in the request."""
         self.mismatches += 1
         error = with_path(fault) if isinstance(fault, Undecodable) else Undecodable(str(fault))
         details: dict[str, object] = {
@@ -181,8 +186,8 @@ class SchemaCheck:
         return AyderError(ErrorCode.SCHEMA_MISMATCH, f"record {number}: {details['path']}: {details['reason']}", **details)
 
 
-def _new_checker(found: Registered, schema: TopicSchema) -> _Checker:
+def _new_checker(registered: Registered, schema: TopicSchema) -> _Checker:
     encoding: Encoding = "binary" if schema.encoding == "binary" else "json"
     framing: Framing = "confluent" if schema.framing == "confluent" else "none"
-    decode = Decode(type=found.content.type, apply_defaults=encoding == "json", framing=framing)
-    return _Checker(found, partial(codec_of, found, decode, encoding))
+    decode = Decode(type=registered.content.type, encoding=encoding, apply_defaults=encoding == "json", framing=framing)
+    return _Checker(registered, partial(codec_of, registered.content, decode))

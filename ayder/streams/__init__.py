@@ -3,4 +3,14 @@
 ``spec`` validates a request. ``merge`` combines the source partitions into batches, and ``scheduler`` feeds them, one time
 slice at a time, to a synchronous operator (``query_machine``, or ``join_machine`` through ``join_scan``). The ``continuous``
 package runs the same kinds of query indefinitely on the leader.
+
+Terms used throughout the package:
+
+* A *one-off* query answers one HTTP request, unlike a *continuous* query.
+* An *operator* (or *machine*) is the synchronous object that consumes batches of records and computes rows.
+* A *measure* is an aggregate function over a field, such as ``sum(amount)``.
+* *Event time* is the time that a record describes, and *log time* is when it was appended.
+* A *time slice* is the millisecond for which an operator may compute before other tasks get a turn. Longer work is written as
+  a generator that yields wherever it may be paused.
+* The *rules* are the version of the query semantics (``rules``).
 """

@@ -20,7 +20,8 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Generator, Iterator, Sequence
 from decimal import Context, Decimal
 from functools import partial
-from typing import Any, Final, Protocol, TypeAlias
+from operator import gt, lt
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 from msgspec import Struct
 
@@ -50,7 +51,10 @@ class Accumulator(Protocol):
     """The running state of one measure for one group."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
-        """Add a value, which may be ``MISSING``. Return the growth in bytes, which is negative if memory was freed."""
+        """Add a value, which may be ``MISSING``. Return the growth in bytes, which is negative if memory was freed.
+
+        ``time_ms`` is the record's event time, and ``arrival`` its serial number in the query's input.
+        """
 
     def merge(self, other: Any) -> None:
         """Absorb another accumulator of the same type, which must not be used afterwards."""
@@ -178,6 +182,8 @@ class _Average(_Sum, gc=False):
 class _Extreme(Struct, gc=False):
     """Base class for ``min`` and ``max``. Tracks the extreme number and the extreme string separately."""
 
+    _goes_before: ClassVar[staticmethod[[Any, Any], Any]]
+    """Whether the first value is more extreme than the second."""
     number: Any = None
     shown: Any = None
     """The original form of ``number``, which may be a string such as ``"7"``."""
@@ -185,12 +191,15 @@ class _Extreme(Struct, gc=False):
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         if type(value) is int:
-            return self._take_number(value, value) if self.number is None or self._goes_before(value, self.number) else 0
-        found = None if type(value) is bool else comparable(value)
-        if isinstance(found, str):
-            return self._take_text(found)
-        if found is not None and (self.number is None or self._goes_before(found, self.number)):
-            return self._take_number(found, value)
+            compared: Any = value
+        elif type(value) is bool:
+            return 0
+        else:
+            compared = comparable(value)
+            if isinstance(compared, str):
+                return self._take_text(compared)
+        if compared is not None and (self.number is None or self._goes_before(compared, self.number)):
+            return self._take_number(compared, value)
         return 0
 
     def _take_number(self, number: Any, shown: Any) -> int:
@@ -217,20 +226,11 @@ class _Extreme(Struct, gc=False):
     def load(self, state: Any) -> None:
         self.number, self.shown, self.text = state
 
-    def result(self) -> Any:
-        raise NotImplementedError
-
-    @staticmethod
-    def _goes_before(one: Any, other: Any) -> bool:
-        raise NotImplementedError
-
 
 class _Minimum(_Extreme, gc=False):
     """Computes ``min``. Numbers sort before strings."""
 
-    @staticmethod
-    def _goes_before(one: Any, other: Any) -> bool:
-        return bool(one < other)
+    _goes_before = staticmethod(lt)
 
     def result(self) -> Any:
         return self.text if self.number is None else finite_or_none(self.shown)
@@ -239,9 +239,7 @@ class _Minimum(_Extreme, gc=False):
 class _Maximum(_Extreme, gc=False):
     """Computes ``max``. Strings sort after numbers."""
 
-    @staticmethod
-    def _goes_before(one: Any, other: Any) -> bool:
-        return bool(one > other)
+    _goes_before = staticmethod(gt)
 
     def result(self) -> Any:
         return finite_or_none(self.shown) if self.text is None else self.text
@@ -263,8 +261,8 @@ class _FirstOrLast(Struct, gc=False):
 
     def _take(self, time_ms: int, arrival: int, value: Any) -> int:
         if self.has_value:
-            position, kept = (time_ms, arrival), (self.time_ms, self.arrival)
-            if position < kept if self.is_last else position >= kept:
+            is_earlier = (time_ms, arrival) < (self.time_ms, self.arrival)
+            if is_earlier == self.is_last:  # ``last`` ignores an earlier value, and ``first`` a later one
                 return 0
         before = held_bytes(self.value) if self.has_value else 0
         self.has_value, self.time_ms, self.arrival, self.value = True, time_ms, arrival, value
@@ -305,7 +303,9 @@ class Distinct(Struct, gc=False):
     @staticmethod
     def key_of(value: Any) -> Any:
         """Return the form in which a value is kept, so that ``true`` differs from ``1``."""
-        return (value,) if type(value) is bool else Decimal(repr(value)) if type(value) is float else value
+        if type(value) is bool:
+            return (value,)
+        return Decimal(repr(value)) if type(value) is float else value
 
     def _take(self, key: Any) -> int:
         tables = self.tables
@@ -439,7 +439,10 @@ class Percentile(Struct, gc=False):
             self._sort(self.unsorted)
         chunks = self.chunks or []
         count = sum(map(len, chunks))
-        return None if not count else finite_or_none((yield from _ranked(chunks, (self.percent * count + 99) // 100 - 1)))
+        if not count:
+            return None
+        rank = (self.percent * count + 99) // 100 - 1
+        return finite_or_none((yield from _ranked(chunks, rank)))
 
 
 def _ranked(chunks: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:

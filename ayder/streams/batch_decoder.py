@@ -36,7 +36,7 @@ class BatchDecoder:
                 return list(map(self._decode_used_fields, values))
             if sum(map(len, values)) > _MAX_BATCH_BYTES:
                 return None
-            found = list(map(self._decode_all_fields, values))
+            records = list(map(self._decode_all_fields, values))
         except (Undecodable, msgspec.MsgspecError, ValueError, ArithmeticError, RecursionError):
             return None
-        return found if set(map(type, found)) == {dict} else None
+        return records if set(map(type, records)) == {dict} else None

@@ -9,6 +9,8 @@ import datetime
 from typing import Final, Literal
 from zoneinfo import ZoneInfo
 
+from ayder.formats.rfc3339 import EPOCH, MILLISECOND
+
 Period = Literal["day", "week", "month"]
 PERIODS: Final = ("day", "week", "month")
 
@@ -16,8 +18,6 @@ _DAY_MS: Final = 86_400_000
 _MAX_TIME_MS: Final = 250_000_000_000_000
 """Upper limit for calendar arithmetic. Outside roughly the years 1 to 9999, every period is treated as a 24-hour day."""
 _MIN_TIME_MS: Final = -62_000_000_000_000
-_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 
 
 def zone_named(name: str | None) -> datetime.tzinfo:
@@ -32,8 +32,6 @@ def zone_named(name: str | None) -> datetime.tzinfo:
 
 class Periods:
     """Finds the calendar period that contains a time. Caches the last result, which consecutive records usually share."""
-
-    __slots__ = ("_last", "_period", "_zone")
 
     def __init__(self, period: Period, time_zone: str | None) -> None:
         self._period = period
@@ -51,7 +49,7 @@ class Periods:
         if not _MIN_TIME_MS < time_ms < _MAX_TIME_MS:
             first = time_ms - time_ms % _DAY_MS
             return first, first + _DAY_MS
-        day = (_EPOCH + time_ms * _MILLISECOND).astimezone(self._zone).date()
+        day = (EPOCH + time_ms * MILLISECOND).astimezone(self._zone).date()
         if self._period == "day":
             following = day + datetime.timedelta(days=1)
         elif self._period == "week":
@@ -63,4 +61,4 @@ class Periods:
         return self._midnight(day), self._midnight(following)
 
     def _midnight(self, day: datetime.date) -> int:
-        return (datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone) - _EPOCH) // _MILLISECOND
+        return (datetime.datetime(day.year, day.month, day.day, tzinfo=self._zone) - EPOCH) // MILLISECOND

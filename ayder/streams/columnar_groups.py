@@ -1,10 +1,12 @@
-"""The groups of an aggregate, stored compactly and updated one batch of records at a time.
+"""A faster alternative to ``Grouping``, which stores groups compactly and updates them one batch of records at a time.
 
-Each record belongs to at most one window, and windows never close.
+``QueryMachine`` uses it for aggregates over a whole topic, provided that each record belongs to at most one window and that
+windows never close.
 
 With many groups, the time per record is dominated by cache misses, of which there is one for each object between a key and its
-totals. Here a key maps to a row number, and a row's count and integer totals are adjacent in one array. ``Group`` objects are
-created only for the result, and are the same as those that ``Grouping`` would produce.
+totals. Here a key maps to a row number, and a row's count and integer totals (its *cells*) are adjacent in one array. A measure
+whose state is not a 64-bit integer uses ordinary accumulators instead. ``Group`` objects are created only for the result, and
+are the same as those that ``Grouping`` would produce.
 """
 
 from __future__ import annotations
@@ -20,14 +22,13 @@ from typing import Any, Final
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory
 from ayder.streams.event_time import assigner
 from ayder.streams.expressions import MISSING, column_getter
-from ayder.streams.group_keys import Key, group_key, large_table
+from ayder.streams.group_keys import FREED_AT_ONCE, Key, clear_incrementally, group_key, large_table
 from ayder.streams.grouping import ACCUMULATOR_BYTES, GROUP_BYTES, Group
 from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.ordering import column_getters, count_of, sort_key
 from ayder.streams.spec import Aggregate, Measure, Window
 
 _MAX_INTEGER: Final = (1 << 63) - 1
-_FREED_AT_ONCE: Final = 500
 _WINDOW_BYTES: Final = 400
 _MAX_PRESELECTED_LIMIT: Final = 500
 """Largest ``limit`` for which rows that cannot be in the result are skipped before sorting."""
@@ -77,7 +78,7 @@ class _Cells:
         return len(self._new_row) - 1
 
     def add_rows(self, number: int) -> None:
-        """Add rows. No view from ``column`` may exist."""
+        """Append rows with the columns' initial values. This fails while a view returned by ``column`` exists."""
         self.rows += number
         self._cells += self._new_row * number
 
@@ -86,7 +87,6 @@ class _Cells:
         return memoryview(self._cells)[index :: len(self._new_row)]
 
     def at(self, row: int, index: int) -> int:
-        """Return one cell."""
         return self._cells[row * len(self._new_row) + index]
 
     def counts(self) -> array[int]:
@@ -95,10 +95,11 @@ class _Cells:
 
 
 class _Column:
-    """One measure of all groups.
+    """The state of one measure for all groups.
 
-    Values go to the cells until the first batch that they cannot hold, and to accumulators from then on. Every value in the cells
-    therefore precedes every value in the accumulators, which matters when ``min`` or ``max`` finds both ``7`` and ``7.0``.
+    The measure starts in the integer cells. At the first batch that they cannot hold, for example because it has a decimal, it
+    switches to one accumulator per row for good. Every value in the cells therefore precedes every value in the accumulators,
+    which matters when ``min`` or ``max`` finds both ``7`` and ``7.0``.
     """
 
     def __init__(self, measure: Measure, cells: _Cells) -> None:
@@ -124,17 +125,20 @@ class _Column:
             self._accumulators += repeat(None, self._cells.rows - len(self._accumulators))
 
     def add(self, rows: Sequence[int], values: list[Any], kinds: set[type], times: list[int], arrivals: range) -> int:
-        """Add values, whose types are ``kinds``, before their records are counted. Return the growth in bytes."""
+        """Add each value to its row, and return the growth in bytes.
+
+        ``kinds`` is the set of the values' types. Call this before the rows' record counts are incremented.
+        """
         if self._uses_cells:
             if self._add_to_cells(rows, values, kinds):
                 return 0
             self._uses_cells, self._counts_in_cells = False, self._cells.counts()
             self.grow()
         accumulators = self._accumulators
-        found = [accumulators[row] for row in rows]
-        for at in compress(range(len(rows)), map(not_, found)):
-            found[at] = accumulators[rows[at]] = accumulators[rows[at]] or self._make()
-        return sum(map(type(found[0]).add, found, values, times, arrivals))
+        targets = [accumulators[row] for row in rows]
+        for at in compress(range(len(rows)), map(not_, targets)):  # the rows that have no accumulator yet
+            targets[at] = accumulators[rows[at]] = accumulators[rows[at]] or self._make()
+        return sum(map(type(targets[0]).add, targets, values, times, arrivals))
 
     def _add_to_cells(self, rows: Sequence[int], values: list[Any], kinds: set[type]) -> bool:
         """Add all values, or return false and add none."""
@@ -159,27 +163,33 @@ class _Column:
 
     def accumulator(self, row: int) -> Accumulator:
         """Return an accumulator with all values of a row."""
-        later: Accumulator | None = None if self._uses_cells else self._accumulators[row]
-        records = self._cells.at(row, 0) if self._uses_cells else self._counts_in_cells[row] if row < len(self._nulls) else 0
-        values = records and records - self._nulls[row]
+        later: Accumulator | None = None
+        if self._uses_cells:
+            values = self._cells.at(row, 0) - self._nulls[row]
+        else:
+            later = self._accumulators[row]
+            was_in_cells = row < len(self._nulls)
+            values = self._counts_in_cells[row] - self._nulls[row] if was_in_cells else 0
         if not values:
             return later or self._make()
-        found, integer = self._make(), self._cells.at(row, self._index)
+        accumulator, cell = self._make(), self._cells.at(row, self._index)
         if self._op == "count":
-            found.load(values)
+            accumulator.load(values)
+        elif self._update is _add_to_sums:
+            accumulator.load((values, cell, None))
         else:
-            found.load((values if self._update is _add_to_sums else integer, integer, None))
+            accumulator.load((cell, cell, None))
         if later is not None:
-            found.merge(later)
-        return found
+            accumulator.merge(later)
+        return accumulator
 
     def release(self) -> Iterator[None]:
         """Free the accumulators incrementally."""
         while self._accumulators:
-            for one in self._accumulators[-_FREED_AT_ONCE:]:
-                if isinstance(one, Distinct | Percentile):
-                    yield from one.release()
-            del self._accumulators[-_FREED_AT_ONCE:]
+            for accumulator in self._accumulators[-FREED_AT_ONCE:]:
+                if isinstance(accumulator, Distinct | Percentile):
+                    yield from accumulator.release()
+            del self._accumulators[-FREED_AT_ONCE:]
             yield
 
 
@@ -191,8 +201,9 @@ class ColumnarGroups:
         """Upper estimate, which allows for a ``Group`` per row because sorting may need them all."""
         self._aggregate = aggregate
         self._key_getters = [column_getter(path) for path in aggregate.group_by]
-        self._getters = {one.field: column_getter(one.field) for one in aggregate.measures if one.field is not None}
-        self._numeric_fields = {one.field for one in aggregate.measures if one.op in TAKE_NUMBERS}
+        fields = [measure.field for measure in aggregate.measures if measure.field is not None]
+        self._getters = {field: column_getter(field) for field in fields}
+        self._numeric_fields = {measure.field for measure in aggregate.measures if measure.op in TAKE_NUMBERS}
         self._assign = None if window is None or window.type == "all" else assigner(window)
         self._tables: dict[_Bounds, dict[Key, int]] = {}
         """The row of each key, by window.
@@ -213,7 +224,10 @@ class ColumnarGroups:
         return self._assign is None or self._assign(first_ms) == self._assign(last_ms)
 
     def add(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
-        """Add records. ``on_no_number`` receives the record's index, the field and each value that a numeric measure skips."""
+        """Add records with these event times.
+
+        ``on_no_number(index, field, value)`` is called for each value that a numeric measure skips.
+        """
         if not records:
             return
         rows = self._rows_of(records, times)
@@ -238,7 +252,10 @@ class ColumnarGroups:
         """Return the row of each record, adding rows for new groups."""
         parts = [get(records) for get in self._key_getters]
         parts = [values if set(map(type, values)) <= {str, int} else list(map(group_key, values)) for values in parts]
-        keys = parts[0] if len(parts) == 1 else list(zip(*parts, strict=True)) if parts else [()] * len(records)
+        if len(parts) == 1:
+            keys = parts[0]
+        else:
+            keys = list(zip(*parts, strict=True)) if parts else [()] * len(records)
         if self._assign is None:
             return self._rows_in((None, None), keys)
         bounds = self._assign(min(times))[0]
@@ -271,6 +288,7 @@ class ColumnarGroups:
         if len(keys) > 1:
             with suppress(KeyError):
                 return itemgetter(*keys)(table)  # type: ignore[no-any-return]  # the fastest way if no key is new
+        # ``next_rows`` is lazy and follows the table's size, so each new key gets the next free row without a Python loop.
         known = len(table)
         next_rows = map((self.groups - known).__add__, map(len, repeat(table)))
         rows = list(map(table.setdefault, keys, next_rows))
@@ -298,7 +316,10 @@ class ColumnarGroups:
             yield Group(values, accumulators, start_ms=bounds[0], end_ms=bounds[1], count=self._cells.at(row, 0))
 
     def _candidates(self) -> Iterator[bool]:
-        """Yield for each row whether it can be within the limit, judging by the first sort column of the earlier rows."""
+        """Yield, for each row, whether it may be among the first ``limit`` rows of the sorted result.
+
+        A row is ruled out if ``limit`` earlier rows come before it in the first sort column.
+        """
         value_of, limit = self._first_sort_column(), self._aggregate.limit
         if value_of is None or not limit or limit > _MAX_PRESELECTED_LIMIT:
             yield from repeat(True)
@@ -319,8 +340,10 @@ class ColumnarGroups:
         if not aggregate.order_by:
             return None
         at = column_getters(aggregate)[aggregate.order_by[0].column]
+        if at is count_of:
+            return lambda row: self._cells.at(row, 0)
         if not isinstance(at, int):
-            return (lambda row: self._cells.at(row, 0)) if at is count_of else None
+            return None
         if aggregate.measures[at].op not in {"count", "distinct", *_INTEGER_OPS}:
             return None
         accumulator = self._columns[at].accumulator
@@ -332,7 +355,4 @@ class ColumnarGroups:
             yield from column.release()
         while self._tables:
             _, table = self._tables.popitem()
-            while table:
-                for _ in range(min(_FREED_AT_ONCE, len(table))):
-                    table.popitem()
-                yield
+            yield from clear_incrementally(table)

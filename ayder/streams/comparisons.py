@@ -34,10 +34,10 @@ def _number(text: str) -> Comparable:
         return text
     if text[0] in "123456789" and text.isdecimal() and text.isascii():  # fast path that avoids the regex
         return int(text)
-    found = _NUMBER.fullmatch(text)
-    if found is None:
+    match = _NUMBER.fullmatch(text)
+    if match is None:
         return text
-    if found[1] is None and found[2] is None:
+    if match[1] is None and match[2] is None:
         return int(text)
     try:
         return Decimal(text)

@@ -21,7 +21,9 @@ def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | Non
     has, for each source, the number of records that retention deleted before they were read.
     """
     fields: dict[str, Any] = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
-    reasons = [shortfall] if has_more and shortfall else []
+    reasons = []
+    if has_more and shortfall:
+        reasons.append(shortfall)
     if total := sum(deleted.values()):
         fields["deleted"] = total
         reasons.append(f"retention deleted {total:,} records before they were read; repeat the request to cover the rest")
@@ -31,7 +33,10 @@ def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | Non
 
 
 def query_shortfall(request: QueryRequest, run: QueryMachine, records: int) -> str:
-    """Say which limit ended a query before it had read all ``records``, and how to get the complete result."""
+    """Return a message that names the limit that stopped a query and says how to get the complete result.
+
+    ``records`` is the number of records that the query should have read.
+    """
     limit, advice = {
         "limit": ("source.limit", "name only the topic in source to cover all of it"),
         "emit_rows": (
@@ -55,7 +60,7 @@ def query_shortfall(request: QueryRequest, run: QueryMachine, records: int) -> s
 
 
 def join_shortfall(request: JoinRequest, stopped_by: str | None, memory_limit: int) -> str:
-    """Say which limit ended a join, and how to get the complete result."""
+    """Return a message that names the limit that stopped a join and says how to get the complete result."""
     if stopped_by == "memory":
         side = "left" if request.join.type == "right" else "right"
         return (

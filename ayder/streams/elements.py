@@ -6,6 +6,7 @@ other fields such as ``customer`` remain available.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from typing import Any, Final
 
@@ -33,24 +34,28 @@ def elements_of(
     path = aggregate.each
     if path is None:
         return None
-    windows = -(-window.size_ms // window.slide_ms) if window is not None and window.size_ms and window.slide_ms else 1
-    limit = min(MAX_ELEMENTS, max(1, _MAX_WORK // (windows * (_GROUP_WORK + len(aggregate.measures)))))
+    windows = 1
+    if window is not None and window.size_ms and window.slide_ms:
+        windows = math.ceil(window.size_ms / window.slide_ms)
+    work_per_element = windows * (_GROUP_WORK + len(aggregate.measures))
+    limit = min(MAX_ELEMENTS, max(1, _MAX_WORK // work_per_element))
     get, parts = getter(path, rules), segments(path)
 
-    def find(found: dict[str, Any]) -> Iterator[dict[str, Any]]:
-        value = get(found)
-        array = value if isinstance(value, list) else [] if value is MISSING or value is None else [value]
+    def unnest(record: dict[str, Any]) -> Iterator[dict[str, Any]]:
+        array = get(record)
+        if not isinstance(array, list):
+            array = [] if array is MISSING or array is None else [array]
         if len(array) > limit:
             raise Undecodable(f"{path!r} has {len(array)} elements, but aggregate.each allows at most {limit} in this query")
-        return (_with(found, parts, element) for element in array)
+        return (_with(record, parts, element) for element in array)
 
-    return find
+    return unnest
 
 
-def _with(found: dict[str, Any], parts: tuple[str, ...], element: Any) -> dict[str, Any]:
+def _with(record: dict[str, Any], parts: tuple[str, ...], element: Any) -> dict[str, Any]:
     """Return a copy of the object with the value at the path replaced by ``element``."""
     first, rest = parts[0], parts[1:]
-    inner = found.get(first)
+    inner = record.get(first)
     if rest and isinstance(inner, dict):
-        return {**found, first: _with(inner, rest, element)}
-    return {**found, ".".join(parts): element}
+        return {**record, first: _with(inner, rest, element)}
+    return {**record, ".".join(parts): element}

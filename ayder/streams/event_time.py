@@ -28,10 +28,10 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
     ``time_zone`` applies to strings that do not specify one.
     """
     if field is None:
-        return lambda _found, timestamp_ms: timestamp_ms
+        return lambda _record, timestamp_ms: timestamp_ms
     get = getter(field, rules)
     zone = zone_named(time_zone)
-    return lambda found, _timestamp_ms: parse_timestamp(get(found), unit, rules, zone)
+    return lambda record, _timestamp_ms: parse_timestamp(get(record), unit, rules, zone)
 
 
 def count_early_1970(times: Sequence[int]) -> int:

@@ -80,25 +80,25 @@ def _getter(parts: Sequence[str], rules: Rules) -> Getter:
         return _getter_of_each(parts, parts.index("*", 1), rules)
     if len(parts) == 1:
         name = parts[0]
-        return lambda found: found.get(name, MISSING)
+        return lambda record: record.get(name, MISSING)
 
-    def find(found: Any) -> Any:
+    def find_nested(value: Any) -> Any:
         for part in parts:
-            if isinstance(found, dict):
-                found = found.get(part, MISSING)
-            elif isinstance(found, list) and _INDEX.fullmatch(part) and int(part) < len(found):
-                found = found[int(part)]
+            if isinstance(value, dict):
+                value = value.get(part, MISSING)
+            elif isinstance(value, list) and _INDEX.fullmatch(part) and int(part) < len(value):
+                value = value[int(part)]
             else:
                 return MISSING
-        return found
+        return value
 
     if rules == FIRST or len(parts) > _MAX_PARTS_WITH_DOTS:
-        return find
+        return find_nested
     find_dotted = _dotted_getter(parts)
 
-    def find_either(found: Any) -> Any:
-        value = find(found)
-        return find_dotted(found) if value is MISSING else value
+    def find_either(record: Any) -> Any:
+        value = find_nested(record)
+        return find_dotted(record) if value is MISSING else value
 
     return find_either
 
@@ -109,46 +109,54 @@ def _getter_of_each(parts: Sequence[str], star: int, rules: Rules) -> Getter:
     get = _getter(rest, rules) if rest else None
     is_nested = "*" in rest
 
-    def find(found: Any) -> Any:
-        array = get_array(found)
+    def find(record: Any) -> Any:
+        array = get_array(record)
         if not isinstance(array, list):
             return MISSING
         if get is None:
             return array
-        values = [value for one in array if isinstance(one, dict) and (value := get(one)) is not MISSING]
+        values = [value for item in array if isinstance(item, dict) and (value := get(item)) is not MISSING]
         return list(chain.from_iterable(values)) if is_nested else values
 
     return find
 
 
 def _dotted_getter(parts: Sequence[str]) -> Getter:
-    """Return a getter that takes the longest matching dotted name at each level, so that it never backtracks."""
-    count = len(parts)
-    names = [[(".".join(parts[first:last]), last) for last in range(count, first, -1)] for first in range(count)]
+    """Return a getter for a path whose segments may form field names with dots, as ``a.b.c`` does in ``{"a.b": {"c": 1}}``.
 
-    def find(found: Any) -> Any:
+    At each level it takes the longest name that exists, and never backtracks.
+    """
+    count = len(parts)
+    # For each starting segment, the possible names and the segment that follows each, longest first.
+    candidates = [[(".".join(parts[first:last]), last) for last in range(count, first, -1)] for first in range(count)]
+
+    def find(value: Any) -> Any:
         at = 0
         while at < count:
-            if isinstance(found, dict):
-                name, last = next((each for each in names[at] if each[0] in found), ("", 0))
-                if not last:
+            if isinstance(value, dict):
+                for name, following in candidates[at]:
+                    if name in value:
+                        value, at = value[name], following
+                        break
+                else:
                     return MISSING
-                found, at = found[name], last
-            elif isinstance(found, list) and _INDEX.fullmatch(parts[at]) and int(parts[at]) < len(found):
-                found, at = found[int(parts[at])], at + 1
+            elif isinstance(value, list) and _INDEX.fullmatch(parts[at]) and int(parts[at]) < len(value):
+                value, at = value[int(parts[at])], at + 1
             else:
                 return MISSING
-        return found
+        return value
 
     return find
 
 
 def comparisons_in(conditions: Iterable[Condition]) -> Iterator[Condition]:
     """Yield every condition that tests a field, including nested ones."""
-    for one in conditions:
-        if one.field is not None:
-            yield one
-        yield from comparisons_in(chain(one.all or (), one.any or (), (one.not_,) if one.not_ is not None else ()))
+    for condition in conditions:
+        if condition.field is not None:
+            yield condition
+        yield from comparisons_in(chain(condition.all or (), condition.any or ()))
+        if condition.not_ is not None:
+            yield from comparisons_in([condition.not_])
 
 
 def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone: str | None = None) -> Predicate | None:
@@ -157,45 +165,45 @@ def predicate(conditions: Iterable[Condition], rules: Rules = NEWEST, time_zone:
     ``time_zone`` applies to times that do not specify one. The function raises ``Undecodable`` if several ``contains``
     conditions would search so much text that they would block the event loop.
     """
-    search = _Search(rules, zone_named(time_zone))
-    compiled = [_compile(condition, search) for condition in conditions]
+    context = _FilterContext(rules, zone_named(time_zone))
+    compiled = [_compile(condition, context) for condition in conditions]
     if not compiled:
         return None
     test = compiled[0] if len(compiled) == 1 else _all(compiled)
 
-    def bounded(found: Any) -> bool:
-        search.searched_characters = 0
-        return test(found)
+    def bounded(record: Any) -> bool:
+        context.searched_characters = 0
+        return test(record)
 
-    return bounded if search.conditions > 1 else test
+    return bounded if context.conditions > 1 else test
 
 
 def _all(parts: list[Predicate]) -> Predicate:
     if len(parts) == 2:
         first, second = parts
-        return lambda found: first(found) and second(found)
-    return lambda found: all(part(found) for part in parts)
+        return lambda record: first(record) and second(record)
+    return lambda record: all(part(record) for part in parts)
 
 
-def _compile(condition: Condition, search: _Search) -> Predicate:
+def _compile(condition: Condition, context: _FilterContext) -> Predicate:
     if condition.all is not None:
-        return _all([_compile(part, search) for part in condition.all])
+        return _all([_compile(part, context) for part in condition.all])
     if condition.any is not None:
-        parts = [_compile(part, search) for part in condition.any]
-        return lambda found: any(part(found) for part in parts)
+        parts = [_compile(part, context) for part in condition.any]
+        return lambda record: any(part(record) for part in parts)
     if condition.not_ is not None:
-        inner = _compile(condition.not_, search)
-        return lambda found: not inner(found)
+        inner = _compile(condition.not_, context)
+        return lambda record: not inner(record)
     assert condition.field is not None and condition.op is not None
+    get = getter(condition.field, context.rules)
     if condition.op == "contains":
-        return _contains(getter(condition.field, search.rules), condition.value, search)
-    get = getter(condition.field, search.rules)
+        return _contains(get, condition.value, context)
     if condition.op in ("since", "before"):
-        return _in_time(get, condition.value, condition.time_unit, search.zone, wanted=condition.op == "since")
+        return _in_time(get, condition.value, condition.time_unit, context.zone, wanted=condition.op == "since")
     if condition.value_field is not None:
-        compare, get_other = _comparator(condition.op, search.rules), getter(condition.value_field, search.rules)
-        return lambda found: compare(get(found), get_other(found))
-    return _comparison(get, condition.op, condition.value, search.rules)
+        compare, get_other = _comparator(condition.op, context.rules), getter(condition.value_field, context.rules)
+        return lambda record: compare(get(record), get_other(record))
+    return _comparison(get, condition.op, condition.value, context.rules)
 
 
 def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
@@ -220,25 +228,31 @@ def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
 
 
 def _is_numeric_text(value: Any, rules: Rules) -> bool:
-    """Return whether a constant is a string such as ``"3.10"``, which is text to strings but a number to numbers."""
+    """Return whether a filter's value is a string in number syntax, such as ``"3.10"``, that keeps its text form.
+
+    Such a value is compared as text with strings, and as a number with numbers. Before version 3 of the rules it is always a
+    number.
+    """
     return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
 
 
 def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
+    """Return the predicate that compares a field with a constant."""
+    orders_text = rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")
     match op:
         case "exists":
             wanted = value is not False
-            return lambda found: (get(found) is not MISSING) is wanted
+            return lambda record: (get(record) is not MISSING) is wanted
         case "prefix":
-            return lambda found: isinstance(text := get(found), str) and text.startswith(value)
+            return lambda record: isinstance(text := get(record), str) and text.startswith(value)
         case "missing":
             wanted = value is not False
-            return lambda found: ((held := get(found)) is None or held is MISSING) is wanted
+            return lambda record: ((held := get(record)) is None or held is MISSING) is wanted
         case "in":
             return _among(get, value, rules)
-        case _ if _is_numeric_text(value, rules) or (rules >= THIRD and isinstance(value, str) and op not in ("eq", "ne")):
+        case _ if orders_text or _is_numeric_text(value, rules):  # the comparison depends on the type of the field's value
             compare = _comparator(op, rules)
-            return lambda found: compare(get(found), value)
+            return lambda record: compare(get(record), value)
         case "eq" | "ne":
             return _equality(get, comparable(value), wanted=op == "eq")
         case _:
@@ -247,12 +261,12 @@ def _comparison(get: Getter, op: str, value: Any, rules: Rules) -> Predicate:
 
 def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Predicate:
     if constant is None:
-        return lambda _found: False
+        return lambda _record: False
     if isinstance(constant, str) and constant not in ("true", "false") and wanted:
-        return lambda found: get(found) == constant  # a non-numeric, non-boolean string equals only itself
+        return lambda record: get(record) == constant  # a non-numeric, non-boolean string equals only itself
 
-    def test(found: Any) -> bool:
-        value = comparable(get(found))
+    def test(record: Any) -> bool:
+        value = comparable(get(record))
         return value is not None and (value == constant) is wanted
 
     return test
@@ -263,8 +277,8 @@ def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzin
     border_ms = parse_timestamp(value, unit, zone=zone)
     assert border_ms is not None, value
 
-    def test(found: Any) -> bool:
-        time_ms = parse_timestamp(get(found), unit, zone=zone)
+    def test(record: Any) -> bool:
+        time_ms = parse_timestamp(get(record), unit, zone=zone)
         return time_ms is not None and (time_ms >= border_ms) is wanted
 
     return test
@@ -274,8 +288,8 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
     constants = {comparable(value) for value in values} - {None}
     for_strings = {value if _is_numeric_text(value, rules) else comparable(value) for value in values}
 
-    def test(found: Any) -> bool:
-        value = get(found)
+    def test(record: Any) -> bool:
+        value = get(record)
         if type(value) is str:
             return value in for_strings or comparable(value) in for_strings
         return comparable(value) in constants
@@ -283,29 +297,29 @@ def _among(get: Getter, values: list[Any], rules: Rules) -> Predicate:
     return test
 
 
-def _contains(get: Getter, value: Any, search: _Search) -> Predicate:
+def _contains(get: Getter, value: Any, context: _FilterContext) -> Predicate:
     constant = comparable(value)
-    also = value if isinstance(value, str) else (constant,)
-    search.conditions += 1
+    string_form = value if isinstance(value, str) else (constant,)  # matches strings in number syntax; see ``items_of``
+    context.conditions += 1
 
-    def test(found: Any) -> bool:
-        container = get(found)
+    def test(record: Any) -> bool:
+        container = get(record)
         if isinstance(container, str):
-            search.count(len(container))
+            context.count(len(container))
             return isinstance(value, str) and value in container
         if constant is None or not isinstance(container, list):
             return False
-        items = search.items_of(container)
-        return constant in items or also in items
+        items = context.items_of(container)
+        return constant in items or string_form in items
 
     return test
 
 
-class _Search:
+class _FilterContext:
     """The state shared by the conditions of one filter.
 
-    It holds the time zone and, for ``contains``, the number of characters searched and the cached items of the last long
-    array.
+    It holds the rules and the time zone. For ``contains``, it also counts the characters searched, and caches the items of the
+    last long array so that each condition does not convert them again.
     """
 
     __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "zone")
@@ -357,11 +371,11 @@ _OPERATORS: Final[dict[str, Callable[[Any, Any], bool]]] = {
 def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
     holds = _OPERATORS[op]
     if constant is None:
-        return lambda _found: False
+        return lambda _record: False
     is_text = isinstance(constant, str)
 
-    def test(found: Any) -> bool:
-        value = get(found)
+    def test(record: Any) -> bool:
+        value = get(record)
         if type(value) is not int:
             value = comparable(value)
         return value is not None and isinstance(value, str) is is_text and holds(value, constant)
@@ -372,4 +386,4 @@ def _order(get: Getter, op: str, constant: Comparable | None) -> Predicate:
 def projection(paths: list[str], rules: Rules = NEWEST) -> Getter:
     """Return a function that selects these paths into a new object, keyed by ``field_names``. Missing fields are omitted."""
     fields = [(name, getter(path, rules)) for name, path in zip(field_names(paths, rules), paths, strict=True)]
-    return lambda found: {name: value for name, get in fields if (value := get(found)) is not MISSING}
+    return lambda record: {name: value for name, get in fields if (value := get(record)) is not MISSING}

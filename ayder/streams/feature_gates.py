@@ -1,4 +1,8 @@
-"""Detects query features that older releases lack. A continuous query that uses them would fail on a node of such a release."""
+"""Detects the features of a continuous query that older releases lack.
+
+Any member can become the leader and run the query, so the handler that creates a query accepts these features only once every
+member supports them. The functions take the specification as decoded JSON.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ STREAMS_LEVEL: Final = 2
 """The feature level at which every member can read version 3 of the rules, approximate measures, and state in chunks."""
 _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
-_FRAMED_JSON: Final = ("json", "confluent")
+"""The fields, and the values of fields, that release 0.1.0 lacks."""
 _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 """Fields whose contents are user data rather than query keywords."""
 
@@ -40,9 +44,13 @@ def features_of_level_3(definition: dict[str, Any]) -> Iterator[str]:
 def _compares_fields(condition: Any) -> bool:
     if isinstance(condition, list):
         return any(map(_compares_fields, condition))
-    return condition is not None and (
-        "value_field" in condition or any(_compares_fields(condition.get(name)) for name in ("any", "all", "not"))
-    )
+    if condition is None:
+        return False
+    return "value_field" in condition or any(_compares_fields(condition.get(name)) for name in ("any", "all", "not"))
+
+
+def _is_framed_json(decode: Any) -> bool:
+    return isinstance(decode, dict) and decode.get("type", "json") == "json" and decode.get("framing") == "confluent"
 
 
 def gated_features(definition: Any) -> Iterator[str]:
@@ -53,14 +61,12 @@ def gated_features(definition: Any) -> Iterator[str]:
                 yield name
             elif isinstance(value, str) and value in _VALUES.get(name, ()):
                 yield value
-            elif (
-                name == "decode" and isinstance(value, dict) and (value.get("type", "json"), value.get("framing")) == _FRAMED_JSON
-            ):
+            elif name == "decode" and _is_framed_json(value):
                 yield "framing"
             elif name not in _OPAQUE_FIELDS:
                 yield from gated_features(value)
     elif isinstance(definition, list):
-        for one in definition:
-            yield from gated_features(one)
+        for item in definition:
+            yield from gated_features(item)
     elif isinstance(definition, str) and "*" in definition.split("."):
         yield definition

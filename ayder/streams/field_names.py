@@ -20,7 +20,8 @@ def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
 def measure_names(measures: Sequence[Measure], rules: Rules = NEWEST) -> list[str]:
     """Return the output name of each measure: its ``as`` value, or ``<op>_<field>`` by default."""
     given = [measure.name for measure in measures]
-    return _distinct(given, [_plain(name) if one.as_ is None else name for one, name in zip(measures, given, strict=True)], rules)
+    plain = [measure.as_ or _plain(measure.name) for measure in measures]
+    return _distinct(given, plain, rules)
 
 
 def _plain(path: str) -> str:
@@ -28,4 +29,6 @@ def _plain(path: str) -> str:
 
 
 def _distinct(given: Sequence[str], plain: list[str], rules: Rules) -> list[str]:
-    return list(given) if rules == FIRST or len(set(plain)) < len(plain) else plain
+    """Return the names without backslashes, or the names as given if two would clash or the rules predate unescaping."""
+    has_clash = len(set(plain)) < len(plain)
+    return list(given) if rules == FIRST or has_clash else plain

@@ -1,14 +1,16 @@
-"""Hashable keys for grouping and joining records."""
+"""Hashable keys for grouping and joining records, and helpers for the large dicts that hold them."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from decimal import Decimal
-from typing import Any
+from typing import Any, Final
 
 from ayder.streams.expressions import getter
 from ayder.streams.rules import Rules
 
+FREED_AT_ONCE: Final = 500
+"""Number of objects to free between chances to pause."""
 Key = Any
 """A group key: a string, a number, ``(bool,)`` or ``None``, or a tuple of these for several fields.
 
@@ -32,18 +34,18 @@ def group_keys(paths: Sequence[str], rules: Rules) -> Callable[[Any], tuple[Key,
     """Return a function that maps a record to its group key and the values of its key fields."""
     getters = [getter(path, rules) for path in paths]
     if not getters:
-        return lambda _found: (None, ())
+        return lambda _record: (None, ())
     if len(getters) == 1:
         get = getters[0]
 
-        def single(found: Any) -> tuple[Key, tuple[Any, ...]]:
-            value = get(found)
+        def single(record: Any) -> tuple[Key, tuple[Any, ...]]:
+            value = get(record)
             return (value if type(value) is str else group_key(value)), (value,)
 
         return single
 
-    def composite(found: Any) -> tuple[Key, tuple[Any, ...]]:
-        values = tuple([get(found) for get in getters])
+    def composite(record: Any) -> tuple[Key, tuple[Any, ...]]:
+        values = tuple([get(record) for get in getters])
         return tuple(map(group_key, values)), values
 
     return composite
@@ -60,6 +62,16 @@ def large_table() -> dict[Any, Any]:
     return table
 
 
+def clear_incrementally(table: dict[Any, Any]) -> Iterator[None]:
+    """Empty a dict, yielding where the caller may pause. Freeing 100,000 objects at once would block the event loop."""
+    while table:
+        for _ in range(min(FREED_AT_ONCE, len(table))):
+            table.popitem()
+        yield
+
+
 def key_of_values(values: Sequence[Any]) -> Key:
     """Return the key that ``group_keys`` produces for these field values."""
-    return tuple(map(group_key, values)) if len(values) > 1 else group_key(values[0]) if values else None
+    if len(values) > 1:
+        return tuple(map(group_key, values))
+    return group_key(values[0]) if values else None

@@ -4,6 +4,9 @@ Add records with ``feed``. ``advance_watermark`` returns the groups whose window
 rest. Keys are typed: ``1``, ``"1"`` and ``true`` are three groups, while ``1`` and ``1.0`` are one. ``null``, missing fields,
 arrays and objects all fall into the group ``null``.
 
+``Grouping`` updates the accumulators and accounts for memory. It leaves the choice of a record's groups, and closing them, to
+one of three classes, depending on the type of window: ``_Unwindowed``, ``_Aligned`` or ``_Sessions``.
+
 Invariants: ``memory_bytes`` is an upper estimate; a group that has been returned is never reopened; closed groups are ordered
 by window end, and other groups by the arrival of their first record.
 """
@@ -26,14 +29,13 @@ from msgspec import Struct
 from ayder.streams.aggregates import TAKE_NUMBERS, Accumulator, Distinct, Percentile, accumulator_factory
 from ayder.streams.event_time import assigner, is_closed
 from ayder.streams.expressions import Getter, getter
-from ayder.streams.group_keys import Key, group_key, group_keys, key_of_values, large_table
+from ayder.streams.group_keys import FREED_AT_ONCE, Key, clear_incrementally, group_key, group_keys, key_of_values, large_table
 from ayder.streams.measured_values import held_bytes, number_of
 from ayder.streams.rules import FOURTH, NEWEST, Rules
 from ayder.streams.spec import Aggregate, Measure, Window
 
 GROUP_BYTES: Final = 400
 ACCUMULATOR_BYTES: Final = 120
-_FREED_AT_ONCE: Final = 500
 _SHOW_VALUES: Final = frozenset({"min", "max", "first", "last"})
 """Measures whose result is a value from a record, and can therefore be long."""
 _NUMBERS: Final = (int, Decimal)
@@ -60,15 +62,15 @@ class Group(Struct, eq=False, gc=False):
 
     def dump(self) -> Any:
         """Return the group's state for ``Grouping.restore``."""
-        accumulated = tuple([one.dump() for one in self.accumulators])
+        accumulated = tuple([accumulator.dump() for accumulator in self.accumulators])
         return (self.values, self.start_ms, self.end_ms, self.last_ms, self.count, accumulated)
 
 
 def release_group(group: Group) -> Iterator[None]:
     """Free a group's large accumulators incrementally, yielding where the caller may pause."""
-    for one in group.accumulators:
-        if isinstance(one, Distinct | Percentile):
-            yield from one.release()
+    for accumulator in group.accumulators:
+        if isinstance(accumulator, Distinct | Percentile):
+            yield from accumulator.release()
     yield
 
 
@@ -79,7 +81,7 @@ class _Input:
     get: Getter
     indexes: list[int]
     """Indexes of the measures that read the field."""
-    numeric: str | None
+    numeric_path: str | None
     """The field's path if any of those measures needs numbers, otherwise ``None``."""
 
 
@@ -87,15 +89,12 @@ def _inputs(measures: Sequence[Measure], rules: Rules) -> list[_Input]:
     by_field: dict[str | None, list[int]] = {}
     for index, measure in enumerate(measures):
         by_field.setdefault(measure.field, []).append(index)
-    found = []
+    inputs = []
     for field, indexes in by_field.items():
-        numeric = any(measures[index].op in TAKE_NUMBERS for index in indexes)
-        found.append(_Input(_no_field if field is None else getter(field, rules), indexes, field if numeric else None))
-    return found
-
-
-def _no_field(_found: Any) -> None:
-    """Serve as the getter for ``count`` without a field."""
+        get = (lambda _record: None) if field is None else getter(field, rules)
+        is_numeric = any(measures[index].op in TAKE_NUMBERS for index in indexes)
+        inputs.append(_Input(get, indexes, field if is_numeric else None))
+    return inputs
 
 
 class Grouping:
@@ -144,9 +143,9 @@ class Grouping:
         else:
             self._windows = _Aligned(self, window)
 
-    def feed(self, found: Any, time_ms: int, watermark_ms: int | None) -> bool:
+    def feed(self, record: Any, time_ms: int, watermark_ms: int | None) -> bool:
         """Add a record to its groups. Return false if it is late, meaning that all its windows are closed at this watermark."""
-        key, values = self._keys(found)
+        key, values = self._keys(record)
         groups = self._windows.groups_for(key, values, time_ms, watermark_ms)
         if not groups:
             return False
@@ -157,18 +156,14 @@ class Grouping:
         grown = 0
         for group in groups:
             group.count += 1
-        for one in self._inputs:
-            value = one.get(found)
-            if (
-                one.numeric is not None
-                and type(value) not in _NUMBERS
-                and self.on_no_number is not None
-                and number_of(value) is None
-            ):
-                self.on_no_number(one.numeric, value)
+        for field in self._inputs:
+            value = field.get(record)
+            path = field.numeric_path
+            if path is not None and type(value) not in _NUMBERS and self.on_no_number is not None and number_of(value) is None:
+                self.on_no_number(path, value)
             for group in groups:
                 accumulators = group.accumulators
-                for index in one.indexes:
+                for index in field.indexes:
                     more = accumulators[index].add(value, time_ms, arrival)
                     if more:
                         grown += more
@@ -195,10 +190,7 @@ class Grouping:
             for group in self._windows.open_groups():
                 yield from release_group(group)
         for table in self._windows.tables():
-            while table:
-                for _ in range(min(_FREED_AT_ONCE, len(table))):
-                    table.popitem()
-                yield
+            yield from clear_incrementally(table)
 
     def open_group(self, values: tuple[Any, ...], start_ms: int | None, end_ms: int | None) -> Group:
         """Create a group and account for its memory. The caller stores it in a table."""
@@ -226,13 +218,13 @@ class Grouping:
         group = self.open_group(values, start_ms, end_ms)
         group.number = number
         group.last_ms, group.count = last_ms, count
-        for accumulator, one in zip(group.accumulators, accumulated, strict=True):
-            accumulator.load(one)
+        for accumulator, dumped in zip(group.accumulators, accumulated, strict=True):
+            accumulator.load(dumped)
         self._windows.reinsert(key_of_values(values), group)
         return group
 
     def restore_session_end(self, values: tuple[Any, ...], end_ms: int) -> None:
-        """Restore the end of a group's closed session."""
+        """Restore the time at which the last closed session with these key values ended, so that no new session overlaps it."""
         assert isinstance(self._windows, _Sessions)
         self._windows.remember_end(key_of_values(values), end_ms)
 
@@ -289,7 +281,7 @@ class _Aligned:
             group = None if table is None else table.get(key)
             if group is not None and (watermark_ms is None or not is_closed(start_ms + self._size_ms, watermark_ms)):
                 return (group,)
-        found = []
+        groups = []
         for start_ms, end_ms in self._assign(time_ms):
             if is_closed(end_ms, watermark_ms):
                 continue
@@ -297,8 +289,8 @@ class _Aligned:
             group = table.get(key)
             if group is None:
                 group = table[key] = self._grouping.open_group(values, start_ms, end_ms)
-            found.append(group)
-        return found
+            groups.append(group)
+        return groups
 
     def _table(self, start_ms: int, end_ms: int) -> dict[Key, Group]:
         table = self._tables.get(start_ms)
@@ -333,8 +325,11 @@ class _Sessions:
     that happens. For each key, ``_due`` holds a time no later than the end of its first session, so only due keys are
     examined.
 
-    With ``prevents_overlap``, a record from before the end of its key's last closed session is late. That end is remembered
-    for one more gap. From then on it is enough that a record whose own gap has passed cannot extend a session backwards.
+    With ``prevents_overlap``, the sessions of a key never overlap, because two more kinds of record are late:
+
+    * A record from before the end of its key's last closed session. That end is remembered until the watermark has passed it
+      by one more gap, after which the next rule covers such records.
+    * A record that would extend an open session backwards, although a session of its own would already be closed.
     """
 
     def __init__(self, grouping: Grouping, gap_ms: int, *, prevents_overlap: bool) -> None:
@@ -363,6 +358,7 @@ class _Sessions:
             precedes_open = closed == len(sessions) or time_ms < _start(sessions[closed])
             if time_ms < closed_until_ms or (precedes_open and is_closed(time_ms + self._gap_ms, watermark_ms)):
                 return ()
+        # Find the open sessions that are within one gap of the record: sessions[first:last].
         first = last = max(closed, bisect_right(sessions, time_ms, key=_start))
         while first > closed and sessions[first - 1].last_ms + self._gap_ms > time_ms:
             first -= 1
@@ -380,7 +376,7 @@ class _Sessions:
         return (session,)
 
     def remember_end(self, key: Key, end_ms: int) -> None:
-        """Note that a session of this key has closed."""
+        """Remember when a closed session of this key ended."""
         self._closed_until[key] = max(end_ms, self._closed_until.pop(key, end_ms))
 
     def _forget_ends(self, until_ms: int, at_most: int) -> None:
@@ -390,10 +386,13 @@ class _Sessions:
             self._closed_until.popitem(last=False)
 
     def _sessions(self, key: Key) -> list[Group]:
-        known = self._by_key.get(key)
-        return [] if known is None else [known] if isinstance(known, Group) else known
+        stored = self._by_key.get(key)
+        if stored is None:
+            return []
+        return [stored] if isinstance(stored, Group) else stored
 
     def _keep(self, key: Key, sessions: list[Group]) -> None:
+        """Store a key's sessions, and schedule the key for the end of the first one."""
         if not sessions:
             self._by_key.pop(key, None)
             return
@@ -416,8 +415,8 @@ class _Sessions:
     def _absorb(self, session: Group, other: Group) -> None:
         session.count += other.count
         session.last_ms = max(session.last_ms, other.last_ms)
-        for one, more in zip(session.accumulators, other.accumulators, strict=True):
-            one.merge(more)
+        for accumulator, more in zip(session.accumulators, other.accumulators, strict=True):
+            accumulator.merge(more)
         self._grouping.groups -= 1
         if self._grouping.tracks_changes:
             self._grouping.changed.pop(other.number, None)
@@ -436,19 +435,20 @@ class _Sessions:
                 continue
             del self._due_at[key]
             sessions = self._sessions(key)
+            # Take only the sessions that end before the next key is due, so that all sessions are returned by their end.
             next_due_ms = self._due[0][0] - 1 if self._due else watermark_ms
             count = _closed_count(sessions, min(max(due_ms, next_due_ms), watermark_ms))
             closed += sessions[:count]
             if count and self._prevents_overlap:
                 self.remember_end(key, _end(sessions[count - 1]))
             self._keep(key, sessions[count:])
-        self._forget_ends(watermark_ms - self._gap_ms, len(closed) + _FREED_AT_ONCE)
+        self._forget_ends(watermark_ms - self._gap_ms, len(closed) + FREED_AT_ONCE)
         self._grouping.groups -= len(closed)
         return closed
 
     def open_groups(self) -> Iterator[Group]:
-        for known in self._by_key.values():
-            yield from (known,) if isinstance(known, Group) else known
+        for stored in self._by_key.values():
+            yield from (stored,) if isinstance(stored, Group) else stored
 
     def tables(self) -> Iterator[dict[Any, Any]]:
         return iter((self._by_key, self._due_at, self._closed_until))

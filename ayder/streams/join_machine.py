@@ -1,5 +1,8 @@
 """The operators of ``POST /broker/join``. ``join_scan.py`` feeds them with records.
 
+An *event* is a record that has a join key and an event time, and its *partners* are the events of the other side that it joins
+with. A *block* is a range of records that is loaded into memory as a unit (``windowed_join.py``).
+
 Rows follow the log order of the *driving side*, which is the left side except in a right join. Each of its events is looked
 up in the other side (``windowed_join.py``), and gets its rows at once, in the log order of its partners. A full join then
 makes a second pass with the sides swapped, for the unmatched events of the right side.
@@ -22,7 +25,7 @@ from typing import Any, Final
 from ayder.schemas.decoding import Codec
 from ayder.streams.join_side import Events, JoinSide
 from ayder.streams.json_rows import JsonArrayChunks, join_key_fields, join_row
-from ayder.streams.machine import Batch
+from ayder.streams.machine import Batch, never
 from ayder.streams.spec import JoinRequest
 from ayder.streams.windowed_join import LEFT, PARTNERS_PER_CALL, RIGHT, Block, JoinKey, Partner, WindowedJoin, key_parts
 
@@ -47,7 +50,8 @@ class JoinMachine:
         self.unmatched = [0, 0]
         """Number of rows for unmatched events, by side."""
         self.needed_ms = 0
-        self.is_overdue: Callable[[], bool] = lambda: False
+        """The event time whose blocks must be loaded, while ``stopped_by`` is ``NEEDS_BLOCKS``."""
+        self.is_overdue: Callable[[], bool] = never
         """Says whether the time limit has passed."""
         self.request = request
         self._row_limit = row_limit
@@ -65,7 +69,7 @@ class JoinMachine:
         self._events = Events(0, (), [], [], [], [])
         self._finished = 0
         """Number of records at the start of the current batch that have all their rows."""
-        self._slice_ended: Callable[[], bool] = lambda: False
+        self._slice_ended: Callable[[], bool] = never
 
     @property
     def has_progress(self) -> bool:
@@ -89,7 +93,11 @@ class JoinMachine:
         self._side, self._others = side, others
 
     def feed(self, batch: Batch) -> int:
-        """Work on a batch. Return 0 until it is finished or the operator stops; until then, feed the same batch again."""
+        """Work on a batch until the time slice ends.
+
+        One batch can take several calls, and the caller must pass the same batch each time. The last call, in which the batch
+        is finished or the operator stops, returns the number of records consumed. The earlier calls return 0.
+        """
         self._slice_ended = batch.slice_ended
         if self.stopped_by is None and self.has_progress and self.is_overdue():
             self.stopped_by = "max_ms"
@@ -106,7 +114,7 @@ class JoinMachine:
         return self._finished
 
     def _advance(self, steps: Iterator[None]) -> bool:
-        """Work until the next pause. Return whether the batch will be continued."""
+        """Run ``steps`` until it yields. Return true if it must be resumed, and false if it has ended or reached a limit."""
         for _ in steps:
             return self.stopped_by in (None, NEEDS_BLOCKS)
         return False
@@ -134,9 +142,10 @@ class JoinMachine:
     def _add_rows(
         self, key: JoinKey, time_ms: int, record: dict[str, Any], offset: int, partners: Sequence[Partner]
     ) -> Iterator[None]:
+        """Add the rows of one event, except for those that an earlier page has returned."""
         if self.request.once:
             partners = yield from self._left_first(time_ms, offset, partners)
-        shown: Sequence[Partner | None] = partners
+        shown: Sequence[Partner | None] = partners  # one item per row; None is the row of an unmatched event
         if self._side != self.driver:  # the first pass has returned the pairs
             shown = () if partners else (None,)
         elif partners:
@@ -190,9 +199,10 @@ class JoinMachine:
 
 
 class Indexer:
-    """The operator that reads the side in which partners are looked up for the first time, and builds its index.
+    """The operator that builds the ``TimeIndex`` of the side in which partners are looked up.
 
-    It also keeps the first blocks in memory, so that a small topic is decoded only once.
+    It also keeps the first blocks in memory, so that a small topic is decoded only once. ``counts`` is false in the second pass
+    of a full join, whose records are already in the side's statistics.
     """
 
     def __init__(self, side: JoinSide, others: WindowedJoin, *, counts: bool) -> None:
@@ -232,6 +242,7 @@ class BlockLoader:
 
 
 def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
+    """Convert a batch's events to partners. ``Partner.arrival`` has 64 bits for the offset and 16 for the partition."""
     arrivals, first_offset, body_of = batch.arrivals, batch.first_offset, side.body_of
     start = (batch.partition << 64) + first_offset
     return [

@@ -32,14 +32,15 @@ from ayder.streams.windowed_join import LEFT, RIGHT, Block, TimeIndex, WindowedJ
 
 _MAX_UNFINISHED_JOINS: Final = 8
 _FEW_PARTITIONS: Final = 32
-"""Up to this number, blocks are larger. One block of every partition is in memory at all times."""
+"""Number of partitions up to which blocks are scaled too. Each partition has a block in memory, so more need smaller blocks."""
 _SCALE: Final = 4
+"""Factor by which a join's reads and batches are larger than usual."""
 
 Indexes = tuple[TimeIndex, TimeIndex]
 
 
 class UnfinishedJoin(NamedTuple):
-    """What one page of a join leaves for the next."""
+    """The state that is cached between two pages of a join: each side's index, and a full join's end offsets."""
 
     indexes: Indexes
     ends: EndOffsets | None
@@ -52,7 +53,10 @@ class UnfinishedJoins:
         self._joins: OrderedDict[Hashable, UnfinishedJoin] = OrderedDict()
 
     def take(self, key: Hashable, ends: EndOffsets | None) -> UnfinishedJoin:
-        """Remove and return a join, or return a new one. If ``ends`` are given, only a join with the same ones is returned."""
+        """Remove and return the cached state of a join.
+
+        Return an empty state if none is cached, or if ``ends`` is given and differs from the cached end offsets.
+        """
         join = self._joins.pop(key, None)
         if join is None or ends not in (None, join.ends):
             return UnfinishedJoin((TimeIndex(), TimeIndex()), ends)
@@ -71,7 +75,7 @@ class JoinScan:
 
     machine: JoinMachine
     cursors: tuple[Sequence[Cursor], Sequence[Cursor]]
-    """By side. Only the budget of the driving side applies, and none in a full join."""
+    """The cursors of each side. A source's record limit applies only to the driving side, and not at all in a full join."""
     indexes: Indexes
     scheduler: QueryScheduler
     deadline: float
@@ -125,6 +129,7 @@ class JoinScan:
         await execute(operator, merge, self.scheduler, deadline, [side.decoder.codec for side in self.machine.sides])
 
     async def _run_pass(self, side: int, cursors: Sequence[Cursor]) -> None:
+        """Index the other side, and then feed the records of ``side`` to the operator, loading blocks as it needs them."""
         machine, other_side = self.machine, 1 - side
         others = WindowedJoin(self.indexes[other_side], machine.request.window.size_ms)
         try:
@@ -179,7 +184,10 @@ class JoinScan:
         return None
 
     def _note_read(self, block: Block, others: WindowedJoin) -> None:
-        """Keep more blocks in memory if the driving side is so far out of order that reading them again dominates."""
+        """Count a block as read, and double the cache of blocks if too many are read repeatedly.
+
+        That happens when the event times of the driving side are far out of order.
+        """
         if block in self._blocks_read:
             self._records_read_again += block.end_offset - block.first_offset
             if self._records_read_again > self.machine.sides[self.machine.driver].consumed:

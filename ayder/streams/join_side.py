@@ -1,6 +1,7 @@
 """Decodes the records of one side of a join into events, and counts those that cannot be joined.
 
-One-off and continuous joins share this, so that they skip the same records and give the same warnings.
+An *event* is a record that has a join key and an event time. One-off and continuous joins share this module, so that they skip
+the same records and give the same warnings.
 """
 
 from __future__ import annotations
@@ -59,7 +60,11 @@ class Events(NamedTuple):
 
 
 class JoinSide:
-    """One side of a join. Decoding counts nothing, because a record may be decoded twice or be left for the next page."""
+    """The decoder and the statistics of one side of a join.
+
+    Decoding does not update the statistics, because a record may be decoded twice or be left for the next page. The caller does
+    that with ``count_events`` and ``count_skipped``.
+    """
 
     def __init__(self, request: JoinRequest, side: int, codec: Codec, rules: Rules = NEWEST) -> None:
         window, emit = request.window, request.emit
@@ -132,7 +137,9 @@ class JoinSide:
 
     def _read_at_once(self, batch: Batch) -> Events | None:
         """Decode a batch of plain JSON column by column. Return ``None`` unless every record is an event."""
-        records = None if self._batch_decoder is None else self._batch_decoder.decode(batch.values)
+        if self._batch_decoder is None:
+            return None
+        records = self._batch_decoder.decode(batch.values)
         if records is None:
             return None
         keys = None if self._key_column is None else self._key_column(records)
@@ -143,9 +150,12 @@ class JoinSide:
         times: list[Any] = batch.times
         if self._time_values is not None:
             column = TimeColumn.parse(self._time_values(records), self.time_unit)
-            times = list(map(self._time_of, records, times)) if column is None else column.milliseconds()
-            if column is None and None in times:
-                return None
+            if column is not None:
+                times = column.milliseconds()
+            else:
+                times = list(map(self._time_of, records, times))
+                if None in times:
+                    return None
         return Events(len(records), range(len(records)), keys, times, records, [])
 
     def count_events(self, keys: Sequence[JoinKey], times: Sequence[int]) -> None:
@@ -170,5 +180,5 @@ class JoinSide:
             omitted.count += 1
             return
         values = [(path, getter(path)(skipped.detail)) for path in paths]
-        path, value = next((pair for pair in values if group_key(pair[1]) is None), values[0])
+        path, value = next(((path, value) for path, value in values if group_key(value) is None), values[0])
         omitted.add_value(batch.partition, batch.first_offset + skipped.at, path, value)

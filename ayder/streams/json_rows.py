@@ -38,8 +38,10 @@ def stored_text_of(value: Any, rules: Rules = NEWEST) -> str:
     number = Decimal(repr(value)) if type(value) is float else value
     if rules == FIRST or not isinstance(number, Decimal) or abs(number.adjusted()) > _MAX_PLAIN_DIGITS:
         return text_of(value)
+    if not number:
+        return "0"
     text = f"{number:f}"
-    return (text.rstrip("0").rstrip(".") if "." in text else text) if number else "0"
+    return text.rstrip("0").rstrip(".") if "." in text else text
 
 
 def group_key_parts(paths: Sequence[str], group: Group) -> list[str]:
@@ -49,10 +51,11 @@ def group_key_parts(paths: Sequence[str], group: Group) -> list[str]:
 
 def group_row(paths: Sequence[str], names: Sequence[str], group: Group, measured: Sequence[Any] | None = None) -> bytes:
     """Encode a group's row. ``names`` are the measure names, and ``measured`` holds their results if already computed."""
-    results = [one.result() for one in group.accumulators] if measured is None else measured
+    if measured is None:
+        measured = [accumulator.result() for accumulator in group.accumulators]
     values = dict(zip(paths, group.values, strict=True))
     row: dict[str, Any] = {"key": "|".join(group_key_parts(paths, group)), "group": values, "count": group.count}
-    row.update(zip(names, results, strict=True))
+    row.update(zip(names, measured, strict=True))
     if group.start_ms is not None:
         row["window"] = {"start_ms": group.start_ms, "end_ms": group.end_ms}
     return encode(row)

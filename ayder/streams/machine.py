@@ -33,6 +33,10 @@ _SAMPLES: Final = 3
 _SAMPLE_BYTES: Final = 4096
 
 
+never: Final[Callable[[], bool]] = bool
+"""A function that returns false, for use as the ``slice_ended`` of work that must not pause. ``bool()`` is the fastest one."""
+
+
 @attrs.frozen(slots=True)
 class Batch:
     """Consecutive records of one partition of one source."""
@@ -43,8 +47,8 @@ class Batch:
     values: list[bytes]
     times: list[int]
     """Record timestamps, in Unix milliseconds."""
-    slice_ended: Callable[[], bool] = bool
-    """A function that says whether the operator must pause for other tasks. Called after each record; false by default."""
+    slice_ended: Callable[[], bool] = never
+    """A function that says whether the operator must pause for other tasks. It is called after each record."""
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""
     arrivals: Sequence[int] = ()
@@ -62,7 +66,10 @@ class Machine(Protocol):
 
 @attrs.frozen
 class FallbackCodec:
-    """A codec that tries others when the preferred one fails. Only the preferred one gets to do slow work in a thread."""
+    """A codec that tries ``fallbacks`` in order if ``preferred`` cannot decode a value.
+
+    The scheduler moves slow decoding to a thread only for the preferred codec.
+    """
 
     preferred: Codec
     fallbacks: tuple[Codec, ...]
@@ -73,13 +80,16 @@ class FallbackCodec:
         except Undecodable:
             for codec in self.fallbacks:
                 with suppress(Undecodable):
-                    if type(found := codec.decode(value)) is dict:
-                        return found
+                    if type(decoded := codec.decode(value)) is dict:
+                        return decoded
             raise
 
 
 def is_framed(value: bytes) -> bool:
-    """Return whether a value has a Confluent header with a small schema id. Big-endian UTF-16 starts with only one zero."""
+    """Return whether a value starts with a Confluent header, assuming that its schema id is below 2^24.
+
+    Two zero bytes are required, because JSON in big-endian UTF-16 starts with one.
+    """
     return value.startswith(b"\0\0")
 
 

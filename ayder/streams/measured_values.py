@@ -26,8 +26,8 @@ def number_of(value: Any) -> int | Decimal | None:
         return None if value.is_nan() else value
     if type(value) is bool:
         return None
-    found = comparable(value)
-    return None if found is None or isinstance(found, str) else found
+    compared = comparable(value)
+    return None if isinstance(compared, str) else compared
 
 
 def finite_or_none(number: Any) -> Any:

@@ -4,7 +4,8 @@ Log time is when a record was appended, on a clock that never goes back. Merging
 partitions, and across the two sides of a join, deterministic.
 
 Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or when the source's budget
-is exhausted; a cursor's ``next_offset`` never passes an unconsumed record. These support guarantees C-1 and C-2.
+is exhausted; a cursor's ``next_offset`` never passes an unconsumed record. Guarantees C-1 and C-2
+(``docs/reference/guarantees.md``) depend on these.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from typing import Final, Protocol
 
 import attrs
 
-from ayder.streams.machine import Batch
+from ayder.streams.machine import Batch, never
 
 _BATCH_RECORDS: Final = 128
 _BATCH_BYTES: Final = 64 << 10
@@ -24,7 +25,7 @@ _READ_RECORDS: Final = 1000
 """Number of records to read ahead, shared among all partitions."""
 _MIN_READ_RECORDS: Final = 16
 _MIN_SCAN_RECORDS: Final = 64
-"""The minimum instead of ``_MIN_READ_RECORDS`` if the budget allows that many records from every partition."""
+"""Minimum number of records per read, if the source's budget allows that many from every partition."""
 _READ_BYTES: Final = 256 << 10
 _MIN_READ_BYTES: Final = 16 << 10
 
@@ -134,6 +135,7 @@ class Merge:
         if wanted <= 0:
             return
         chunk = await cursor.records.read(cursor.next_offset, wanted, self._read_bytes)
+        # Retention may have deleted the records before the chunk.
         if gap := range(cursor.next_offset, min(chunk.first_offset, cursor.end_offset)):
             if cursor.stops_at_gap:
                 return
@@ -145,7 +147,7 @@ class Merge:
         else:
             cursor.next_offset = max(cursor.next_offset, min(chunk.next_offset, cursor.end_offset))
 
-    def take(self, slice_ended: Callable[[], bool] = bool) -> Batch | None:
+    def take(self, slice_ended: Callable[[], bool] = never) -> Batch | None:
         """Return the next batch, or ``None`` at the end. ``needs_data`` must be false, and ``consumed`` must be called next."""
         assert not self._without_chunk
         if not self._heap:

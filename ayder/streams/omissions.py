@@ -1,10 +1,11 @@
-"""Counts the records that a query skipped, and keeps the first few as examples for the response."""
+"""Tracks what a query's warnings report: the records that it skipped, and the fields that never had a value."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Sequence
 from typing import Any, Final
 
-from ayder.streams.expressions import MISSING
+from ayder.streams.expressions import MISSING, getter
 
 MAX_EXPLAINED: Final = 100
 _MAX_REASON_CHARACTERS: Final = 300
@@ -13,8 +14,6 @@ _MAX_SHOWN_CHARACTERS: Final = 40
 
 class Omissions:
     """A count of the records skipped for one cause, with one example, or up to ``MAX_EXPLAINED`` if ``explain`` is set."""
-
-    __slots__ = ("_limit", "count", "examples")
 
     def __init__(self, *, explain: bool) -> None:
         self._limit = MAX_EXPLAINED if explain else 1
@@ -36,6 +35,21 @@ class Omissions:
     def add_value(self, partition: int, offset: int, field: str, value: Any) -> None:
         """Count a record that was skipped because of the value of ``field``."""
         self.add(partition, offset, f"{field!r} {describe_value(value)}" if self.wants_example else "")
+
+
+class UnseenFields:
+    """The paths that have had no value in any record so far, and so are probably misspelt."""
+
+    def __init__(self, paths: Iterable[str]) -> None:
+        self.paths = {path: getter(path) for path in paths}
+
+    def observe(self, records: Sequence[Any]) -> None:
+        """Remove the paths at which any of these records has a value other than ``null``."""
+        for path, get in list(self.paths.items()):
+            for value in map(get, records):
+                if value is not MISSING and value is not None:
+                    del self.paths[path]
+                    break
 
 
 def describe_value(value: Any) -> str:

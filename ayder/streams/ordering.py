@@ -40,22 +40,24 @@ def sort_key(value: Any, *, descending: bool) -> tuple[int, Any]:
 
 
 def column_getters(aggregate: Aggregate) -> dict[str, int | Callable[[Group], Any]]:
-    """Map each column name to the index of its measure, or to a function that reads it from a group."""
+    """Return the columns that groups can be sorted by.
+
+    The name of a measure maps to its index, and any other name to a function that reads the column from a group.
+    """
     keys = field_names(aggregate.group_by)
-    found: dict[str, int | Callable[[Group], Any]] = {
+    getters: dict[str, int | Callable[[Group], Any]] = {
         "key": lambda group: "|".join(group_key_parts(keys, group)),
         "count": count_of,
         "window": lambda group: group.start_ms,
     }
     for at, (measure, name) in enumerate(zip(aggregate.measures, measure_names(aggregate.measures), strict=True)):
-        found[name.replace("\\.", ".")] = found[measure.name] = at
+        getters[name.replace("\\.", ".")] = getters[measure.name] = at
     for at, path in enumerate(aggregate.group_by):
-        found[path.replace("\\.", ".")] = found[path] = _key_field(at)
-    return found
+        getters[path.replace("\\.", ".")] = getters[path] = _key_field(at)
+    return getters
 
 
 def count_of(group: Group) -> int:
-    """Read the ``count`` column."""
     return group.count
 
 
@@ -74,7 +76,7 @@ class Sorter:
         """Sorted in descending order, so that the merge can free each entry as it takes it."""
 
     def add(self, key: list[Any], group: Group) -> None:
-        """Add a group with the concatenated ``sort_key`` results of its columns."""
+        """Add a group. ``key`` is the ``sort_key`` of each of its sort columns, concatenated."""
         self._added += 1
         self._unsorted.append((*key, self._added, group))
         if len(self._unsorted) < _RUN_ENTRIES:

@@ -14,7 +14,7 @@ from ayder.streams.machine import ERASED
 from ayder.streams.merge import Chunk, Cursor, Merge
 
 _FEW_PARTITIONS: Final = 16
-"""Up to this number, reading the first records of every partition costs less than looking up their times."""
+"""Number of partitions up to which reading the first records of each costs less than looking up their log times."""
 
 
 class PartitionReader:
@@ -40,7 +40,11 @@ class PartitionReader:
 
 
 async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
-    """Return a merge of cursors that have a ``PartitionReader``. With many of them, it reads only those that it reaches."""
+    """Return a ``Merge`` of these cursors, whose ``records`` must be ``PartitionReader`` objects.
+
+    If there are many, the log time of each one's next record is looked up first. A query that stops early then does not read
+    the partitions that it never reaches.
+    """
     if len(cursors) <= _FEW_PARTITIONS:
         return Merge(cursors, scale=scale)
     readers = [cast(PartitionReader, cursor.records) for cursor in cursors]
@@ -51,7 +55,8 @@ async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
     """Convert the records of a page below ``end_offset`` to a columnar chunk.
 
-    Redriven copies are marked like erased records, so that no operator counts a record twice.
+    The value of an erased record is ``ERASED``. So is that of a copy that was redriven from a dead-letter topic, so that no
+    operator counts a record twice.
     """
     values: list[bytes] = []
     times: list[int] = []
@@ -61,13 +66,13 @@ def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
         cached, first, last = piece.cached, piece.first, min(piece.last, end_offset - piece.cached.base_offset)
         if last <= first:
             break
-        found = cached.run.values(first, last)
+        run_values = cached.run.values(first, last)
         if cached.run.flags & HEADERS:
-            headers = cached.run.headers(first, last)
-            found = [ERASED if head == ERASED_HEADERS and not one else one for one, head in zip(found, headers, strict=True)]
+            pairs = zip(run_values, cached.run.headers(first, last), strict=True)
+            run_values = [ERASED if headers == ERASED_HEADERS and not value else value for value, headers in pairs]
             for index in redriven_indexes(cached.run, first, last):
-                found[index - first] = ERASED
-        values += found
+                run_values[index - first] = ERASED
+        values += run_values
         if keys is not None:
             keys += cached.run.keys(first, last)
         times += cached.timestamps_of(first, last)

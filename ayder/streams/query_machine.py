@@ -1,5 +1,9 @@
 """The operator for ``POST /broker/query``. It decodes, filters, projects and groups records.
 
+The result has *rows*, which are the matching records, and *groups*, which are their aggregates. Groups are kept in one of two
+ways. ``Grouping`` handles every query, one record at a time. ``ColumnarGroups`` is faster and takes whole batches, but handles
+only simple aggregates of plain JSON over a whole topic (``_can_batch``).
+
 Invariants: rows are never truncated, and the memory and response size limits are exceeded by at most one record, or by one
 batch in an aggregate over a whole topic.
 """
@@ -25,13 +29,13 @@ from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import JsonArrayChunks, encode_or_null, group_row
 from ayder.streams.machine import ERASED, MEMORY_BYTES, SCAN_MEMORY_BYTES, Batch, is_framed
+from ayder.streams.omissions import UnseenFields
 from ayder.streams.ordering import Sorter, column_getters, sort_key
 from ayder.streams.query_tally import QueryTally
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST
 from ayder.streams.spec import MAX_RESPONSE_BYTES, QueryRequest
 from ayder.streams.timestamps import EARLY_1970, TimeColumn
-from ayder.streams.unseen_fields import UnseenFields
 
 _MAX_RENDERED_BYTES: Final = 2 * MAX_RESPONSE_BYTES - (1 << 20)
 """Hard limit on the encoded groups, in bytes, just below the size that a follower of release 0.2.0 can forward.
@@ -78,14 +82,14 @@ class QueryMachine(QueryTally):
         self._grouping = Grouping(aggregate, window) if request.is_grouped and self._columnar is None else None
         self._elements = elements_of(aggregate, window, NEWEST)
         if self._grouping is not None:
-            self._grouping.on_no_number = self._leave_out
+            self._grouping.on_no_number = self._count_non_numeric
         lateness_ms = None if window is None else window.allowed_lateness_ms
         self._watermark = None if lateness_ms is None else Watermark(lateness_ms)
         self._ends = ends or {}
         self._progress: dict[int, float] = dict.fromkeys(self._ends if self._watermark else (), -math.inf)
-        """The highest event time of each partition that has unread records."""
+        """The highest event time so far of each partition that has unread records. Empty if there is no watermark."""
         self._slowest_other_ms = math.inf
-        """The lowest such time, except for that of the current batch's partition."""
+        """The lowest time in ``_progress`` among the partitions other than that of the current batch."""
         self._closed: list[Group] = []
         """Groups of closed windows."""
         self.memory_limit = SCAN_MEMORY_BYTES if request.is_whole_topic else MEMORY_BYTES
@@ -96,6 +100,7 @@ class QueryMachine(QueryTally):
         self._batch_decoder = BatchDecoder(codec, paths_of(request)) if self._columnar is not None else None
 
     def _can_batch(self) -> bool:
+        """Return whether the query can use ``ColumnarGroups``."""
         request, aggregate = self._request, self._request.aggregate
         fields = len(list(comparisons_in(request.conditions))) + len(aggregate.group_by) + len(aggregate.measures)
         window = request.window
@@ -142,7 +147,8 @@ class QueryMachine(QueryTally):
                 return len(records)
         if not self._progress:
             return self._feed_each(batch)
-        self._slowest_other_ms = min((at for one, at in self._progress.items() if one != batch.partition), default=math.inf)
+        other_times = (time_ms for partition, time_ms in self._progress.items() if partition != batch.partition)
+        self._slowest_other_ms = min(other_times, default=math.inf)
         taken = self._feed_each(batch)
         if batch.first_offset + taken >= self._ends[batch.partition]:
             del self._progress[batch.partition]
@@ -166,7 +172,7 @@ class QueryMachine(QueryTally):
     def _add_to_columns(self, batch: Batch, indexes: Sequence[int], records: list[Any]) -> None:
         """Aggregate the matching records, which are at these indexes of the batch."""
 
-        def leave_out(at: int, field: str, value: Any) -> None:
+        def count_non_numeric(at: int, field: str, value: Any) -> None:
             self.without_number[field].add_value(batch.partition, batch.first_offset + indexes[at], field, value)
 
         assert self._columnar is not None
@@ -174,16 +180,16 @@ class QueryMachine(QueryTally):
         times = batch.times if len(indexes) == len(batch.times) else [batch.times[at] for at in indexes]
         window = self._request.window
         if window is None or not records:
-            self._columnar.add(records, times, leave_out)
+            self._columnar.add(records, times, count_non_numeric)
             return
         column = TimeColumn.parse(times if self._time_values is None else self._time_values(records), window.time_unit)
-        if column is None or column.first_ms < EARLY_1970.stop:
+        if column is None or column.min_ms < EARLY_1970.stop:  # some times may need a warning
             indexes, records, times = self._with_event_times(batch, indexes, records)
-        elif not self._orders_by_time and self._columnar.is_one_window(column.first_ms, column.last_ms):
-            times = [column.first_ms] * len(records)  # only the window matters, so the times need no conversion
+        elif not self._orders_by_time and self._columnar.is_one_window(column.min_ms, column.max_ms):
+            times = [column.min_ms] * len(records)  # only the window matters, so the times need no conversion
         else:
             times = column.milliseconds()
-        self._columnar.add(records, times, leave_out)
+        self._columnar.add(records, times, count_non_numeric)
 
     def _with_event_times(
         self, batch: Batch, indexes: Sequence[int], records: list[Any]
@@ -191,7 +197,7 @@ class QueryMachine(QueryTally):
         """Return the indexes, records and event times of those records that have an event time."""
         kept_indexes, kept_records, times = [], [], []
         for index, record in zip(indexes, records, strict=True):
-            self._place = (batch.partition, batch.first_offset + index)
+            self._position = (batch.partition, batch.first_offset + index)
             time_ms = self._event_time(record, batch.times[index])
             if time_ms is not None:
                 kept_indexes.append(index)
@@ -200,6 +206,7 @@ class QueryMachine(QueryTally):
         return kept_indexes, kept_records, times
 
     def _feed_each(self, batch: Batch) -> int:
+        """Consume a batch one record at a time, until a limit is reached or the time slice ends. Return the number consumed."""
         accepts, grouping, decoder, decode = self._accepts, self._grouping, self.decoder, self.decoder.codec.decode
         slice_ended, group_bytes, elements = batch.slice_ended, self._group_bytes, self._elements
         bytes_left = self._request.max_bytes - self.rows.size_bytes - len(self._closed) * group_bytes
@@ -210,38 +217,35 @@ class QueryMachine(QueryTally):
                 if grouping.memory_bytes > memory_limit:
                     self.stopped_by = "memory"
                     break
-                if (
-                    estimates_size
-                    and grouping.groups * group_bytes + grouping.shown_bytes > bytes_left
-                    and (taken or self.scanned)
-                ):
+                is_full = estimates_size and grouping.groups * group_bytes + grouping.shown_bytes > bytes_left
+                if is_full and (taken or self.scanned):  # every request consumes at least one record
                     self.stopped_by = "max_bytes"
                     break
             if value is ERASED:
                 taken += 1
                 continue
-            found: Any = None
+            record: Any = None
             grouped: Iterable[Any] = ()
             try:
-                found = decode(value)
-                if type(found) is not dict:
+                record = decode(value)
+                if type(record) is not dict:
                     raise Undecodable("not an object")
-                self._note_object(found)
-                fits = accepts is None or accepts(found)
-                grouped = (found,) if elements is None or not fits else elements(found)
+                self._note_object(record)
+                matches = accepts is None or accepts(record)
+                grouped = elements(record) if matches and elements is not None else (record,)
             except Undecodable as error:
                 decoder.count_undecodable(batch, index, str(error))
-                fits = False
-            if fits:
-                if self._max_rows and not self._emit(batch, index, found):
+                matches = False
+            if matches:
+                if self._max_rows and not self._emit(batch, index, record):
                     break
                 self.matched += 1
                 if grouping is not None:
-                    self._place = (batch.partition, batch.first_offset + index)
-                    for one in grouped:
-                        self._group(grouping, one, batch.times[index])
+                    self._position = (batch.partition, batch.first_offset + index)
+                    for element in grouped:
+                        self._group(grouping, element, batch.times[index])
                 elif self._columnar is not None:
-                    for_columns[index] = found
+                    for_columns[index] = record
             taken += 1
             if slice_ended():
                 break
@@ -259,39 +263,40 @@ class QueryMachine(QueryTally):
         self._closed += closed
         return bool(closed)
 
-    def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> bool:
+    def _emit(self, batch: Batch, index: int, record: dict[str, Any]) -> bool:
         """Add a row. Return false if the response is full, in which case the record is not consumed."""
         if self.rows.count >= self._max_rows:
             self.stopped_by = "emit_rows"
             return False
-        row = self._row(batch, index, found)
+        row = self._row(batch, index, record)
         if self.rows.count and self.rows.size_bytes + len(row) > self._request.max_bytes:
             self.stopped_by = "max_bytes"
             return False
         self.rows.add(row)
         return True
 
-    def _row(self, batch: Batch, index: int, found: dict[str, Any]) -> bytes:
+    def _row(self, batch: Batch, index: int, record: dict[str, Any]) -> bytes:
         if self._project is not None:
-            self.unseen_in_rows.observe((found,))
-            found = self._project(found)
+            self.unseen_in_rows.observe((record,))
+            record = self._project(record)
         elif self.decoder.is_json and not is_framed(batch.values[index]):
             return readable(batch.values[index]).strip(b" \t\r\n")  # return the stored bytes
-        return encode_or_null(found)
+        return encode_or_null(record)
 
-    def _group(self, grouping: Grouping, found: dict[str, Any], timestamp_ms: int) -> None:
-        time_ms, watermark = self._event_time(found, timestamp_ms), self._watermark
+    def _group(self, grouping: Grouping, record: dict[str, Any], timestamp_ms: int) -> None:
+        time_ms, watermark = self._event_time(record, timestamp_ms), self._watermark
         if time_ms is None:
             return
         if watermark is None:
-            grouping.feed(found, time_ms, None)
-        else:
-            if not grouping.feed(found, time_ms, watermark.value):
-                self.late += 1
-            if self._progress:
-                self._progress[self._place[0]] = time_ms = int(max(time_ms, self._progress[self._place[0]]))
-            if self._slowest_other_ms > -math.inf:
-                watermark.observe(int(min(time_ms, self._slowest_other_ms)))
+            grouping.feed(record, time_ms, None)
+            return
+        if not grouping.feed(record, time_ms, watermark.value):
+            self.late += 1
+        if self._progress:
+            partition, _ = self._position
+            self._progress[partition] = time_ms = int(max(time_ms, self._progress[partition]))
+        if self._slowest_other_ms > -math.inf:
+            watermark.observe(int(min(time_ms, self._slowest_other_ms)))
 
     def render_groups(self) -> Iterator[None]:
         """Encode the groups into ``aggregates``, yielding where the caller may pause.
@@ -314,9 +319,11 @@ class QueryMachine(QueryTally):
             groups = self._sorter.groups()
         for group in islice(filter(None, groups), aggregate.limit):
             results = []
-            for one in group.accumulators:
-                result = (yield from one.compute()) if isinstance(one, Percentile) else one.result()
-                results.append(result)
+            for accumulator in group.accumulators:
+                if isinstance(accumulator, Percentile):
+                    results.append((yield from accumulator.compute()))
+                else:
+                    results.append(accumulator.result())
             self.aggregates.add(group_row(keys, names, group, results))
             if self.aggregates.size_bytes > _MAX_RENDERED_BYTES:
                 raise AyderError(
@@ -328,18 +335,19 @@ class QueryMachine(QueryTally):
 
     def _sort(self, groups: Iterable[Group | None]) -> Iterator[None]:
         getters = column_getters(self._request.aggregate)
-        columns = [(getters[one.column], one.descending) for one in self._request.aggregate.order_by]
+        columns = [(getters[order.column], order.descending) for order in self._request.aggregate.order_by]
         for group in groups:
             if group is None:  # skipped, because it cannot be within the limit
                 yield
                 continue
             key: list[Any] = []
             for column, descending in columns:
-                if isinstance(column, int):
-                    one = group.accumulators[column]
-                    value = (yield from one.compute()) if isinstance(one, Percentile) else one.result()
-                else:
+                if not isinstance(column, int):
                     value = column(group)
+                elif isinstance(accumulator := group.accumulators[column], Percentile):
+                    value = yield from accumulator.compute()
+                else:
+                    value = accumulator.result()
                 key += sort_key(value, descending=descending)
             self._sorter.add(key, group)
             yield

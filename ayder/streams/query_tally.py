@@ -1,4 +1,7 @@
-"""What a query notices about its input. One-off and continuous queries share this, so that they give the same warnings."""
+"""Statistics about a query's input, from which ``query_warnings.py`` builds the warnings.
+
+One-off and continuous queries share this base class, so that they give the same warnings.
+"""
 
 from __future__ import annotations
 
@@ -9,12 +12,11 @@ from ayder.streams.aggregates import TAKE_NUMBERS
 from ayder.streams.event_time import time_of
 from ayder.streams.expressions import getter
 from ayder.streams.machine import SourceDecoder
-from ayder.streams.omissions import Omissions
+from ayder.streams.omissions import Omissions, UnseenFields
 from ayder.streams.read_options import paths_of
 from ayder.streams.rules import NEWEST, Rules
 from ayder.streams.spec import QueryRequest
 from ayder.streams.timestamps import EARLY_1970
-from ayder.streams.unseen_fields import UnseenFields
 from ayder.streams.windowed_join import Position
 
 
@@ -22,7 +24,11 @@ class QueryTally:
     """The base class of the query operators. It counts skipped records and values, and tracks fields that never have a value."""
 
     def __init__(self, request: QueryRequest, codec: Codec, rules: Rules = NEWEST, *, reads_all: bool) -> None:
-        """Create an empty tally. Unless the query ``reads_all`` records, the fields of its filter are not tracked."""
+        """Create an empty tally.
+
+        ``reads_all`` is true if the query covers a whole topic. Only then are the filter's fields tracked, because a field that
+        is absent from one page of records is not likely to be misspelt.
+        """
         aggregate, window = request.aggregate, request.window
         self.decoder = SourceDecoder(codec, explain=request.explain)
         self.matched = self.late = 0
@@ -40,22 +46,25 @@ class QueryTally:
         self.unseen_in_filter = UnseenFields(paths_of(request.conditions) if reads_all else ())
         self.unseen_in_groups = UnseenFields(paths_of(aggregate))
         self.unseen_in_rows = UnseenFields(())
-        self._place: Position = (0, 0)
-        """The record that is being grouped."""
+        self._position: Position = (0, 0)
+        """The partition and offset of the record that is being grouped."""
         self._time_field = None if window is None else window.time_field
         self._time_of = None
         if window is not None and window.time_field is not None:
             self._time_of = time_of(window.time_field, window.time_unit, rules, window.time_zone)
 
     def _note_object(self, record: dict[str, Any]) -> None:
-        """Note a decoded record before it is filtered."""
+        """Update the statistics with a decoded record, before it is filtered."""
         if self.first_object is None:
             self.first_object = record
         if self.unseen_in_filter.paths:
             self.unseen_in_filter.observe((record,))
 
     def _event_time(self, record: dict[str, Any], timestamp_ms: int) -> int | None:
-        """Note the record at ``_place``, which is about to be grouped, and return its event time if it has one."""
+        """Return the event time of a record that is about to be grouped, or ``None`` if it has none, and update the statistics.
+
+        ``_position`` must already refer to this record.
+        """
         if self.unseen_in_groups.paths:
             self.unseen_in_groups.observe((record,))
         if self._time_of is None:
@@ -63,10 +72,10 @@ class QueryTally:
         time_ms = self._time_of(record, timestamp_ms)
         if time_ms is None:
             assert self._time_field is not None
-            self.missing_time.add_value(*self._place, self._time_field, getter(self._time_field)(record))
-        elif time_ms < EARLY_1970.stop and time_ms >= EARLY_1970.start:
+            self.missing_time.add_value(*self._position, self._time_field, getter(self._time_field)(record))
+        elif EARLY_1970.stop > time_ms >= EARLY_1970.start:
             self.in_early_1970 += 1
         return time_ms
 
-    def _leave_out(self, field: str, value: Any) -> None:
-        self.without_number[field].add_value(*self._place, field, value)
+    def _count_non_numeric(self, field: str, value: Any) -> None:
+        self.without_number[field].add_value(*self._position, field, value)

@@ -61,7 +61,8 @@ def input_warnings(request: QueryRequest, run: QueryTally, *, has_all_rows: bool
     for field, omitted in run.without_number.items():
         if omitted.count:
             ops = {measure.op for measure in request.aggregate.measures if measure.field == field} & TAKE_NUMBERS
-            yield f"aggregate.measures: {', '.join(sorted(ops))} skipped {_records(omitted)}: {_instead(omitted, '12.50')}"
+            reason = _reason_with_hint(omitted, "12.50")
+            yield f"aggregate.measures: {', '.join(sorted(ops))} skipped {_records(omitted)}: {reason}"
 
 
 def join_warnings(request: JoinRequest, sides: Sequence[JoinSide], pairs: int) -> list[str]:
@@ -87,17 +88,17 @@ def _records(omitted: Omissions) -> str:
 
 
 def _reason(omitted: Omissions) -> str:
-    reason: str = omitted.examples[0]["reason"]
-    return reason
+    return str(omitted.examples[0]["reason"])
 
 
-def _instead(omitted: Omissions, written: str) -> str:
+def _reason_with_hint(omitted: Omissions, valid_example: str) -> str:
     """Return the reason for skipping. If the value was a string, also suggest the accepted format."""
     reason = _reason(omitted)
-    return f"{reason}; use a format such as {written}" if " is the string " in reason else reason
+    return f"{reason}; use a format such as {valid_example}" if " is the string " in reason else reason
 
 
 def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
+    """Report the undecodable records of a source, with advice if their real format can be guessed."""
     if not decoder.undecodable:
         return
     yield f"{name}: could not read {_records(decoder.omitted)}: {_reason(decoder.omitted)}"
@@ -125,13 +126,15 @@ def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any]
     """Name the fields that had no value in any record. Numeric measures have a warning of their own."""
     places = [(path, "filter") for path in run.unseen_in_filter.paths]
     if run.matched:
-        unseen = [path for path in run.unseen_in_groups.paths if path not in run.without_number]
-        places += [
-            (path, "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures") for path in unseen
-        ]
+        for path in run.unseen_in_groups.paths:
+            place = "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures"
+            if path not in run.without_number:
+                places.append((path, place))
     if run.matched and has_all_rows:
         places += [(path, "transform.left_fields") for path in run.unseen_in_rows.paths]
-    tested_for_presence = {one.field for one in comparisons_in(request.conditions) if one.op in ("exists", "missing")}
+    tested_for_presence = {
+        condition.field for condition in comparisons_in(request.conditions) if condition.op in ("exists", "missing")
+    }
     names = [name for name in islice(record, _MAX_NAMES) if len(name) <= _MAX_NAME_CHARACTERS]
     for path, place in places[:_MAX_NAMES]:
         if place == "filter" and (path in tested_for_presence or not run.matched):
@@ -142,21 +145,21 @@ def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any]
 
 
 def _about_times_in_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> Iterator[str]:
-    for one in comparisons_in(conditions):
-        if one.op in ("since", "before") and one.time_unit is None and one.field is not None:
-            time_ms = parse_timestamp(getter(one.field)(record), None)
+    for condition in comparisons_in(conditions):
+        if condition.op in ("since", "before") and condition.time_unit is None and condition.field is not None:
+            time_ms = parse_timestamp(getter(condition.field)(record), None)
             if time_ms is not None and time_ms in EARLY_1970:
                 yield (
-                    f"filter: read as milliseconds, {one.field!r} is in early 1970, at least in the first record. "
+                    f"filter: read as milliseconds, {condition.field!r} is in early 1970, at least in the first record. "
                     + _unit_of("it", "time_unit", "the condition")
                 )
 
 
 def _about_null(conditions: Iterable[Condition]) -> Iterator[str]:
-    for one in comparisons_in(conditions):
-        if one.op in ("eq", "ne") and one.value is None:
+    for condition in comparisons_in(conditions):
+        if condition.op in ("eq", "ne") and condition.value is None:
             yield (
-                f'filter: comparisons with null never match. Use "op":"missing" to find records in which {one.field!r} is '
+                f'filter: comparisons with null never match. Use "op":"missing" to find records in which {condition.field!r} is '
                 "null or absent"
             )
 
@@ -199,7 +202,7 @@ def _array_above(path: str, record: dict[str, Any]) -> str:
     """Return the shortest prefix of ``path`` that is an array in this record, or an empty string."""
     parts = path.split(".")
     beginnings = (".".join(parts[:count]) for count in range(1, len(parts)))
-    return next((one for one in beginnings if isinstance(getter(one)(record), list)), "")
+    return next((prefix for prefix in beginnings if isinstance(getter(prefix)(record), list)), "")
 
 
 def _about_pairs(request: JoinRequest, left: JoinSide, right: JoinSide) -> Iterator[str]:
@@ -223,14 +226,12 @@ def _unit_of(field: str, unit_name: str, place: str) -> str:
     return f'Add "{unit_name}":"s" to {place} if {field} holds seconds, or "ymd" if it holds dates such as 20260301'
 
 
-def _about_seconds(path: str, field: str | None, unit: TimeUnit | None, unit_name: str, count: int) -> Iterator[str]:
-    if count and field is not None and unit is None:
-        yield f"{path}: read as milliseconds, {count} times are in early 1970. {_unit_of(repr(field), unit_name, 'window')}"
-
-
 def _about_times(
     path: str, field: str, unit: TimeUnit | None, unit_name: str, in_early_1970: int, missing_time: Omissions
 ) -> Iterator[str]:
-    yield from _about_seconds(path, field, unit, unit_name, in_early_1970)
+    """Warn about the event times in ``field``. ``path`` and ``unit_name`` are the request fields that set it and its unit."""
+    if in_early_1970 and unit is None:
+        advice = _unit_of(repr(field), unit_name, "window")
+        yield f"{path}: read as milliseconds, {in_early_1970} times are in early 1970. {advice}"
     if missing_time.count:
-        yield f"{path}: no valid time in {_records(missing_time)}: {_instead(missing_time, '2026-12-01T08:00:00Z')}"
+        yield f"{path}: no valid time in {_records(missing_time)}: {_reason_with_hint(missing_time, '2026-12-01T08:00:00Z')}"

@@ -1,4 +1,8 @@
-"""Derives the payload decoding options of a request from the field paths that it uses."""
+"""Derives the payload decoding options of a request from the field paths that it uses.
+
+They matter for Protobuf. A field has two names, and is given the one that the request uses. Proto3 also omits a field that
+holds its default, such as 0, so the codec must be told which fields to restore.
+"""
 
 from __future__ import annotations
 
@@ -28,13 +32,16 @@ _OPS_FOR_MISSING: Final = frozenset({"before", "exists", "missing", "since"})
 def read_options(request: QueryRequest | JoinRequest, rules: Rules = NEWEST) -> ReadOptions:
     """Return the decoding options for all sources of a query or join."""
     if rules == FIRST:
-        return ReadOptions(unknown_fields=False, released=True)
-    names, valued, unvalued = set[str](), set[str](), set[str]()
-    for path, needs_value in _paths_in(msgspec.to_builtins(request)):
+        return ReadOptions(unknown_fields=False, like_first_release=True)
+    names, restored, left_missing = set[str](), set[str](), set[str]()
+    for path, needs_default in _paths_in(msgspec.to_builtins(request)):
         parts = segments(path)
         names.update(parts)
-        (valued if needs_value else unvalued).add(parts[-1])
-    return ReadOptions(names=frozenset(names), valued=frozenset(valued - unvalued))
+        if needs_default:
+            restored.add(parts[-1])
+        else:
+            left_missing.add(parts[-1])
+    return ReadOptions(names=frozenset(names), needs_default=frozenset(restored - left_missing))
 
 
 def paths_of(part: object) -> list[str]:
@@ -45,14 +52,15 @@ def paths_of(part: object) -> list[str]:
 def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
     """Yield each path in a request, and whether its value is needed even if it is the default for its type."""
     if isinstance(value, list):
-        for one in value:
-            yield from _paths_in(one)
+        for item in value:
+            yield from _paths_in(item)
     elif isinstance(value, dict):
-        for name, one in value.items():
+        for name, inner in value.items():
             if name in ("decode", "value"):  # these hold user data, in which any name can occur
                 continue
             if name not in _PATHS:
-                yield from _paths_in(one)
-            elif one is not None:
-                needs_value = name not in _MAY_BE_MISSING and value.get("op") not in _OPS_FOR_MISSING
-                yield from ((path, needs_value) for path in ([one] if isinstance(one, str) else one))
+                yield from _paths_in(inner)
+            elif inner is not None:
+                needs_default = name not in _MAY_BE_MISSING and value.get("op") not in _OPS_FOR_MISSING
+                paths = [inner] if isinstance(inner, str) else inner
+                yield from ((path, needs_default) for path in paths)

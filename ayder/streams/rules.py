@@ -23,7 +23,8 @@ Version 3: a filter compares two strings as text, even if both look like numbers
 partition, and a row that is made from one record keeps that record's key unless the query has ``partition_by``.
 
 Version 4: ``gt``, ``ge``, ``lt`` and ``le`` compare two strings in number syntax as numbers. Output records keep their event
-time. A record that would make two sessions of a group overlap is late. A source without ``decode`` has an export's fallbacks.
+time. A record that would make two sessions of a group overlap is late. A source without ``decode`` also reads values that
+have Confluent framing (``topic_schemas.py``).
 """
 FIRST: Final = 1
 SECOND: Final = 2

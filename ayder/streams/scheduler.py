@@ -115,7 +115,7 @@ async def execute(
 
 
 def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mapping[int, SlowCodec]) -> bool | Batch:
-    """Feed the operator for one time slice. Return true if the records ran out or the operator stopped, otherwise false.
+    """Feed the operator for one time slice, and return whether the records ran out or the operator stopped.
 
     If the very first value is too slow to decode on the event loop, feed nothing and return its batch, so that the caller can
     decode that value in a thread.
@@ -130,12 +130,12 @@ def _feed_until(machine: Machine, merge: Merge, until: float, slow_codecs: Mappi
         if batch is None:
             return True
         if slow_codecs and (codec := slow_codecs.get(batch.source)) is not None:
-            quick = codec.first_slow(batch.values)
-            if quick == 0:
+            first_slow = codec.first_slow(batch.values)
+            if first_slow == 0:
                 merge.consumed(0)
                 return False if has_fed else batch
-            if quick is not None:
-                batch = attrs.evolve(batch, values=batch.values[:quick])
+            if first_slow is not None:
+                batch = attrs.evolve(batch, values=batch.values[:first_slow])
         merge.consumed(machine.feed(batch))
         has_fed = True
         if machine.stopped_by is not None:
@@ -150,9 +150,4 @@ async def drain(steps: Iterator[None], scheduler: QueryScheduler) -> None:
     done = False
     while not done:
         async with scheduler.time_slice() as until:
-            done = _advance_until(steps, until)
-
-
-def _advance_until(steps: Iterator[None], until: float) -> bool:
-    """Advance the iterator for one time slice. Return true if it is exhausted."""
-    return all(time.perf_counter() < until for _ in steps)
+            done = all(time.perf_counter() < until for _ in steps)  # stops at the first step that ends after the slice

@@ -19,15 +19,13 @@ from ayder.streams.measured_values import number_of
 _INDEX_BITS: Final = 12
 _REGISTERS: Final = 1 << _INDEX_BITS
 _RANK_BITS: Final = 64 - _INDEX_BITS
-DISTINCT_STANDARD_ERROR: Final = 1.04 / math.sqrt(_REGISTERS)
 MAX_EXACT_VALUES: Final = 100
 """Number of distinct values up to which they are kept and counted exactly, so that small groups stay small."""
 _MAX_EXACT_BYTES: Final = 16 << 10
 _EXACT_VALUE_BYTES: Final = 100
 
-PERCENTILE_ERROR: Final = 0.01
-"""Maximum relative error of a percentile: 0.9% from the width of a bucket, and the rest from rounding to four digits."""
 _GAMMA: Final = 1.009 / 0.991
+"""Ratio between the upper and the lower bound of a percentile's bucket."""
 _LOG10_GAMMA: Final = math.log10(_GAMMA)
 _LOG10_MIDDLE: Final = math.log10(2 / (_GAMMA + 1))
 _BUCKET_OF_ONE: Final = 1 << 28
@@ -40,7 +38,7 @@ _decode_buckets: Final = msgspec.msgpack.Decoder(dict[int, int]).decode
 
 
 class DistinctSketch(msgspec.Struct, gc=False):
-    """Estimates the number of distinct values with HyperLogLog.
+    """Estimates the number of distinct values with HyperLogLog. The standard error is 1.04 / sqrt(``_REGISTERS``), or 1.6%.
 
     The estimator needs no bias tables. See Ertl, "New cardinality estimation algorithms for HyperLogLog sketches" (2017).
     """
@@ -52,7 +50,9 @@ class DistinctSketch(msgspec.Struct, gc=False):
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         key = value if type(value) is bytes else group_key(value)
-        return 0 if key is None or key != key else self._take(key)
+        if key is None or key != key:  # NaN differs from itself
+            return 0
+        return self._take(key)
 
     def _take(self, key: Any) -> int:
         if self.registers is not None:
@@ -141,7 +141,8 @@ def _sigma(fraction: float) -> float:
 class PercentileSketch(msgspec.Struct, gc=False):
     """Estimates a nearest-rank percentile by counting numbers in buckets of equal relative width, 128 per power of ten.
 
-    See Masson et al., "DDSketch" (VLDB 2019).
+    The relative error is at most 1%: 0.9% from the width of a bucket, and the rest from rounding to four digits. See
+    Masson et al., "DDSketch" (VLDB 2019).
     """
 
     percent: int

@@ -197,12 +197,16 @@ class On(Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def left(self) -> list[str]:
         """Paths of the left join key, or an empty list if none was given."""
-        return self.left_keys if self.left_keys is not None else [self.left_key] if self.left_key is not None else []
+        if self.left_keys is not None:
+            return self.left_keys
+        return [] if self.left_key is None else [self.left_key]
 
     @property
     def right(self) -> list[str]:
         """Paths of the right join key, or an empty list if none was given."""
-        return self.right_keys if self.right_keys is not None else [self.right_key] if self.right_key is not None else []
+        if self.right_keys is not None:
+            return self.right_keys
+        return [] if self.right_key is None else [self.right_key]
 
 
 class JoinType(Struct, frozen=True, forbid_unknown_fields=True):
@@ -298,10 +302,10 @@ def query_violations(request: QueryRequest, *, is_continuous: bool = True) -> li
 def read_join(body: Any) -> JoinRequest:
     """Validate a join, given as decoded JSON. Raises ``SpecRefused``."""
     request: JoinRequest = typed(body, JoinRequest)
-    has_stray_ends = request.end_offsets is not None and request.join.type != "full"
-    raise_violations(
-        [*join_violations(request), *([Violation("end_offsets", "applies only to a full join")] if has_stray_ends else [])]
-    )
+    violations = join_violations(request)
+    if request.end_offsets is not None and request.join.type != "full":
+        violations.append(Violation("end_offsets", "applies only to a full join"))
+    raise_violations(violations)
     if request.left.limit is None and request.right.limit is None:
         return structs.replace(request, max_ms=body.get("max_ms", MAX_SCAN_MS))
     return request
@@ -387,14 +391,15 @@ def _time_zone(name: str | None) -> Iterator[Violation]:
 
 
 def _aggregate(request: QueryRequest) -> Iterator[Violation]:
-    if request.aggregate.each is not None and not (request.aggregate.group_by or request.aggregate.measures or request.window):
+    if request.aggregate.each is not None and not request.is_grouped:
         yield Violation("aggregate.group_by", "group_by or measures is required when each is set", missing=True)
     taken = {"key", "group", "count", "window"}
     for at, measure in enumerate(request.aggregate.measures):
         path = f"aggregate.measures[{at}]"
         if measure.field is None and measure.op != "count":
             yield Violation(f"{path}.field", f"is required for {measure.op}", missing=True)
-        if measure.name in taken and not (measure.name == "count" and measure.op == "count" and measure.field is None):
+        is_builtin_count = measure.name == "count" and measure.op == "count" and measure.field is None
+        if measure.name in taken and not is_builtin_count:
             yield Violation(f"{path}.as", f"the name {measure.name!r} is already in use; choose another one")
         taken.add(measure.name)
     if len(set(request.aggregate.group_by)) < len(request.aggregate.group_by):

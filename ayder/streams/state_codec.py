@@ -40,10 +40,10 @@ def _to_msgpack(value: Any) -> Any:
     return value
 
 
-def _from_msgpack(found: Any) -> Any:
-    if type(found) is not list:
-        return found
-    letter, inner = found
+def _from_msgpack(value: Any) -> Any:
+    if type(value) is not list:
+        return value
+    letter, inner = value
     if letter == _TUPLE:
         return tuple([_from_msgpack(each) for each in inner])
     return Decimal(inner) if letter == _DECIMAL else int(inner, 16)

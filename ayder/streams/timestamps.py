@@ -16,7 +16,7 @@ from typing import Any, Final, Literal
 
 import attrs
 
-from ayder.formats.rfc3339 import parse_time
+from ayder.formats.rfc3339 import EPOCH, MILLISECOND, parse_time
 from ayder.schemas.decoding import INT64_MAX
 from ayder.streams.comparisons import comparable
 from ayder.streams.rules import FIRST, NEWEST, Rules
@@ -38,8 +38,6 @@ _UTC: Final = re.compile(r"(?: ?[+-]00:?00)? (?:UTC|GMT)\Z")
 _DATE: Final = re.compile(r"(\d{1,4})([./-])(\d{1,2})\2(\d{1,4})(?:[ T]+(\d.*))?", re.ASCII)
 """Spreadsheet dates such as ``1.3.2026 9:15`` and ``2026/3/1``."""
 _EXACT: Final = Context(prec=100, traps=[])
-_EPOCH: Final = datetime.datetime(1970, 1, 1, tzinfo=datetime.UTC)
-_MILLISECOND: Final = datetime.timedelta(milliseconds=1)
 
 
 def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zone: datetime.tzinfo = datetime.UTC) -> int | None:
@@ -55,24 +53,25 @@ def parse_timestamp(value: Any, unit: TimeUnit | None, rules: Rules = NEWEST, zo
     if unit == "ymd":
         return _time_of_digits(int(value), zone)
     if unit is None and _FIRST_WITH_SECONDS <= value <= _LAST_WITH_SECONDS:
-        found = _time_of_digits(int(value), zone)
-        if found is not None:
-            return found
+        time_ms = _time_of_digits(int(value), zone)
+        if time_ms is not None:
+            return time_ms
     time_ms = _milliseconds(value, unit)
     return time_ms if -_MAX_TIME_MS <= time_ms <= _MAX_TIME_MS else None
 
 
 @attrs.frozen
 class TimeColumn:
-    """Many times in one of the two usual forms, Unix milliseconds or RFC 3339 with a zone, which are quick to parse at once.
+    """The event times of a batch of records, parsed all at once.
 
-    The results are the same as those of ``parse_timestamp``.
+    This is a faster alternative to calling ``parse_timestamp`` for each value, and gives the same results. It handles only the
+    two usual forms: Unix milliseconds, and RFC 3339 with a zone.
     """
 
     values: list[Any]
     """Only integers, or only datetimes. Converting a datetime costs more than parsing it, so that is done on demand."""
-    first_ms: int
-    last_ms: int
+    min_ms: int
+    max_ms: int
 
     @classmethod
     def parse(cls, values: list[Any], unit: TimeUnit | None) -> TimeColumn | None:
@@ -81,12 +80,12 @@ class TimeColumn:
             if type(values[0]) is str and max(map(len, values)) <= _MAX_CHARACTERS:
                 moments = list(map(datetime.datetime.fromisoformat, values))
                 # Comparing or subtracting a time without a zone raises TypeError.
-                return cls(moments, (min(moments) - _EPOCH) // _MILLISECOND, (max(moments) - _EPOCH) // _MILLISECOND)
+                return cls(moments, (min(moments) - EPOCH) // MILLISECOND, (max(moments) - EPOCH) // MILLISECOND)
         except (TypeError, ValueError):
             return None
         if unit in (None, "ms") and set(map(type, values)) == {int}:
             column = cls(values, min(values), max(values))
-            if column.first_ms >= 0 and column.last_ms < _FIRST_WITH_SECONDS:
+            if column.min_ms >= 0 and column.max_ms < _FIRST_WITH_SECONDS:
                 return column
         return None
 
@@ -94,7 +93,7 @@ class TimeColumn:
         """Return the times as Unix milliseconds."""
         if type(self.values[0]) is int:
             return self.values
-        return list(map(floordiv, map(sub, self.values, repeat(_EPOCH)), repeat(_MILLISECOND)))
+        return list(map(floordiv, map(sub, self.values, repeat(EPOCH)), repeat(MILLISECOND)))
 
 
 def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
@@ -104,7 +103,9 @@ def _milliseconds(number: int | Decimal, unit: TimeUnit | None) -> int:
     whole = number if isinstance(number, int) else int(number.to_integral_value(ROUND_FLOOR))
     if unit is None and not -_YEAR_10000_MS < whole < _YEAR_10000_MS:
         unit = "us" if -_YEAR_10000_MS < whole // 1000 < _YEAR_10000_MS else "ns"
-    return whole // 1000 if unit == "us" else whole // 1_000_000 if unit == "ns" else whole
+    if unit == "us":
+        return whole // 1000
+    return whole // 1_000_000 if unit == "ns" else whole
 
 
 def _time_of_digits(number: int, zone: datetime.tzinfo) -> int | None:
@@ -122,22 +123,25 @@ def _time_in(text: str, rules: Rules, zone: datetime.tzinfo) -> int | None:
     if len(text) > _MAX_CHARACTERS:
         return None
     try:
-        return (datetime.datetime.fromisoformat(text) - _EPOCH) // _MILLISECOND  # fast path for RFC 3339 with a zone
+        return (datetime.datetime.fromisoformat(text) - EPOCH) // MILLISECOND  # fast path for RFC 3339 with a zone
     except (TypeError, ValueError):
         pass
     text = _UTC.sub("Z", text)
     time_ms = _parsed(text, zone)
-    date = _DATE.fullmatch(text) if time_ms is None else None
-    return time_ms if date is None else _parse_spreadsheet_date(date, zone)
+    if time_ms is None and (date := _DATE.fullmatch(text)):
+        return _parse_spreadsheet_date(date, zone)
+    return time_ms
 
 
 def _parse_spreadsheet_date(date: re.Match[str], zone: datetime.tzinfo) -> int | None:
     """Parse a ``_DATE`` match. Return ``None`` for forms such as ``1/3/2026``, where day and month are ambiguous."""
-    first, sign, month, last, time = date.groups("00:00")
-    if len(first) < 4 and sign != ".":
+    first, separator, month, last, time = date.groups("00:00")
+    if len(first) < 4 and separator != ".":
         return None
     year, day = (first, last) if len(first) == 4 else (last, first)
-    return _parsed(f"{year}-{month:0>2}-{day:0>2}T{'0' if time[1:2] == ':' else ''}{time}", zone)
+    if time[1:2] == ":":  # the hour has one digit
+        time = f"0{time}"
+    return _parsed(f"{year}-{month:0>2}-{day:0>2}T{time}", zone)
 
 
 def _parsed(text: str, zone: datetime.tzinfo) -> int | None:

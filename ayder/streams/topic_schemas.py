@@ -1,6 +1,7 @@
-"""Builds the codec of a source. Without a ``decode`` field, values are read as an export reads them (``topic_values.py``).
+"""Builds the codec for a source of a query.
 
-That is with the topic's schema, or failing that with its earlier versions, by a Confluent schema id, or as plain JSON.
+If the source has no ``decode`` field, its values are read like those of an export (``schemas/topic_values.py``). These are tried
+in order: the topic's schema, its earlier versions, the schema that a Confluent header identifies, and plain JSON.
 Unlike in an export, Protobuf fields have their canonical JSON names by default, unless the topic holds unframed JSON.
 """
 

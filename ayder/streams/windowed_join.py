@@ -26,7 +26,7 @@ from typing import Any, Final
 from msgspec import Struct
 
 from ayder.streams.expressions import getter
-from ayder.streams.group_keys import group_key, large_table
+from ayder.streams.group_keys import clear_incrementally, group_key, large_table
 from ayder.streams.measured_values import held_bytes
 from ayder.streams.rules import NEWEST, Rules
 
@@ -55,15 +55,15 @@ def join_key(paths: Sequence[str], rules: Rules = NEWEST) -> Callable[[Any], Joi
     if len(getters) == 1:
         get = getters[0]
 
-        def single(found: Any) -> JoinKey | None:
-            value = get(found)
+        def single(record: Any) -> JoinKey | None:
+            value = get(record)
             kind = type(value)
             return value if kind is str or kind is int else group_key(value)
 
         return single
 
-    def composite(found: Any) -> JoinKey | None:
-        key = tuple([group_key(get(found)) for get in getters])
+    def composite(record: Any) -> JoinKey | None:
+        key = tuple([group_key(get(record)) for get in getters])
         return None if None in key else key
 
     return composite
@@ -100,7 +100,7 @@ class Block(Struct, eq=False, gc=False):
 
 
 class TimeIndex:
-    """The blocks of one side of a join. It holds no content of any record."""
+    """The blocks of one side of a join, searchable by event time. It holds offsets and times, but no keys or values."""
 
     def __init__(self) -> None:
         self.blocks: list[Block] = []
@@ -112,7 +112,10 @@ class TimeIndex:
         self._open: Block | None = None
 
     def add(self, start: Position, count: int, size_bytes: int, times: Sequence[int]) -> tuple[Block, bool]:
-        """Index ``count`` records that contain events at these times. Return their block, and whether it is new."""
+        """Index ``count`` consecutive records from ``start`` on, and return their block and whether it is new.
+
+        ``times`` has the event times of those of the records that are events.
+        """
         partition, offset = start
         block, is_new = self._open, False
         if block is None or (block.partition, block.end_offset) != start:
@@ -242,7 +245,7 @@ class WindowedJoin:
                 del known[bisect_left(known, event)]
 
     def update_covered(self) -> None:
-        """Extend ``covered`` from the time of the last ``move_to`` up to the nearest blocks that are not in memory."""
+        """Set ``covered`` to the widest range around the time of the last ``move_to`` that needs only blocks in memory."""
         blocks, latest_ms = self.index.blocks, self.index.latest_ms
         after = bisect_right(blocks, self._time_ms + self._size_ms, key=_min_ms)
         missing_before_ms, missing_after_ms = -math.inf, math.inf
@@ -260,10 +263,7 @@ class WindowedJoin:
     def release(self) -> Iterator[None]:
         """Free all events incrementally, because freeing 100,000 objects at once would block the event loop."""
         for table in self._tables:
-            while table:
-                for _ in range(min(PARTNERS_PER_CALL, len(table))):
-                    table.popitem()
-                yield
+            yield from clear_incrementally(table)
         while self._loaded:
             self._loaded.popitem()
             yield

@@ -10,11 +10,14 @@ from decimal import Decimal
 import pytest
 
 from ayder.streams.aggregates import accumulator
-from ayder.streams.sketches import DISTINCT_STANDARD_ERROR, MAX_EXACT_VALUES, PERCENTILE_ERROR
+from ayder.streams.sketches import _REGISTERS, MAX_EXACT_VALUES
 from ayder.streams.spec import Measure
 from ayder.streams.state_codec import pack, unpack
 from tests.streams.stream_requests import produce, put, table, until_read
 from tests.support.in_process import running
+
+DISTINCT_STANDARD_ERROR = 1.04 / math.sqrt(_REGISTERS)
+PERCENTILE_ERROR = 0.01
 
 
 def measured(op, values):

@@ -57,11 +57,11 @@ class AvroCodec:
         writer = reader if writer_schema_text is None else checked_schema(writer_schema_text)
         self._framed = framing == "confluent"
         self._json = encoding == "json"
-        resolution = Resolution(reader, reader, {}, lenient=options.released)
+        resolution = Resolution(reader, reader, {}, lenient=options.like_first_release)
         defaults = JsonReader(reader, resolution.tag, apply_defaults=True)  # rejects defaults of the wrong type
         if writer is not reader:
             plain = _plain_defaults(resolution, defaults)
-            resolution = Resolution(reader, writer, plain, lenient=options.released)
+            resolution = Resolution(reader, writer, plain, lenient=options.like_first_release)
         self._resolution = resolution
         self._from_json = JsonReader(writer, resolution.tag, apply_defaults=apply_defaults, strict=not options.unknown_fields)
         try:
@@ -85,13 +85,15 @@ class AvroCodec:
     def _read(self, payload: bytes) -> Any:
         source: Any = io.BytesIO(payload) if len(payload) <= self._max_reads else LimitedReader(payload, self._max_reads)
         try:
-            found: Any = fastavro.schemaless_reader(source, self._layout, None, return_record_name=bool(self._resolution.tagged))
+            wrapper: Any = fastavro.schemaless_reader(
+                source, self._layout, None, return_record_name=bool(self._resolution.tagged)
+            )
         except Exception as error:  # EOFError, IndexError, UnicodeDecodeError or others, depending on the payload
             raise Undecodable(describe_binary_error(payload, error, is_framed=self._framed)) from error
         if source.tell() != len(payload):
             rest = f"{len(payload) - source.tell()} bytes follow the value"
             raise Undecodable(describe_binary_error(payload, ValueError(rest), is_framed=self._framed))
-        return found["v"]
+        return wrapper["v"]
 
 
 def _add_aliases(record: Any, aliases: Mapping[str, Sequence[str]]) -> None:
@@ -113,13 +115,15 @@ def _strict(parsed: Any) -> Any:
 
     Symbols and branches are stored in dicts, because in a list the invalid index -1 would select the last one.
     """
-    named = {name: _strict_type(one, {}) for name, one in parsed["__named_schemas"].items() if one["type"] in ("enum", "fixed")}
-    records = {name: _strict_type(one, named) for name, one in parsed["__named_schemas"].items() if name not in named}
+    named = {
+        name: _strict_type(kind, {}) for name, kind in parsed["__named_schemas"].items() if kind["type"] in ("enum", "fixed")
+    }
+    records = {name: _strict_type(kind, named) for name, kind in parsed["__named_schemas"].items() if name not in named}
     return {**_strict_type(parsed, named), "__named_schemas": named | records}
 
 
 def _strict_type(parsed: Any, named: Mapping[str, Any]) -> Any:
-    """Convert one type as ``_strict`` describes.
+    """Return a copy of one parsed type whose enum symbols and union branches are in dicts by index.
 
     References to enum and fixed types in unions are inlined, or fastavro would return each value together with its type name.
     """

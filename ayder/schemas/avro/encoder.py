@@ -22,7 +22,7 @@ from typing import Any, Final
 
 import msgspec
 
-from ayder.schemas.avro.logical_types import LogicalType, logical_type
+from ayder.schemas.avro.logical_types import DURATION_FIELDS, FRACTION_DIGITS, LOCAL_EPOCH, LogicalType, logical_type
 from ayder.schemas.avro.names import branch_name, definitions, kind_of, resolved, unqualified
 from ayder.schemas.avro.validation import checked_schema
 from ayder.schemas.confluent import zigzag
@@ -33,10 +33,7 @@ _MAX_STEPS: Final = 200_000
 _MAX_DECIMAL_DIGITS: Final = 1200
 _MAX_SHOWN_CHARACTERS: Final = 100
 _INTEGER_BITS: Final = {"int": 32, "long": 64}
-_FRACTION_DIGITS: Final = {"millis": 3, "micros": 6, "nanos": 9}
 _FRACTION: Final = re.compile(r"[.,](\d+)")
-_EPOCH: Final = datetime.datetime(1970, 1, 1)
-_DURATION_FIELDS: Final = ("months", "days", "milliseconds")
 _decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
@@ -52,7 +49,11 @@ def encode_avro(schema_text: str, payload: bytes) -> bytes:
 
 
 class _Encoder:
-    """Encodes one value. ``is_default`` marks a field's default, which is in Avro's own JSON encoding."""
+    """Encodes one value.
+
+    ``is_default`` is true within a field's default. Defaults come from the schema, so they use Avro's own JSON encoding instead
+    of plain values: bytes are Latin-1 strings, and logical types are written as their underlying type.
+    """
 
     def __init__(self, schema: Any) -> None:
         self._definitions = definitions(schema)
@@ -112,7 +113,9 @@ class _Encoder:
                     raise
                 if branch_name(branches[index]) != "null":
                     errors.append(error)
-        raise errors[0] if len(errors) == 1 else Undecodable("the value matches no branch of the union", path)
+        if len(errors) == 1:
+            raise errors[0]
+        raise Undecodable("the value matches no branch of the union", path)
 
 
 def _block(items: list[bytes]) -> bytes:
@@ -134,7 +137,8 @@ def _scalar(schema: Any, value: Any) -> bytes:
         case _, bool():
             pass
         case (("int" | "long"), int()):
-            if not -(limit := 1 << (_INTEGER_BITS[kind] - 1)) <= value < limit:
+            limit = 1 << (_INTEGER_BITS[kind] - 1)
+            if not -limit <= value < limit:
                 raise ValueError(f"the number is out of range for the type {kind}")
             return zigzag(value)
         case (("float" | "double"), (int() | float() | Decimal() | "NaN" | "Infinity" | "-Infinity")):
@@ -175,10 +179,10 @@ def _underlying(schema: Any, value: Any) -> Any:
             return _decimal_bytes(Decimal(value), logical, schema.get("size") if kind_of(schema) == "fixed" else None)
         case "uuid", str():
             return uuid.UUID(value).bytes
-        case "duration", dict() if value.keys() == set(_DURATION_FIELDS):
-            return struct.pack("<III", *(value[name] for name in _DURATION_FIELDS))
+        case "duration", dict() if value.keys() == set(DURATION_FIELDS):
+            return struct.pack("<III", *(value[name] for name in DURATION_FIELDS))
         case "date", str():
-            return (datetime.date.fromisoformat(value) - _EPOCH.date()).days
+            return (datetime.date.fromisoformat(value) - LOCAL_EPOCH.date()).days
         case (("time" | "timestamp" | "local-timestamp"), str()):
             return _time_units(value, logical)
     return value
@@ -197,8 +201,9 @@ def _decimal_bytes(number: Decimal, logical: LogicalType, size: int | None) -> b
 
 def _time_units(text: str, logical: LogicalType) -> int:
     """Return the units since the epoch or midnight. The fraction is read separately, as ``datetime`` drops nanoseconds."""
-    digits = _FRACTION_DIGITS[logical.unit]
-    fraction = written[1].rstrip("0") if (written := _FRACTION.search(text)) else ""
+    digits = FRACTION_DIGITS[logical.unit]
+    match = _FRACTION.search(text)
+    fraction = match[1].rstrip("0") if match else ""
     if len(fraction) > digits:
         raise ValueError(f"the time has more digits than {logical} stores")
     whole = _FRACTION.sub("", text, count=1)
@@ -206,6 +211,6 @@ def _time_units(text: str, logical: LogicalType) -> int:
     needs_zone = logical.kind == "timestamp"
     if needs_zone != (moment.tzinfo is not None):
         raise ValueError(f"a value of type {logical} must {'have a' if needs_zone else 'not have a'} time zone")
-    epoch = _EPOCH.replace(tzinfo=datetime.UTC) if needs_zone else _EPOCH
+    epoch = LOCAL_EPOCH.replace(tzinfo=datetime.UTC) if needs_zone else LOCAL_EPOCH
     seconds = (moment - epoch) // datetime.timedelta(seconds=1)
     return int(seconds * 10**digits + int(fraction.ljust(digits, "0")))

@@ -1,15 +1,15 @@
 """Converts JSON to the *base values* of an Avro schema, which are the values that the binary reader returns.
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
-value, in which case the branches are tried in order. If ``tag`` names the branch, the value is returned together with that
-name. See the Avro specification 1.12, "JSON Encoding".
+value, in which case the branches are tried in order. Like the binary reader, this returns the values of some unions together
+with a *tag* that identifies their branch (``resolution.py``). See the Avro specification 1.12, "JSON Encoding".
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
 from ayder.schemas.avro.names import branch_name, unqualified
 from ayder.schemas.errors import MAX_NODES, MAX_SCHEMA_BYTES, SchemaRefused, Undecodable
@@ -53,6 +53,13 @@ class _WorkLimitExceeded(_Mismatch):
     """Decoding exceeded a work limit. No further union branches are tried."""
 
 
+class _Cost(NamedTuple):
+    """What reading one default adds to the work counters of a ``JsonReader``."""
+
+    defaults_used: int
+    work: int
+
+
 class JsonReader:
     """Reads JSON values according to one validated schema."""
 
@@ -70,8 +77,8 @@ class JsonReader:
         """Work counters for the value being read."""
         self._defaults: dict[int, tuple[Read, Any]] = {}
         """The read function and JSON value of each default, keyed by ``id(field)``. Empty without ``apply_defaults``."""
-        self._default_costs: dict[int, tuple[int, int]] = {}
-        """Each default's contribution to ``_defaults_used`` and ``_work``. Used only while validating defaults."""
+        self._default_costs: dict[int, _Cost] = {}
+        """The cost of each default that has been validated, keyed by ``id(field)``. Cleared once the reader is built."""
         self._read = self._of(schema)
         self._default_costs.clear()
 
@@ -141,21 +148,21 @@ class JsonReader:
             raise _WorkLimitExceeded("too many fields were read while trying union branches that do not match", path)
         if name in record:
             return read(record[name], (path, name))
-        if (
-            not self._strict
-            and (given := next((alias for alias in field.get("aliases", ()) if alias in record), None)) is not None
-        ):
-            return read(record[given], (path, given))
+        if not self._strict:
+            for alias in field.get("aliases", ()):
+                if alias in record:
+                    return read(record[alias], (path, alias))
         if self._apply_defaults and "default" in field:
-            validated = self._default_costs.get(id(field))
-            self._defaults_used += 1 if validated is None else 1 + validated[0]
+            cost = self._default_costs.get(id(field))
+            self._defaults_used += 1 if cost is None else 1 + cost.defaults_used
             if self._defaults_used > MAX_NODES:
                 raise _WorkLimitExceeded(
                     f"more than {MAX_NODES} fields are missing, which is too many to fill with defaults", path
                 )
-            if validated is None:
+            if cost is None:
                 return read(field["default"], (path, f"{name} (its default)"))
-            self._count(validated[1])  # reading it again for each default that contains it would be quadratic
+            # This default has been validated. Reading it again for each default that contains it would take quadratic time.
+            self._count(cost.work)
             return None
         raise _Mismatch("the field is missing", (path, name))
 
@@ -164,7 +171,7 @@ class JsonReader:
             if not isinstance(value, list):
                 raise _Mismatch(f"expected an array, got {_kind(value)}", path)
             self._count(len(value))
-            return [item(one, (path, number)) for number, one in enumerate(value)]
+            return [item(element, (path, number)) for number, element in enumerate(value)]
 
         return read
 
@@ -173,7 +180,7 @@ class JsonReader:
             if not isinstance(value, dict):
                 raise _Mismatch(f"expected a map, got {_kind(value)}", path)
             self._count(len(value))
-            return {key: entry(one, (path, key)) for key, one in value.items()}
+            return {key: entry(element, (path, key)) for key, element in value.items()}
 
         return read
 
@@ -190,7 +197,7 @@ class JsonReader:
                 except _Mismatch as error:
                     raise SchemaRefused(f"invalid default: {error.reason}", error.path_text()) from None
                 self._defaults[id(field)] = read, field["default"]
-                self._default_costs[id(field)] = self._defaults_used, self._work
+                self._default_costs[id(field)] = _Cost(self._defaults_used, self._work)
 
     def _union(self, branches: list[Any]) -> Read:
         reads = [self._branch(branches, index) for index in range(len(branches))]
@@ -219,14 +226,14 @@ class JsonReader:
                     return by_name[name](inner, (path, name))
             strict, self._strict = self._strict, True  # prefer an exact match to a branch that would drop fields
             try:
-                found = first_fitting(value, path)
+                result = first_fitting(value, path)
             finally:
                 self._strict = strict
-            if found is _NO_BRANCH and not strict:
-                found = first_fitting(value, path)
-            if found is _NO_BRANCH:
+            if result is _NO_BRANCH and not strict:
+                result = first_fitting(value, path)
+            if result is _NO_BRANCH:
                 raise _Mismatch(f"{_kind(value)} matches no branch of the union", path)
-            return found
+            return result
 
         return read_branch
 

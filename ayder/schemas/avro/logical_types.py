@@ -27,15 +27,16 @@ _MAX_DECIMAL_BYTES: Final = 512
 """Maximum size of a decimal, in bytes. Conversion time is quadratic in this size."""
 _CONTEXT_BYTES: Final = 11
 """Numbers of up to this many bytes fit the precision of the default decimal context."""
-_EPOCH: Final = datetime.datetime(1970, 1, 1)
+LOCAL_EPOCH: Final = datetime.datetime(1970, 1, 1)
 _UNITS: Final = {"millis": 1_000, "micros": 1_000_000, "nanos": 1_000_000_000}
-_DIGITS: Final = {"millis": 3, "micros": 6, "nanos": 9}
+FRACTION_DIGITS: Final = {"millis": 3, "micros": 6, "nanos": 9}
 _TIMES: Final = frozenset({
     ("time", "millis", "int"), ("time", "micros", "long"),
     *((kind, unit, "long") for kind in ("timestamp", "local-timestamp") for unit in _UNITS),
 })  # fmt: skip
 """Valid combinations of kind, unit and underlying type."""
 _FIXED_BYTES: Final = {"uuid": 16, "duration": 12}
+DURATION_FIELDS: Final = ("months", "days", "milliseconds")
 _DURATION = struct.Struct("<III")
 
 
@@ -92,7 +93,10 @@ def _decimal_type(schema: dict[str, Any], *, lenient: bool) -> LogicalType | Non
 
 def _max_precision(size_bytes: int) -> int:
     """Return the maximum decimal precision that fits in n bytes: floor(log10(2^(8n - 1) - 1)), as in the specification."""
-    return len(str((1 << (8 * min(size_bytes, _MAX_DECIMAL_BYTES) - 1)) - 1)) - 1 if size_bytes else 0
+    if not size_bytes:
+        return 0
+    largest = 2 ** (8 * min(size_bytes, _MAX_DECIMAL_BYTES) - 1) - 1
+    return len(str(largest)) - 1
 
 
 def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) -> Converter | None:
@@ -102,28 +106,31 @@ def converter_for(schema: Any, written: Any = None, *, lenient: bool = False) ->
     """
     base = _base_of(schema)
     if base == "float":
-        return shortest_decimal if not lenient and (written is None or _base_of(written) == base) else None
+        is_promoted = written is not None and _base_of(written) != base
+        return None if lenient or is_promoted else shortest_decimal
     own = logical_type(schema, lenient=lenient)
     if own is None:
         return _base64 if base in ("bytes", "fixed") else None
     source = None if written is None or lenient else logical_type(written)
     if source is None or source.kind != own.kind:
-        return _shape(own)
-    return _shape(source) if own.kind == "decimal" or own.unit == source.unit else _in_unit_of(own, source)
+        return _plain_converter(own)
+    if own.unit == source.unit:  # this includes decimals, which keep the writer's scale
+        return _plain_converter(source)
+    return _in_unit_of(own, source)
 
 
 def _base_of(schema: Any) -> Any:
     return schema if isinstance(schema, str) else schema["type"]
 
 
-def _shape(logical: LogicalType) -> Converter:
+def _plain_converter(logical: LogicalType) -> Converter:
     match logical.kind:
         case "decimal":
             return _decimal(logical.scale)
         case "uuid":
             return lambda value: str(uuid.UUID(bytes=value))
         case "duration":
-            return lambda value: dict(zip(("months", "days", "milliseconds"), _DURATION.unpack(value), strict=True))
+            return lambda value: dict(zip(DURATION_FIELDS, _DURATION.unpack(value), strict=True))
         case "date":
             return _date
         case "time":
@@ -136,7 +143,7 @@ def _shape(logical: LogicalType) -> Converter:
 
 def _in_unit_of(reader: LogicalType, writer: LogicalType) -> Converter:
     """Return a converter from the writer's time unit to the reader's. A time that would lose digits keeps the writer's unit."""
-    to_reader, to_writer = _shape(reader), _shape(writer)
+    to_reader, to_writer = _plain_converter(reader), _plain_converter(writer)
     per_second, written_per_second = _UNITS[reader.unit], _UNITS[writer.unit]
 
     def convert(value: int) -> Any:
@@ -163,9 +170,9 @@ def _decimal(scale: int) -> Converter:
 
 
 def _date(days: int) -> str:
-    return (_EPOCH + datetime.timedelta(days=days)).date().isoformat()
+    return (LOCAL_EPOCH + datetime.timedelta(days=days)).date().isoformat()
 
 
 def _format_time(value: int, unit: str) -> str:
     seconds, rest = divmod(value, _UNITS[unit])
-    return f"{(_EPOCH + datetime.timedelta(seconds=seconds)).isoformat()}.{rest:0{_DIGITS[unit]}d}"
+    return f"{(LOCAL_EPOCH + datetime.timedelta(seconds=seconds)).isoformat()}.{rest:0{FRACTION_DIGITS[unit]}d}"

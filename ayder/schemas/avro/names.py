@@ -48,26 +48,26 @@ def with_full_names(schema: Any) -> Any:
     """Return a copy of a valid schema in which every definition, type alias and reference is fully qualified."""
     known: set[str] = set()
 
-    def walk(one: Any, namespace: str) -> Any:
-        if isinstance(one, str):
-            return one if one in PRIMITIVES else referenced(one, namespace, known)
-        if isinstance(one, list):
-            return [walk(branch, namespace) for branch in one]
-        kind = one["type"]
-        if is_named(one):
-            return named(one, full_name(one, namespace))
+    def walk(node: Any, namespace: str) -> Any:
+        if isinstance(node, str):
+            return node if node in PRIMITIVES else referenced(node, namespace, known)
+        if isinstance(node, list):
+            return [walk(branch, namespace) for branch in node]
+        kind = node["type"]
+        if is_named(node):
+            return named(node, full_name(node, namespace))
         if isinstance(kind, str) and kind in _PARTS:
-            return {**one, _PARTS[kind]: walk(one[_PARTS[kind]], namespace)}
-        return {**one, "type": walk(kind, namespace)}
+            return {**node, _PARTS[kind]: walk(node[_PARTS[kind]], namespace)}
+        return {**node, "type": walk(kind, namespace)}
 
-    def named(one: dict[str, Any], name: str) -> dict[str, Any]:
+    def named(definition: dict[str, Any], name: str) -> dict[str, Any]:
         known.add(name)
         inner = name.rpartition(".")[0]
-        found = {**one, "name": name, "aliases": [_qualified(alias, inner) for alias in one.get("aliases", ())]}
-        found.pop("namespace", None)
-        if "fields" in one:
-            found["fields"] = [{**field, "type": walk(field["type"], inner)} for field in one["fields"]]
-        return found
+        qualified = {**definition, "name": name, "aliases": [_qualified(alias, inner) for alias in definition.get("aliases", ())]}
+        qualified.pop("namespace", None)
+        if "fields" in definition:
+            qualified["fields"] = [{**field, "type": walk(field["type"], inner)} for field in definition["fields"]]
+        return qualified
 
     return walk(schema, "")
 
@@ -105,7 +105,7 @@ def kind_of(schema: Any) -> str:
 
 def definitions(schema: Any) -> Definitions:
     """Return all named types defined in a schema."""
-    return {one["name"]: one for one in _defined_in(schema)}
+    return {definition["name"]: definition for definition in _defined_in(schema)}
 
 
 def _defined_in(schema: Any) -> Iterator[dict[str, Any]]:

@@ -63,11 +63,14 @@ class _Costs:
         if isinstance(layout, str):
             return self._named.get(layout, (int(layout != "null"), 1))
         if isinstance(layout, list):
-            return max(((reads + 1, values + 1) for reads, values in map(self.of, layout)), key=lambda cost: cost[1] / cost[0])
+            branches = [(reads + 1, values + 1) for reads, values in map(self.of, layout)]  # one more for the branch index
+            return max(branches, key=lambda cost: cost[1] / cost[0])
         kind = layout["type"]
         if kind in ("array", "map"):
             reads, values = self.of(layout["items" if kind == "array" else "values"])
-            self.max_values_per_read = max(self.max_values_per_read, values / max(reads + 2 * (kind == "map"), 1))
+            if kind == "map":
+                reads += 2  # the key's length and its text
+            self.max_values_per_read = max(self.max_values_per_read, values / max(reads, 1))
             return 1, _CONTAINER_VALUES
         cost = 1, 1
         if kind == "record":

@@ -1,8 +1,11 @@
 """Avro schema resolution, which converts values of the writer's schema to plain values of the reader's schema.
 
-``Resolution`` composes a converter from the two schemas once, using ``None`` for parts that need no conversion. Where a value
-does not reveal its union branch, ``Layout`` wraps each branch in a one-field record, which has the same encoding and whose
-name identifies the branch. Incompatible types fail only when a value needs them.
+``Resolution`` composes a converter from the two schemas once, using ``None`` for parts that need no conversion. Incompatible
+types fail only when a value needs them.
+
+A converter must know which branch of a union was written, but the value does not always show that: a ``long`` and a timestamp
+are both integers. Such a union is *tagged*. ``Layout`` wraps each of its branches in a record with the single field ``v``, which
+has the same encoding, and fastavro returns that record's name, the *tag*, together with the value.
 
 Invariants: both schemas have passed ``checked_schema``, and each pair of named types is composed once. See the Avro
 specification 1.12, "Schema Resolution".
@@ -10,21 +13,14 @@ specification 1.12, "Schema Resolution".
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from functools import partial
 from typing import Any, Final
 
 import msgspec
 
 from ayder.schemas.avro.logical_types import Converter, converter_for
-from ayder.schemas.avro.names import (
-    PROMOTIONS,
-    definitions,
-    is_named,
-    kind_of,
-    resolved,
-    source_field,
-)
+from ayder.schemas.avro.names import PROMOTIONS, definitions, is_named, kind_of, resolved, source_field
 from ayder.schemas.avro.unions import ReaderUnions
 from ayder.schemas.errors import MAX_NODES, SchemaRefused, Undecodable
 from ayder.schemas.single_precision import nearest_single
@@ -36,6 +32,8 @@ _MAX_ITEMS: Final = 50_000
 _MAX_DEFAULT_BYTES: Final = 1 << 20
 """Maximum total size of the defaults applied to one payload."""
 _MISSING: Final = object()
+_PROMOTERS: Final[dict[str, Converter]] = {"float": nearest_single, "double": float, "bytes": str.encode, "string": bytes.decode}
+"""The function that promotes a value to each reader's type. Promotion to ``long`` needs none."""
 
 
 class Resolution:
@@ -51,7 +49,8 @@ class Resolution:
         self._same = reader is writer
         self._readers = definitions(reader)
         self._writers = self._readers if self._same else definitions(writer)
-        self._defaults = {key: (value, _encoded_size(value)) for key, value in defaults.items()}
+        self._defaults = {key: (value, len(msgspec.json.encode(value))) for key, value in defaults.items()}
+        """Each default and its approximate size in a response."""
         self._named: dict[tuple[int, int], Converter | None] = {}
         """Converters for named types, keyed by ``(id(reader), id(writer))``."""
         self._tags_records = False
@@ -61,8 +60,7 @@ class Resolution:
         self._items = 0
         self._unions = ReaderUnions(self._readers)
         self.tagged: dict[int, int] = {}
-        """A serial number, by ``id``, for each writer's union whose values are read together with a tag that names their branch.
-        """
+        """A serial number for each of the writer's tagged unions, keyed by ``id(union)``."""
         self.fields: dict[int, Converter | None] = {}
         """The converter for each field of the reader's records, keyed by ``id(field)``."""
         self._convert = self._of(reader, writer)
@@ -77,9 +75,9 @@ class Resolution:
         return value if self._convert is None else self._convert(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
-        """Return the name that marks values of this union branch, or ``None`` if the union's values are not marked.
+        """Return the tag of this union branch, or ``None`` if the union is not tagged.
 
-        Marked values are read as ``(tag, {"v": value})``.
+        Tagged values are read as ``(tag, {"v": value})``.
         """
         return f"b{self.tagged[id(union)]}_{branch}" if id(union) in self.tagged else None
 
@@ -92,14 +90,16 @@ class Resolution:
             return self._union(reader, writer)
         if isinstance(reader, list):
             branch = self._unions.branch_for(reader, writer)
-            return _refusing(f"no branch of the union can read {kind_of(writer)}") if branch is None else self._of(branch, writer)
+            if branch is None:
+                return _failing(f"no branch of the union can read {kind_of(writer)}")
+            return self._of(branch, writer)
         kind, written = kind_of(reader), kind_of(writer)
         if kind != written:
             return _promoting(kind, written, self._converter_for(reader, writer))
         if not is_named(reader):
             return self._collection(reader, writer, kind)
         if not self._same and not self._unions.reads_name(reader, writer):
-            return _refusing(f"{reader['name']} cannot read {writer['name']}")
+            return _failing(f"{reader['name']} cannot read {writer['name']}")
         key = id(reader), id(writer)
         if key not in self._named:
             self._named[key] = self._definition(reader, writer, kind)
@@ -128,11 +128,9 @@ class Resolution:
             return _symbols(reader, writer)
         if kind == "fixed":
             size, written = reader["size"], writer["size"]
-            return (
-                self._converter_for(reader, writer)
-                if size == written
-                else _refusing(f"the reader's fixed type has {size} bytes, but the writer's has {written}")
-            )
+            if size != written:
+                return _failing(f"the reader's fixed type has {size} bytes, but the writer's has {written}")
+            return self._converter_for(reader, writer)
         return self._same_record(reader) if self._same else self._record(reader, writer)
 
     def _same_record(self, record: Any) -> Converter | None:
@@ -166,13 +164,16 @@ class Resolution:
                 fields.append((field["name"], None, default))
                 default_bytes += size
             else:
-                return _refusing(f"the field {field['name']!r} is not in the writer's schema and has no default")
+                return _failing(f"the field {field['name']!r} is not in the writer's schema and has no default")
 
         def convert(value: dict[str, Any]) -> dict[str, Any]:
             self._count_defaults(default_bytes)
             plain = {}
             for name, source, each in fields:
-                plain[name] = each if source is None else value[source] if each is None else each(value[source])
+                if source is None:
+                    plain[name] = each
+                else:
+                    plain[name] = value[source] if each is None else each(value[source])
             return plain
 
         return convert
@@ -188,38 +189,36 @@ class Resolution:
 
     def _union(self, reader: Any, branches: list[Any]) -> Converter | None:
         each = [self._of(reader[index] if self._same else reader, branch) for index, branch in enumerate(branches)]
-        if not self._tags_records or not self._has_record(branches):
+        needs_tags = self._tags_records and any(kind_of(resolved(branch, self._writers)) == "record" for branch in branches)
+        if not needs_tags:
             if self._same and not any(each):
                 return None
             if len(branches) <= 2 and "null" in branches:
                 return _optional(each, branches)
         self.tagged.setdefault(id(branches), len(self.tagged))
-        by_tag = {self.tag(branches, index): one for index, one in enumerate(each)}
+        by_tag = {self.tag(branches, index): converter for index, converter in enumerate(each)}
 
         def convert(value: Any) -> Any:
             tag, wrapped = value
-            one = by_tag[tag]
-            return wrapped["v"] if one is None else one(wrapped["v"])
+            converter = by_tag[tag]
+            return wrapped["v"] if converter is None else converter(wrapped["v"])
 
         return convert
-
-    def _has_record(self, union: list[Any]) -> bool:
-        return any(kind_of(resolved(branch, self._writers)) == "record" for branch in union)
 
 
 def _optional(each: list[Converter | None], branches: list[Any]) -> Converter:
     """Return the converter for a union of null and at most one other type, where the value itself reveals its branch."""
     null = each[branches.index("null")]
-    other = next((one for one, branch in zip(each, branches, strict=True) if branch != "null"), None)
+    other = next((converter for converter, branch in zip(each, branches, strict=True) if branch != "null"), None)
 
     def convert(value: Any) -> Any:
-        one = null if value is None else other
-        return value if one is None else one(value)
+        converter = null if value is None else other
+        return value if converter is None else converter(value)
 
     return convert
 
 
-def _refusing(reason: str) -> Converter:
+def _failing(reason: str) -> Converter:
     """Return a converter that raises ``Undecodable`` for every value."""
 
     def convert(value: Any) -> Any:
@@ -228,20 +227,14 @@ def _refusing(reason: str) -> Converter:
     return convert
 
 
-def _promoting(kind: str, written: str, shape: Converter | None) -> Converter | None:
-    """Return a converter that promotes a primitive to the reader's type, such as int to double, and makes it JSON-like."""
+def _promoting(kind: str, written: str, to_plain: Converter | None) -> Converter | None:
+    """Return a converter that promotes a primitive to the reader's type, such as int to double, and then applies ``to_plain``."""
     if kind not in PROMOTIONS.get(written, ()):
-        return _refusing(f"{kind} cannot read {written}")
-    change: dict[str, Callable[[Any], Any]] = {
-        "float": nearest_single,
-        "double": float,
-        "bytes": str.encode,
-        "string": bytes.decode,
-    }
-    if kind not in change:
-        return shape
-    first = change[kind]
-    return first if shape is None else lambda value: shape(first(value))
+        return _failing(f"{kind} cannot read {written}")
+    promote = _PROMOTERS.get(kind)
+    if promote is None or to_plain is None:
+        return promote or to_plain
+    return lambda value: to_plain(promote(value))
 
 
 def _symbols(reader: Any, writer: Any) -> Converter | None:
@@ -258,11 +251,6 @@ def _symbols(reader: Any, writer: Any) -> Converter | None:
         return str(default)
 
     return convert
-
-
-def _encoded_size(value: Any) -> int:
-    """Return the approximate size of a default in a response, in bytes."""
-    return len(msgspec.json.encode(value))
 
 
 class Layout:

@@ -7,9 +7,14 @@ preferred to an unqualified match. See the Avro specification 1.12, "Aliases" an
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Any
+from typing import Any, NamedTuple
 
 from ayder.schemas.avro.names import PROMOTIONS, Definitions, is_named, kind_of, resolved, unqualified
+
+
+class _Branch(NamedTuple):
+    position: int
+    schema: Any
 
 
 class ReaderUnions:
@@ -17,15 +22,15 @@ class ReaderUnions:
 
     def __init__(self, readers: Definitions) -> None:
         self._readers = readers
-        self._indexes: dict[int, dict[str | int, tuple[int, Any]]] = {}
+        self._indexes: dict[int, dict[str | int, _Branch]] = {}
         """Results of ``_index``, keyed by ``id(union)``."""
         self._by_name: defaultdict[tuple[str, ...], dict[int, int]] = defaultdict(dict)
         """The reader's types that match each kind and name, as ``{id(type): rank}``. Rank 0 matches by name, and 1 by alias."""
-        for one in readers.values():
-            for rank, names in enumerate(([one["name"]], one["aliases"])):
+        for definition in readers.values():
+            for rank, names in enumerate(([definition["name"]], definition["aliases"])):
                 for name in names:
-                    self._by_name[kind_of(one), "in full", name].setdefault(id(one), rank)
-                    self._by_name[kind_of(one), unqualified(name)].setdefault(id(one), rank)
+                    self._by_name[kind_of(definition), "in full", name].setdefault(id(definition), rank)
+                    self._by_name[kind_of(definition), unqualified(name)].setdefault(id(definition), rank)
 
     def reads_name(self, reader: Any, writer: Any) -> bool:
         """Return whether the reader's named type matches the writer's in kind and in name or alias, ignoring namespaces."""
@@ -38,18 +43,20 @@ class ReaderUnions:
             index = self._indexes[id(union)] = self._index(union)
         kind = kind_of(writer)
         if not is_named(writer):
-            found = [index[kind]] if kind in index else [index[one] for one in PROMOTIONS.get(kind, ()) if one in index]
-            return min(found)[1] if found else None
+            readable_as = [kind] if kind in index else PROMOTIONS.get(kind, ())
+            branches = [index[name] for name in readable_as if name in index]
+            return min(branches).schema if branches else None
         for key in ((kind, "in full", writer["name"]), (kind, unqualified(writer["name"]))):
             ranks = self._by_name.get(key, {})
-            if ranked := [(ranks[one], index[one]) for one in ranks.keys() & index.keys()]:
-                return min(ranked)[1][1]
+            if ranked := [(ranks[type_id], index[type_id]) for type_id in ranks.keys() & index.keys()]:
+                _, branch = min(ranked)
+                return branch.schema
         return None
 
-    def _index(self, union: list[Any]) -> dict[str | int, tuple[int, Any]]:
-        """Return each branch's position and type, keyed by ``id`` for named types and by kind for others."""
-        index: dict[str | int, tuple[int, Any]] = {}
+    def _index(self, union: list[Any]) -> dict[str | int, _Branch]:
+        """Return a union's branches, keyed by ``id`` for named types and by kind for others."""
+        index: dict[str | int, _Branch] = {}
         for position, branch in enumerate(union):
-            one = resolved(branch, self._readers)
-            index.setdefault(id(one) if is_named(one) else kind_of(one), (position, one))
+            schema = resolved(branch, self._readers)
+            index.setdefault(id(schema) if is_named(schema) else kind_of(schema), _Branch(position, schema))
         return index

@@ -45,12 +45,15 @@ def checked_schema(text: str) -> Any:
     try:
         schema = json_of(text)
     except Undecodable as error:
-        if _NAME.match(text.strip()):  # a primitive without quotes, as some tools write it
-            schema = text.strip()
-        else:
+        schema = text.strip()  # it may be a primitive without quotes, as some tools write it
+        if not _NAME.match(schema):
             raise SchemaRefused(error.reason) from error
     _Validator().bounds(schema, "$", "", 0)
     return with_full_names(schema)
+
+
+def _is_name(value: Any) -> bool:
+    return isinstance(value, str) and _NAME.match(value) is not None
 
 
 class _Validator:
@@ -127,10 +130,10 @@ class _Validator:
         if full not in self._named:
             hint = "; this looks like JSON Schema, but an Avro schema is expected" if name == "object" else ""
             raise SchemaRefused(f"unknown type {name!r} (named types must be defined before they are used){hint}", path)
-        found = self._named[full]
-        if not isinstance(found, _Bounds):
+        bounds = self._named[full]
+        if not isinstance(bounds, _Bounds):
             raise SchemaRefused(f"{full} contains itself; recursive types are not supported", path)
-        return found
+        return bounds
 
     def _union(self, branches: list[Any], path: str, namespace: str, depth: int) -> _Bounds:
         if not branches:
@@ -141,8 +144,8 @@ class _Validator:
             at = f"{path}[{number}]"
             if isinstance(branch, list):
                 raise SchemaRefused("a union cannot directly contain another union", at)
-            found = self.bounds(branch, at, namespace, depth + 1)
-            empty, height = max(empty, found.max_empty_parts), max(height, found.height)
+            bounds = self.bounds(branch, at, namespace, depth + 1)
+            empty, height = max(empty, bounds.max_empty_parts), max(height, bounds.height)
             kind = self._branch_name(branch, namespace)
             if kind in seen:
                 raise SchemaRefused(f"the union has two branches of type {kind}", at)
@@ -164,6 +167,7 @@ class _Validator:
             raise SchemaRefused("a named type requires a 'name', and its name and namespace must be strings", path)
         full = full_name(schema, namespace)
         inner, _, own = full.rpartition(".")
+        # A namespace can be long and is shared by many names, so it is validated only once.
         parts = [own] if inner in self._valid_namespaces and not full.startswith(".") else full.split(".")
         if not all(map(_NAME.match, parts)) or full in PRIMITIVES:
             raise SchemaRefused(f"{full!r} is not a valid name", path)
@@ -192,18 +196,17 @@ class _Validator:
             self._count(at)
             parts.append(self.bounds(field["type"], f"{at}.type", inner, depth + 1))
         self._aliases(schema, path)
-        min_bytes, empty = sum(one.min_bytes for one in parts), sum(one.max_empty_parts for one in parts)
+        min_bytes, empty = sum(part.min_bytes for part in parts), sum(part.max_empty_parts for part in parts)
         if empty > MAX_NODES:
             raise SchemaRefused(f"the record expands to more than {MAX_NODES} values that take no bytes", path)
-        height = self._higher(max((one.height for one in parts), default=0), path)
-        bounds = _Bounds(min_bytes, empty or int(min_bytes == 0), height)
-        self._named[full] = bounds
+        height = self._higher(max((part.height for part in parts), default=0), path)
+        self._named[full] = bounds = _Bounds(min_bytes, empty or int(min_bytes == 0), height)
         return bounds
 
     def _enum(self, schema: dict[str, Any], path: str, namespace: str) -> _Bounds:
         full, _ = self._name(schema, path, namespace)
         symbols = schema.get("symbols")
-        if not isinstance(symbols, list) or not symbols or not all(isinstance(one, str) and _NAME.match(one) for one in symbols):
+        if not isinstance(symbols, list) or not symbols or not all(map(_is_name, symbols)):
             raise SchemaRefused("an enum requires a non-empty 'symbols' array of valid names", path)
         self._count(path, len(symbols))
         if len(set(symbols)) != len(symbols):

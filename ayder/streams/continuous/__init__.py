@@ -1,5 +1,22 @@
 """Continuous queries, which run on the leader and write their results to topics and KV tables exactly once.
 
-``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator (``query`` or ``join``) and
-commits its output, state and offsets atomically as a *step* (``steps``).
+``supervisor`` keeps one ``runner`` task per query. The runner feeds records to an operator (``query`` or ``join``), and commits
+the output rows, the operator's changed state and the source offsets atomically, as one *step* (``steps``). In names and in the
+HTTP API, a continuous query is called a *stream*.
+
+Each query has a state, which is replicated (``broker/state/streams.py``) and changes only through the log:
+
+* *running*: the leader has a task that reads and commits steps. This is the initial state. A user can pause the query, and its
+  task marks it as failed if it cannot continue.
+* *paused* and *failed*: the query keeps its offsets and its operator's state, but reads nothing until a user resumes it. It gets
+  a task only while erased keys have to be removed from that state.
+
+A query can be deleted in any state. One that is then created under the same name has a new *incarnation* number, and shares
+nothing with it. ``runner`` describes the states of the task itself.
+
+Invariants:
+
+* The replicated state alone determines where a query continues, so a task can be cancelled, and the leader can change, at any
+  time without losing or repeating a row.
+* A query keeps the version of the rules (``streams/rules.py``) that it was created with.
 """

@@ -1,9 +1,11 @@
 """Stores the open groups of a continuous query, so that a step writes only what changed.
 
-A group is one entry, keyed by its number. ``distinct`` and the exact percentiles keep every value, so once these have
-collected enough new values, the values move from the group's entry into *chunks*: further entries that are written once. A
-chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that were
-merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
+The state is a set of numbered *entries* in the KV store. A group is one entry, keyed by its number.
+
+``distinct`` and the exact percentiles keep every value, and rewriting them all in each step would be slow. Once they have
+collected enough new values, the values therefore move from the group's entry into *chunks*: further entries that are written
+once. A chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that
+were merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
 
 From version 4 of the rules, a closed session leaves an entry with a count of 0 for as long as a record could otherwise start a
 session that overlaps it.
@@ -53,7 +55,7 @@ class _ChunkedDistinct(Distinct, gc=False):
     """A distinct count whose ``dump`` omits the values that are stored in chunks."""
 
     inline: list[Any] | None = None
-    """The values that are in no chunk, or ``None`` if that is true of all values."""
+    """The values that have not been moved to a chunk yet, or ``None`` if the group has no chunks."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         grown = Distinct.add(self, value, time_ms, arrival)
@@ -73,11 +75,12 @@ class _ChunkedDistinct(Distinct, gc=False):
 class _ChunkedPercentile(Percentile, gc=False):
     """A percentile whose ``dump`` omits the values that are stored in chunks.
 
-    Its result is needed after every step, so all numbers are kept in order: the sorted runs in ``chunks`` do not overlap.
+    Its result is needed after every step, so all numbers are kept in order. The inherited ``chunks`` attribute, which has nothing
+    to do with stored chunks, holds them as sorted runs that do not overlap.
     """
 
     inline: list[Any] | None = None
-    """The values that are in no chunk, or ``None`` if that is true of all values."""
+    """The values that have not been moved to a chunk yet, or ``None`` if the group has no chunks."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         number = number_of(value)
@@ -157,19 +160,19 @@ class GroupState:
     def __init__(self, grouping: Grouping, measures: Sequence[Measure], limits: StateLimits) -> None:
         self._grouping = grouping
         self._limits = limits
-        self._chunked = [
-            index for index, one in enumerate(measures) if isinstance(accumulator_factory(one)(), Distinct | Percentile)
-        ]
+        empty = [accumulator_factory(measure)() for measure in measures]
+        self._chunked = [index for index, accumulator in enumerate(empty) if isinstance(accumulator, Distinct | Percentile)]
         """Indexes of the measures that keep every value."""
         self.memory_bytes = 0
         self._sizes: dict[int, int] = {}
         """Estimated memory of each stored group without its chunks, by group number."""
         self._chunks: dict[int, _Chunks] = {}
         """By group number, for the groups that have chunks."""
-        self._empty_measures = tuple([accumulator_factory(measure)().dump() for measure in measures])
+        self._empty_measures = tuple([accumulator.dump() for accumulator in empty])
         self._session_ends: list[tuple[int, int]] = []
         """Heap of ``(end, group number)`` for the entries of closed sessions."""
         self._loaded_owners: dict[int, Group] = {}
+        """While the state is loaded, the group that each owner's chunks belong to."""
         self._next_chunk = FIRST_CHUNK
         self.garbage = array("Q")
         """Numbers of the chunks that are still stored but belong to no group."""
@@ -219,7 +222,10 @@ class GroupState:
     def absorb(self, number: int, into: int) -> None:
         """Give the chunks of a session to the session that it was merged into."""
         absorbed = self._chunks.pop(number, None)
-        if absorbed is not None and (kept := self._chunks.setdefault(into, absorbed)) is not absorbed:
+        if absorbed is None:
+            return
+        kept = self._chunks.setdefault(into, absorbed)
+        if kept is not absorbed:
             kept.owners += absorbed.owners
             kept.numbers += absorbed.numbers
             kept.memory_bytes += absorbed.memory_bytes
@@ -254,7 +260,7 @@ class GroupState:
         del self.garbage[-at_most:]
 
     def load(self, number: int, state: bytes) -> Group | None:
-        """Restore an entry, and return the group if it is one. A group must be loaded before its chunks."""
+        """Restore an entry. Return its group, or ``None`` for a chunk or a closed session. Groups must come before chunks."""
         entry = unpack(state)
         if number >= FIRST_CHUNK:
             self._load_chunk(number, entry, state)
@@ -285,7 +291,7 @@ class GroupState:
             self._count_chunk(self._chunks[group.number], number, len(values), state)
 
     def finish_loading(self) -> None:
-        """Call this after the last ``load``."""
+        """Free the index that ``load`` uses to match chunks to their groups."""
         self._loaded_owners.clear()
 
     def release(self) -> Iterator[None]:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from typing import Any, Final
+from typing import Final
 
 import attrs
 
@@ -28,8 +28,8 @@ def progress_of(stream: Stream) -> Progress:
     """Return a query's progress from the replicated state, which is the same on every node."""
     if not stream.facts:
         return Progress(Counters(), None)
-    metadata: Any = unpack(stream.facts)
-    return Progress(Counters(*metadata[0]), metadata[1][2])
+    counters, (_, _, watermark_ms), *_ = unpack(stream.facts)  # see ``ContinuousMachine.step_metadata``
+    return Progress(Counters(*counters), watermark_ms)
 
 
 @attrs.frozen
@@ -52,11 +52,11 @@ class StreamHealth:
     streams: Callable[[], StreamTable]
     now_ms: Callable[[], int]
     _drops: dict[int, _Drops] = attrs.field(factory=dict)
-    """By incarnation."""
+    """The last reading of each query's counters, by incarnation."""
 
     def refresh(self) -> None:
         """Read the counters of the queries that have taken a step. Call this regularly."""
-        self._drops = {one.incarnation: self._drops_of(one) for one in self.streams().by_name.values()}
+        self._drops = {stream.incarnation: self._drops_of(stream) for stream in self.streams().by_name.values()}
 
     def _drops_of(self, stream: Stream) -> _Drops:
         known = self._drops.get(stream.incarnation)
@@ -76,7 +76,7 @@ class StreamHealth:
 
     def failed(self) -> int:
         """Return the number of failed queries."""
-        return sum(one.state == FAILED for one in self.streams().by_name.values())
+        return sum(stream.state == FAILED for stream in self.streams().by_name.values())
 
     def dropping(self) -> int:
         """Return the number of queries that have recently dropped records."""

@@ -1,16 +1,23 @@
 """The continuous join operator, which emits each matching pair of records exactly once.
 
-Two records match if their keys are equal and their event times are at most ``size_ms`` apart. A record more than ``size_ms``
-older than the watermark is late. An event is buffered until the watermark passes its time by twice ``size_ms``, after which no
-on-time record can match it; an outer join then emits it if it is unmatched. Unless records are late, the rows are those of
-``/broker/join``, in the order in which pairs are found. If an event has more partners than fit in a step, later steps continue
-with them, even on another node, and no new record is consumed until they are done.
+An *event* is a record that has a join key and an event time. Two events from different sides are *partners* if their keys are
+equal and their times are at most ``size_ms`` apart. An event is in one of these states:
+
+* *Late*: it is more than ``size_ms`` older than the watermark when it is read. It is counted and dropped.
+* *Pairing*: it is the newest event, and a row is emitted for each of its buffered partners. If these do not fit in one step,
+  later steps continue with them, even on another node. No new record is consumed until they are done.
+* *Buffered*: it waits for partners that are read later.
+* *Expired*: the watermark has passed its time by twice ``size_ms``, so any further partner would be late. It is deleted, and an
+  outer join emits it if it never had a partner.
+
+Unless records are late, the rows are those of ``/broker/join``, in the order in which pairs are found.
 
 The state includes each record's key so that erasure can find it. Release 0.1.0, which can take over a query during an
 upgrade, expects exactly six fields and uses the offset only for ordering, so the key is stored as the offset's fractional
 part.
 
-Invariants: no pair is emitted twice, and every buffered event is stored in the state under its number.
+Invariants: no pair is emitted twice; at most one event is pairing; after each step, every event that is pairing or buffered is
+stored in the state under its number.
 """
 
 from __future__ import annotations
@@ -19,6 +26,7 @@ import heapq
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Callable, Collection, Iterator, Sequence
 from decimal import Decimal
+from operator import attrgetter
 from typing import Any, Final
 
 import attrs
@@ -39,12 +47,14 @@ from ayder.streams.continuous.steps import (
 from ayder.streams.continuous.watermark import PartitionRead, input_watermark
 from ayder.streams.join_side import Event, JoinSide
 from ayder.streams.json_rows import join_key_fields, join_row, stored_text_of
-from ayder.streams.machine import Batch
+from ayder.streams.machine import Batch, never
 from ayder.streams.state_codec import pack, unpack
 from ayder.streams.windowed_join import LEFT, RIGHT, JoinKey, key_parts
 
 _EVENT_BYTES: Final = 700
 _DIGITS: Final = tuple([f"{byte:03}" for byte in range(256)])
+_order: Final = attrgetter("time_ms", "number")
+_time_ms: Final = attrgetter("time_ms")
 
 
 @attrs.define(slots=True, eq=False)
@@ -88,10 +98,6 @@ def keys_of_event(state: bytes) -> tuple[int, list[Any], bytes | None]:
     return side, key_parts(key), _without_key(offset)[1]
 
 
-def _order(event: _Event) -> tuple[int, int]:
-    return event.time_ms, event.number
-
-
 class ContinuousJoin:
     """The operator of a continuous join. It holds the buffered events and the changes that have not been committed yet."""
 
@@ -125,7 +131,9 @@ class ContinuousJoin:
         self._to_topic = spec.into.topic is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=table_of(spec) is not None)
         self._changed: dict[int, _Event] = {}
+        """The events that the current step must store, by number."""
         self._dropped: list[int] = []
+        """The numbers of the events that the current step must delete."""
         self._held_bytes = 0
         self._newest: _Event | None = None
         self._unpaired: list[_Event] = []
@@ -139,9 +147,9 @@ class ContinuousJoin:
 
     # -- records and time -------------------------------------------------------------------------------------------
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
-        self.counters.date_drops(now_ms)
+        self.counters.update_drop_time(now_ms)
         self.watermark.advance_clock(now_ms, reads, self._horizon_ms)
-        self._pair_newest(bool)
+        self._pair_newest(slice_ended=never)
         self._drop_expired()
 
     def _is_full(self) -> bool:
@@ -167,9 +175,8 @@ class ContinuousJoin:
                 times.append(event.time_ms)
                 record_key = b"" if batch.keys is None else batch.keys[index]
                 offset, body = batch.first_offset + index, side.body_of(event.record)
-                self._take(
-                    _Event(self._created + 1, batch.source, event.key, event.time_ms, offset, body, record_key), batch.partition
-                )
+                new = _Event(self._created + 1, batch.source, event.key, event.time_ms, offset, body, record_key)
+                self._accept(new, batch.partition)
             elif event is not None:
                 side.count_skipped(batch, event)
                 counters.count_skipped(event.cause)
@@ -178,7 +185,8 @@ class ContinuousJoin:
         self._drop_expired()
         return taken
 
-    def _take(self, event: _Event, partition: int) -> None:
+    def _accept(self, event: _Event, partition: int) -> None:
+        """Buffer a new event and start pairing it, unless it is late."""
         watermark_ms = self.watermark.value
         if watermark_ms is not None and event.time_ms < watermark_ms - self._size_ms:
             self.counters.late += 1
@@ -189,7 +197,7 @@ class ContinuousJoin:
         self._keep(event)
         self._changed[event.number] = event
         self._unpaired, self._paired = self._partners(event)[::-1], 0
-        self._pair_newest(bool)
+        self._pair_newest(slice_ended=never)
 
     def _keep(self, event: _Event) -> None:
         insort(self._by_key[event.side].setdefault(event.key, []), event, key=_order)
@@ -204,14 +212,14 @@ class ContinuousJoin:
         others = self._by_key[1 - event.side].get(event.key)
         if not others:
             return []
-        first = bisect_left(others, event.time_ms - self._size_ms, key=lambda one: one.time_ms)
-        found = others[first : bisect_right(others, event.time_ms + self._size_ms, first, key=lambda one: one.time_ms)]
+        first = bisect_left(others, event.time_ms - self._size_ms, key=_time_ms)
+        partners = others[first : bisect_right(others, event.time_ms + self._size_ms, first, key=_time_ms)]
         if not self._once:
-            return found
-        position = (event.time_ms, event.offset)
+            return partners
+        position = (event.time_ms, event.offset)  # with ``dedupe_once``, the left event must come first
         if event.side == LEFT:
-            return [one for one in found if (one.time_ms, one.offset) >= position]
-        return [one for one in found if (one.time_ms, one.offset) <= position]
+            return [partner for partner in partners if (partner.time_ms, partner.offset) >= position]
+        return [partner for partner in partners if (partner.time_ms, partner.offset) <= position]
 
     def _pair_newest(self, slice_ended: Callable[[], bool]) -> None:
         """Emit a row for the newest event and each remaining partner, until the step is full or the time slice ends."""
@@ -222,11 +230,11 @@ class ContinuousJoin:
             self.pairs += 1
             left, right = (event, partner) if event.side == LEFT else (partner, event)
             self._emit(event.key, left, right)
-            for one in (event, partner):
-                if not one.matched:
-                    one.matched = True
-                    if self._outer[one.side]:
-                        self._changed[one.number] = one
+            for paired in (event, partner):
+                if not paired.matched:
+                    paired.matched = True
+                    if self._outer[paired.side]:
+                        self._changed[paired.number] = paired
             if slice_ended():
                 break
 
@@ -313,8 +321,8 @@ class ContinuousJoin:
         The operator must not be used afterwards.
         """
         if self._newest is not None and self._newest.number not in numbers:
-            self._paired -= sum(one.number in numbers for one in self._partners(self._newest)[: self._paired])
-            self._unpaired = [one for one in self._unpaired if one.number not in numbers]
+            self._paired -= sum(partner.number in numbers for partner in self._partners(self._newest)[: self._paired])
+            self._unpaired = [partner for partner in self._unpaired if partner.number not in numbers]
         else:
             self._unpaired = []
         return self.step_metadata()

@@ -20,9 +20,10 @@ def output_topics(state: StateMachine) -> Iterator[tuple[int, str]]:
 
 
 def keys_of_rows(state: StateMachine, topic_ids: Collection[int], keys: Sequence[bytes]) -> list[bytes]:
-    """Return the output record keys derived from ``keys`` by queries that read these topics and group by one field.
+    """Return the further record keys to erase from output topics when ``keys`` are erased from these input topics.
 
-    Join rows use the key itself. Rows grouped by several fields cannot be found this way.
+    A query that groups by one field writes its rows with the key ``field=value``. Join rows have the erased key itself, and
+    rows that are grouped by several fields cannot be found by key.
     """
     names = set()
     erased = set(topic_ids)

@@ -1,13 +1,18 @@
 """The continuous query operator, which filters and groups records and emits rows in steps.
 
+A query writes its rows to a topic, to a *table* (a KV namespace), or to both. What it emits depends on its kind:
+
 * Without grouping, every record that passes the filter becomes a row. A record that lacks a key field is not written to the
   table, where it would overwrite another row. Without key fields, a row keeps its record's key, so that erasure finds it.
 * With a window, a group is written to the topic once, when the window closes, and has a table row from its first record on.
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
 
-Each step stores the groups that it changed (``group_state.py``). Invariants: the groups of a closed window are deleted in
-the step that emits them, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
+A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark reaches the
+window's end, and then waits in ``_closed``. It is *emitted* by the first step that has room for it, and is then forgotten.
+
+Each step stores the groups that it changed (``group_state.py``). Invariants: a closed group is deleted from the state in the
+step that emits it, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
 """
 
 from __future__ import annotations
@@ -20,7 +25,7 @@ from ayder.formats.lenient_json import readable
 from ayder.schemas.decoding import Codec
 from ayder.schemas.errors import Undecodable
 from ayder.streams.continuous.group_state import GroupState, chunked_accumulator_factory
-from ayder.streams.continuous.spec import StreamQuery, is_grouped, key_paths, table_of
+from ayder.streams.continuous.spec import StreamQuery, key_paths, table_of
 from ayder.streams.continuous.steps import (
     MAX_STEP_CHANGES,
     Counters,
@@ -41,10 +46,10 @@ from ayder.streams.field_names import field_names, measure_names
 from ayder.streams.grouping import Group, Grouping, release_group
 from ayder.streams.json_rows import encode_or_null, group_row, stored_text_of
 from ayder.streams.machine import ERASED, MEMORY_BYTES, Batch, is_framed
+from ayder.streams.omissions import UnseenFields
 from ayder.streams.query_machine import WINDOWS_AT_ONCE
 from ayder.streams.query_tally import QueryTally
 from ayder.streams.rules import FIRST, FOURTH, THIRD
-from ayder.streams.unseen_fields import UnseenFields
 
 _GROWTH_PER_CHANGE: Final = 4096
 """A step ends when the groups have grown by this many bytes of memory for each change that it may contain."""
@@ -68,15 +73,15 @@ class ContinuousQuery(QueryTally):
         self._accepts = predicate(spec.conditions, spec.rules, None if window is None else window.time_zone)
         fields = spec.transform.left_fields
         self._project = projection(fields, spec.rules) if fields else None
-        self.unseen_in_rows = UnseenFields(fields if fields and not is_grouped(spec) else ())
+        self.unseen_in_rows = UnseenFields(fields if fields and not spec.is_grouped else ())
         self._key_getters = [getter(path, spec.rules) for path in key_paths(spec)]
         self._rules = spec.rules
         self._group_names = field_names(spec.aggregate.group_by, spec.rules)
         self._measure_names = measure_names(spec.aggregate.measures, spec.rules)
-        self._is_grouped = is_grouped(spec)
+        self._is_grouped = spec.is_grouped
         self.takes_keys = spec.rules >= THIRD and not self._is_grouped and not self._key_getters
         self._grouping = Grouping(spec.aggregate, window, spec.rules, track_changes=True, factory=chunked_accumulator_factory)
-        self._grouping.on_no_number = self._leave_out
+        self._grouping.on_no_number = self._count_non_numeric
         self._limits = limits or StateLimits()
         self._state = GroupState(self._grouping, spec.aggregate.measures, self._limits)
         self._elements = elements_of(spec.aggregate, window, spec.rules)
@@ -85,8 +90,8 @@ class ContinuousQuery(QueryTally):
         self._session_gap_ms = None if window is None else window.gap_ms
         lateness_ms = 0 if window is None else window.allowed_lateness_ms or 0
         self.watermark = input_watermark(spec.rules, 1, lateness_ms, spec.idle_ms)
-        self._last_end_ms: int | None = None
-        """The latest end of any stored window."""
+        self._horizon_ms: int | None = None
+        """The latest end of any stored window, which is the watermark at which all of them are closed."""
         self._to_topic = spec.into.topic is not None
         self._to_table = table_of(spec) is not None
         self._rows = StepRows(to_topic=self._to_topic, to_table=self._to_table)
@@ -106,9 +111,9 @@ class ContinuousQuery(QueryTally):
 
     # -- records and time -------------------------------------------------------------------------------------------
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
-        self.counters.date_drops(now_ms)
+        self.counters.update_drop_time(now_ms)
         if self._windowed:
-            self.watermark.advance_clock(now_ms, reads, self._last_end_ms if self._to_topic else None)
+            self.watermark.advance_clock(now_ms, reads, self._horizon_ms if self._to_topic else None)
             self._take_closed()
 
     def feed(self, batch: Batch) -> int:
@@ -137,7 +142,7 @@ class ContinuousQuery(QueryTally):
                 continue
             self.matched += 1
             if self._is_grouped:
-                self._place = (batch.partition, batch.first_offset + index)
+                self._position = (batch.partition, batch.first_offset + index)
                 for element in grouped:
                     self._group(element, batch.partition, batch.times[index])
             else:
@@ -159,14 +164,17 @@ class ContinuousQuery(QueryTally):
             or grouping.memory_bytes - self._memory_bytes_before >= self.max_changes * _GROWTH_PER_CHANGE
         )
 
-    def _emit(self, batch: Batch, index: int, found: dict[str, Any]) -> None:
+    def _emit(self, batch: Batch, index: int, record: dict[str, Any]) -> None:
         if self.unseen_in_rows.paths:
-            self.unseen_in_rows.observe((found,))
-        if self._project is None and self._is_json and not is_framed(batch.values[index]):
-            value = batch.values[index] if self._rules == FIRST else readable(batch.values[index])
+            self.unseen_in_rows.observe((record,))
+        stored = batch.values[index]
+        if self._project is not None:
+            value = encode_or_null(self._project(record))
+        elif self._is_json and not is_framed(stored):
+            value = stored if self._rules == FIRST else readable(stored)
         else:
-            value = encode_or_null(found if self._project is None else self._project(found))
-        parts = [get(found) for get in self._key_getters]
+            value = encode_or_null(record)
+        parts = [get(record) for get in self._key_getters]
         key = key_of(["" if part is MISSING else stored_text_of(part, self._rules) for part in parts]).encode()
         if self.takes_keys and batch.keys is not None:
             key = batch.keys[index]
@@ -176,25 +184,23 @@ class ContinuousQuery(QueryTally):
                 self.counters.without_key += 1
             else:
                 table_key = table_key_of(key, self._rules)
-        self._rows.add(
-            OutRow(key, value, batch.partition, table_key, self.takes_keys, row_timestamp(batch.times[index], self._rules))
-        )
+        timestamp_ms = row_timestamp(batch.times[index], self._rules)
+        self._rows.add(OutRow(key, value, batch.partition, table_key, self.takes_keys, timestamp_ms))
 
-    def _group(self, found: dict[str, Any], partition: int, timestamp_ms: int) -> None:
-        time_ms = self._event_time(found, timestamp_ms)
+    def _group(self, record: dict[str, Any], partition: int, timestamp_ms: int) -> None:
+        time_ms = self._event_time(record, timestamp_ms)
         if time_ms is None:
             self.counters.without_time += 1
-            return
-        if not self._windowed:
-            self._grouping.feed(found, time_ms, None)
+        elif not self._windowed:
+            self._grouping.feed(record, time_ms, None)
         else:
-            if not self._grouping.feed(found, time_ms, self.watermark.value):
+            if not self._grouping.feed(record, time_ms, self.watermark.value):
                 self.counters.late += 1
                 self.late += 1
             self.watermark.observe(0, partition, time_ms)
 
-    def _leave_out(self, field: str, value: Any) -> None:
-        super()._leave_out(field, value)
+    def _count_non_numeric(self, field: str, value: Any) -> None:
+        super()._count_non_numeric(field, value)
         self.counters.without_number += 1
 
     def _take_closed(self) -> None:
@@ -218,6 +224,7 @@ class ContinuousQuery(QueryTally):
         return effects
 
     def _take_groups(self) -> Effects:
+        """Build the step of a grouping query from the sessions that were merged and the groups that closed or changed."""
         effects, grouping, state = Effects(), self._grouping, self._state
         for number, into in grouping.absorbed.items():
             if number in self._table_keys:
@@ -234,7 +241,7 @@ class ContinuousQuery(QueryTally):
             if state.memory_bytes > max_memory_bytes:
                 raise StepTooLarge(f"one record adds more than {MEMORY_BYTES} bytes to the groups; use fewer windows or measures")
             self._extend_horizon(group)
-            self._show(group, effects, final=not self._windowed)
+            self._write_row(group, effects, final=not self._windowed)
         if grouping.changed and not self._closed:  # closed groups are about to free their memory
             self._check_limits()
         grouping.changed.clear()
@@ -256,7 +263,7 @@ class ContinuousQuery(QueryTally):
                 break
             group = self._closed.popleft()
             changed.pop(group.number, None)
-            row_bytes += self._show(group, effects, final=True)
+            row_bytes += self._write_row(group, effects, final=True)
             self._table_keys.pop(group.number, None)
             self._state.delete(group.number, effects.state)
             if self._has_sessions and self._rules >= FOURTH:
@@ -265,8 +272,8 @@ class ContinuousQuery(QueryTally):
                 break
 
     def _extend_horizon(self, group: Group) -> None:
-        if group.end_ms is not None and (self._last_end_ms is None or group.end_ms > self._last_end_ms):
-            self._last_end_ms = group.end_ms
+        if group.end_ms is not None and (self._horizon_ms is None or group.end_ms > self._horizon_ms):
+            self._horizon_ms = group.end_ms
 
     def _check_limits(self) -> None:
         groups, limits = self._grouping.groups, self._limits
@@ -278,7 +285,7 @@ class ContinuousQuery(QueryTally):
         advice = "use shorter windows, fewer group values, or approx_distinct and approximate percentiles"
         limits.check_memory(self._state.memory_bytes, f"open groups ({groups})", advice)
 
-    def _show(self, group: Group, effects: Effects, *, final: bool) -> int:
+    def _write_row(self, group: Group, effects: Effects, *, final: bool) -> int:
         """Write a group's row to the table and, if ``final`` is true, to the topic. Return the row's size in bytes."""
         if not self._to_table and not (final and self._to_topic):
             return 0
@@ -289,9 +296,9 @@ class ContinuousQuery(QueryTally):
             effects.rows.append(OutRow(key_of(self._key_parts(group)).encode(), row, timestamp_ms=timestamp_ms))
         if self._to_table:
             key = self._table_key(group)
-            before = self._table_keys.get(group.number)
-            if before is not None and before != key and effects.table.get(before) is None:
-                effects.table[before] = None
+            old_key = self._table_keys.get(group.number, key)
+            if old_key != key:
+                effects.table.setdefault(old_key, None)  # delete the old row, unless another session now has its key
             effects.table[key] = row
             if self._has_sessions:
                 self._table_keys[group.number] = key

@@ -67,8 +67,10 @@ def read_stream(body: Any) -> StreamQuery | StreamJoin:
     """Validate a continuous query or join, given as decoded JSON. Raises ``SpecRefused``."""
     if isinstance(body, dict) and body.keys() & _JOIN_FIELDS:
         join: StreamJoin = typed(body, StreamJoin)
-        ends = [Violation("end_offsets", "does not apply to a continuous join")] if "end_offsets" in body else []
-        raise_violations([*join_violations(join), *_into_violations(join), *ends])
+        violations = [*join_violations(join), *_into_violations(join)]
+        if "end_offsets" in body:
+            violations.append(Violation("end_offsets", "does not apply to a continuous join"))
+        raise_violations(violations)
         return join
     request: StreamQuery = typed(body, StreamQuery)
     raise_violations([*query_violations(request), *_into_violations(request)])
@@ -82,13 +84,13 @@ def sources_of(spec: StreamQuery | StreamJoin) -> tuple[Source, ...]:
 
 def is_grouped(spec: StreamQuery | StreamJoin) -> bool:
     """Return whether the query aggregates records into groups."""
-    return isinstance(spec, StreamQuery) and bool(spec.window or spec.aggregate.group_by or spec.aggregate.measures)
+    return isinstance(spec, StreamQuery) and spec.is_grouped
 
 
 def key_paths(spec: StreamQuery | StreamJoin) -> list[str]:
     """Return the paths of the fields that make up a row's key."""
-    by = spec.into.partition_by
-    return [] if by is None else [by] if isinstance(by, str) else by
+    paths = spec.into.partition_by or []
+    return [paths] if isinstance(paths, str) else paths
 
 
 def table_of(spec: StreamQuery | StreamJoin) -> IntoKv | None:
@@ -100,9 +102,10 @@ def _into_violations(spec: StreamQuery | StreamJoin) -> list[Violation]:
     into, violations = spec.into, []
     if into.topic is None and into.kv is None:
         violations.append(Violation("into", "must specify a topic, a KV namespace (kv), or both", missing=True))
-    if into.partition_by is not None and (is_grouped(spec) or isinstance(spec, StreamJoin)):
+    rows_have_key = is_grouped(spec) or isinstance(spec, StreamJoin)
+    if into.partition_by is not None and rows_have_key:
         violations.append(Violation("into.partition_by", "cannot be used with groups or joins, whose rows already have a key"))
-    if into.kv is not None and into.partition_by is None and isinstance(spec, StreamQuery) and not is_grouped(spec):
+    if into.kv is not None and into.partition_by is None and not rows_have_key:
         violations.append(Violation("into.partition_by", "is required with into.kv, to determine each row's key", missing=True))
     names = ("source",) if isinstance(spec, StreamQuery) else ("left", "right")
     for name, source in zip(names, sources_of(spec), strict=True):

@@ -51,7 +51,7 @@ class StateLimits:
     """Whether every member can read the chunks of ``group_state.py``."""
 
     def check_memory(self, memory_bytes: int, holder: str, advice: str) -> None:
-        """Raise ``StepTooLarge`` if ``memory_bytes`` exceeds the limit."""
+        """Raise ``StepTooLarge`` if ``memory_bytes`` exceeds the limit. ``holder`` says what uses the memory, for the message."""
         if memory_bytes > self.max_memory_bytes:
             raise StepTooLarge(
                 f"the {holder} exceed the memory limit of {self.max_memory_bytes} bytes; raise streams.max_memory_bytes and "
@@ -84,11 +84,6 @@ class Effects:
     state: dict[int, bytes | None] = attrs.field(factory=dict)
     """New operator state by group or event number. ``None`` deletes the state."""
 
-    @property
-    def size(self) -> int:
-        """Number of changes."""
-        return len(self.rows) + len(self.table) + len(self.state)
-
 
 @attrs.define(slots=True)
 class Counters:
@@ -104,11 +99,11 @@ class Counters:
     """Wall-clock time at which a record was last dropped, or 0 if unknown."""
     without_number: int = 0
     """Number of values that numeric measures skipped. Their records still count in their groups."""
-    _dated: int = attrs.field(init=False, eq=False)
-    """Value of ``dropped`` at ``dropped_at_ms``."""
+    _dropped_before: int = attrs.field(init=False, eq=False)
+    """Value of ``dropped`` when ``dropped_at_ms`` was last set."""
 
     def __attrs_post_init__(self) -> None:
-        self._dated = self.dropped
+        self._dropped_before = self.dropped
 
     @property
     def dropped(self) -> int:
@@ -119,13 +114,16 @@ class Counters:
         """Add one to the counter with this name."""
         setattr(self, cause, getattr(self, cause) + 1)
 
-    def date_drops(self, now_ms: int) -> None:
+    def update_drop_time(self, now_ms: int) -> None:
         """Set ``dropped_at_ms`` if records were dropped since the last call."""
-        if self.dropped > self._dated:
-            self._dated, self.dropped_at_ms = self.dropped, now_ms
+        if self.dropped > self._dropped_before:
+            self._dropped_before, self.dropped_at_ms = self.dropped, now_ms
 
     def dump(self, rules: Rules) -> tuple[int, ...]:
-        """Return the constructor's arguments. Older releases, which may run a query with older rules, expect fewer."""
+        """Return the counters to store with a step, in the order of the constructor's arguments.
+
+        A query with older rules stores only the first few, because an older release may take it over and expects no more.
+        """
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
         if rules >= FOURTH:
             return (*counts, self.dropped_at_ms, self.without_number)
@@ -227,13 +225,13 @@ def key_of(parts: Sequence[str]) -> str:
 def table_key_of(key: bytes, rules: Rules) -> bytes:
     """Return the KV key under which a row is stored in the output table.
 
-    Under version 1 of the rules (``streams/rules.py``), an empty row key is treated as no key at all.
+    An empty row key becomes ``""``. Under version 1 of the rules it becomes ``all``, as if the query had no key fields.
     """
     return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 
 
 def truncate_key(key: bytes, limit: int = _MAX_KEY_BYTES) -> bytes:
-    """Return a non-empty key of at most ``limit`` bytes. A longer key is truncated and ends in ``~`` and a digest."""
+    """Return a key of at most ``limit`` bytes. A longer key is cut and ends in ``~`` and a digest. An empty one is ``all``."""
     if len(key) <= limit:
         return key or _WHOLE_TABLE
     digest = hashlib.blake2b(key, digest_size=_DIGEST_BYTES).hexdigest().encode()

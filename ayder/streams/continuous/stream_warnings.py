@@ -27,7 +27,7 @@ def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> l
 
 
 def silent_partitions(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> str:
-    """Say which partitions keep a continuous query's windows open by getting no records, or return an empty string."""
+    """Return a message naming the partitions that keep windows open because they get no records, or an empty string if none."""
     silent = run.watermark.silent_partitions()
     if not silent or not run.waits_for_time:
         return ""

@@ -1,8 +1,14 @@
 """The watermark of a continuous query: the event time that all its inputs have reached, minus the allowed lateness.
 
-An input that has been read to the end and has had no records for ``idle_ms`` is idle, and no longer holds back the others.
-When all inputs are idle, event time advances with the wall clock (the latest event time, plus the time since, minus
-``idle_ms``), so that the last windows close too. An ``idle_ms`` of 0 disables idleness.
+An *input* is a partition, or a whole source under versions 1 and 2 of the rules. A *round* is one pass of the runner over all
+inputs, after which it calls ``advance_clock``. An input is in one of two states:
+
+* *Active*: it holds the watermark back to its own highest event time. It becomes idle once it has been read to the end and has
+  had no records for ``idle_ms``. An ``idle_ms`` of 0 disables this.
+* *Idle*: it no longer holds back the others. Its next record makes it active again.
+
+When all inputs are idle, event time advances with the wall clock, so that the last windows close too. It is then the highest
+event time, plus the time since the last record, minus ``idle_ms``.
 
 Invariant: the watermark never decreases. See Akidau et al., "Watermarks in Stream Processing Systems" (VLDB 2021), section
 3.3.
@@ -60,7 +66,7 @@ class InputWatermark(Protocol):
         """Return the partitions that held back the watermark in the last round because they get no records."""
 
     def dump(self) -> Any:
-        """Return the state as a tuple that ``state_codec`` can encode. Its third element is ``value``."""
+        """Return the state as a tuple of three items that ``state_codec`` can encode. The last item is ``value``."""
 
     def load(self, state: Any) -> None:
         """Restore a state returned by ``dump``."""
@@ -130,21 +136,21 @@ class PartitionWatermarks:
 
     def observe(self, source: int, partition: int, time_ms: int) -> None:
         key = (source, partition)
-        one = self._partitions[key]
-        one.had_event = self._had_event = True
-        one.newest_ms = max(one.newest_ms, time_ms)
-        if one.assumed_ms > -math.inf:
-            one.assumed_ms = -math.inf
+        progress = self._partitions[key]
+        progress.had_event = self._had_event = True
+        progress.newest_ms = max(progress.newest_ms, time_ms)
+        if progress.assumed_ms > -math.inf:
+            progress.assumed_ms = -math.inf
             self._sort()
             self._advance()
         slowest = self._slowest
-        if slowest[0][1] == key:
+        if slowest[0][1] == key:  # refresh outdated entries until the first is the slowest partition again
             while slowest[0][0] < (reached_ms := self._partitions[slowest[0][1]].reached_ms):
                 heapq.heapreplace(slowest, (reached_ms, slowest[0][1]))
             self._advance()
 
     def _sort(self) -> None:
-        self._slowest = sorted([(one.reached_ms, key) for key, one in self._partitions.items()])
+        self._slowest = sorted([(progress.reached_ms, key) for key, progress in self._partitions.items()])
 
     def _advance(self) -> None:
         if self._slowest and self._slowest[0][0] > -math.inf:
@@ -155,21 +161,23 @@ class PartitionWatermarks:
             self._had_event, self._last_event_at_ms = False, now_ms
         idle = []
         for read in reads:
-            one = self._partitions[read.source, read.partition]
-            if one.had_event:
-                one.had_event, one.active_at_ms = False, now_ms
-            elif self._idle_ms and read.at_end and now_ms - one.active_at_ms >= self._idle_ms:
-                idle.append(one)
-        newest_ms = max([one.newest_ms for one in self._partitions.values()], default=-math.inf)
+            progress = self._partitions[read.source, read.partition]
+            if progress.had_event:
+                progress.had_event, progress.active_at_ms = False, now_ms
+            elif self._idle_ms and read.at_end and now_ms - progress.active_at_ms >= self._idle_ms:
+                idle.append(progress)
+        newest_ms = max([progress.newest_ms for progress in self._partitions.values()], default=-math.inf)
         if newest_ms == -math.inf:
             return
         assumed_ms = self._settle(now_ms, int(newest_ms))
         if len(idle) == len(self._partitions):
-            # Advancing beyond the horizon would emit nothing, and only make more records late.
-            by_clock_ms = newest_ms + now_ms - self._last_event_at_ms - self._idle_ms
-            assumed_ms = max(newest_ms, -math.inf if horizon_ms is None else min(by_clock_ms, horizon_ms + self._lateness_ms))
-        for one in idle:
-            one.assumed_ms = assumed_ms
+            assumed_ms = newest_ms
+            if horizon_ms is not None:
+                by_clock_ms = newest_ms + now_ms - self._last_event_at_ms - self._idle_ms
+                # Advancing beyond the horizon would emit nothing, and only make more records late.
+                assumed_ms = max(newest_ms, min(by_clock_ms, horizon_ms + self._lateness_ms))
+        for progress in idle:
+            progress.assumed_ms = assumed_ms
         if idle:
             self._sort()
             self._advance()
@@ -180,7 +188,7 @@ class PartitionWatermarks:
         silent = []
         for read in reads:
             partition = self._partitions[read.source, read.partition]
-            holds_back = partition.newest_ms == slowest_ms < newest_ms
+            holds_back = partition.newest_ms == slowest_ms and slowest_ms < newest_ms
             is_empty = partition.newest_ms == -math.inf
             if holds_back and read.at_end and (is_empty or now_ms - partition.active_at_ms >= _SILENT_AFTER_MS):
                 silent.append((read.source, read.partition))
@@ -190,7 +198,7 @@ class PartitionWatermarks:
         return self._silent
 
     def _settle(self, now_ms: int, newest_ms: int) -> float:
-        """Record the highest event time, and return what it was ``idle_ms`` ago."""
+        """Add the current highest event time to ``_history``, and return the highest event time of ``idle_ms`` ago."""
         history, interval_ms = self._history, self._idle_ms // _SAMPLES_PER_TIMEOUT + 1
         if newest_ms > (history[-1][1] if history else self._settled_ms):
             if history and history[-1][0] // interval_ms >= now_ms // interval_ms:
@@ -201,7 +209,7 @@ class PartitionWatermarks:
         return self._settled_ms
 
     def dump(self) -> Any:
-        newest = [(key, one.newest_ms) for key, one in self._partitions.items() if one.newest_ms > -math.inf]
+        newest = [(key, progress.newest_ms) for key, progress in self._partitions.items() if progress.newest_ms > -math.inf]
         # The times are encoded separately, so that reading a query's counters does not decode one for each partition.
         return (msgspec.msgpack.encode(newest), self._last_event_at_ms, self._combined.value)
 
@@ -213,8 +221,6 @@ class PartitionWatermarks:
 
 class CombinedWatermark:
     """The watermark of rules 1 and 2, which track one event time per source, whatever the partition."""
-
-    __slots__ = ("_combined", "_idle", "_idle_ms", "_last_active_ms", "_newest_ms")
 
     def __init__(self, sources: int, lateness_ms: int, idle_ms: int) -> None:
         self._combined = Watermark(lateness_ms)

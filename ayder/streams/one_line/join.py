@@ -19,7 +19,7 @@ from ayder.streams.one_line.query import USE_SQL, ParsedQuery
 _JOIN: Final = re.compile(
     r"""(?:select\s+(?P<first>.+?)\s+from\s+)?
     (?P<left>\S+)\s+(?:(?P<kind>inner|left|right|full)\s+(?:outer\s+)?)?join\s+(?P<right>\S+)
-    \s+on\s+(?P<one>[^\s=]+)\s*==?\s*(?P<other>[^\s=]+)
+    \s+on\s+(?P<first_key>[^\s=]+)\s*==?\s*(?P<second_key>[^\s=]+)
     (?:\s+within\s+(?P<within>\S+))?
     (?:\s+select\s+(?P<fields>.+?))?
     (?:\s+limit\s+(?P<limit>[1-9]\d*))?""",
@@ -49,38 +49,43 @@ def is_join(text: str) -> bool:
 
 def parse_join(text: str) -> ParsedQuery:
     """Parse a join. Raise ``ValueError`` if it is invalid."""
-    found = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
-    if found is None:
+    match = _JOIN.fullmatch(text.strip().removesuffix(";").rstrip())
+    if match is None:
         raise ValueError(f"invalid join; write it like `{_EXAMPLE}`, optionally with `within 1h` before `select`, or {USE_SQL}")
-    topics = found["left"], found["right"]
+    topics = match["left"], match["right"]
     if topics[0] == topics[1]:
         raise ValueError("joining a topic with itself requires a JSON file; see `ayder docs queries` for an example")
-    one, other = _side(topics, found["one"]), _side(topics, found["other"])
-    if one is None:
-        one = 0 if other is None else 1 - other
-    if one == other:
-        raise ValueError(f"both fields after `on` belong to {topics[one]}; use one field from each topic")
-    keys = {one: _path(topics, found["one"]), 1 - one: _path(topics, found["other"])}
+    keys = _keys(topics, match["first_key"], match["second_key"])
     shown: tuple[list[str], list[str]] = ([], [])
-    for field in re.split(r"\s*,\s*", found["first"] or found["fields"] or ""):
+    for field in re.split(r"\s*,\s*", match["first"] or match["fields"] or ""):
         side = _side(topics, field)
         if side is None:
             raise ValueError(
                 f"a join must select fields, each with its topic, such as: select {topics[0]}.total, {topics[1]}.name"
             )
         shown[side].append(_path(topics, field))
-    window_ms = duration_ms(found["within"]) if found["within"] else ANY_TIME_MS
+    window_ms = duration_ms(match["within"]) if match["within"] else ANY_TIME_MS
     sources = [{"topic": topic, "partitions": "all", "limit": _MAX_RECORDS} for topic in topics]
     body: dict[str, Any] = {
         "left": sources[0],
         "right": sources[1],
         "on": {"left_key": keys[0], "right_key": keys[1]},
-        "join": {"type": (found["kind"] or "inner").lower()},
+        "join": {"type": (match["kind"] or "inner").lower()},
         "window": {"size_ms": window_ms},
         "emit": {"left_fields": shown[0], "right_fields": shown[1], "max_rows": _MAX_RECORDS},
         "max_bytes": _MAX_BYTES,
     }
-    return ParsedQuery(body, [], int(found["limit"]) if found["limit"] else None)
+    return ParsedQuery(body, [], int(match["limit"]) if match["limit"] else None)
+
+
+def _keys(topics: tuple[str, str], first: str, second: str) -> dict[int, str]:
+    """Return the path of each side's join key, given the two fields after ``on``."""
+    first_side, second_side = _side(topics, first), _side(topics, second)
+    if first_side is None:
+        first_side = 0 if second_side is None else 1 - second_side
+    if first_side == second_side:
+        raise ValueError(f"both fields after `on` belong to {topics[first_side]}; use one field from each topic")
+    return {first_side: _path(topics, first), 1 - first_side: _path(topics, second)}
 
 
 def _side(topics: tuple[str, str], field: str) -> int | None:
@@ -89,10 +94,11 @@ def _side(topics: tuple[str, str], field: str) -> int | None:
     The longer name wins if both match.
     """
     named = [side for side, topic in enumerate(topics) if field.startswith(f"{topic}.")]
-    return max(named, key=lambda side: len(topics[side])) if named else None
+    return max(named, key=lambda side: len(topics[side]), default=None)
 
 
 def _path(topics: tuple[str, str], field: str) -> str:
+    """Return a field without its topic. Raise ``ValueError`` if it is an expression."""
     side = _side(topics, field)
     path = field if side is None else field.removeprefix(f"{topics[side]}.")
     if _EXPRESSION.search(path) or any(f"{sign}{topic}." in path for sign in "-/%" for topic in topics):

@@ -18,7 +18,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable
 from decimal import Decimal, InvalidOperation
-from typing import Any, Final, NamedTuple, get_args
+from typing import Any, Final, NamedTuple, TypeVar, get_args
 
 from ayder.formats.durations import duration_ms
 from ayder.streams.spec import COMPARISONS, MeasureOp
@@ -45,6 +45,7 @@ _CLAUSES: Final = ("where", "group", "select", "window", "order", "limit")
 _END: Final = ""
 _MAX_DEPTH: Final = 100
 """Maximum nesting of parentheses and ``not``. It is above the node's limit and well below the recursion limit."""
+_Item = TypeVar("_Item")
 Order = list[tuple[str, bool]]
 """A sort order, as pairs of a column name and whether it is descending."""
 
@@ -64,7 +65,10 @@ class ParsedQuery(NamedTuple):
         if "aggregate" not in self.body:
             return self.body
         aggregate = dict(self.body["aggregate"])
-        if order := self.order or ([("window", False)] if "window" in self.body else []):
+        order = self.order
+        if not order and "window" in self.body:
+            order = [("window", False)]
+        if order:
             aggregate["order_by"] = [{"column": name, "descending": is_descending} for name, is_descending in order]
         if self.limit is not None:
             aggregate["limit"] = self.limit
@@ -91,10 +95,11 @@ def parse_with_words(text: str) -> tuple[ParsedQuery, list[Word]]:
 
 
 class _Parser:
+    """A recursive-descent parser for one query. Call ``query``, and then read ``order``, ``limit`` and ``words``."""
+
     def __init__(self, text: str) -> None:
-        self._tokens: list[tuple[str, str]] = [
-            (str(found.lastgroup), found[str(found.lastgroup)]) for found in _TOKEN.finditer(text)
-        ]
+        self._tokens = [(str(match.lastgroup), match[str(match.lastgroup)]) for match in _TOKEN.finditer(text)]
+        """The kind and the text of each token."""
         self._at = self._depth = 0
         self._measures: list[dict[str, str]] = []
         self._ordering: list[tuple[str | dict[str, str], bool]] = []
@@ -104,11 +109,13 @@ class _Parser:
     @property
     def order(self) -> Order:
         """The sort order, with aggregates such as ``sum(n)`` resolved to their column names."""
-        called = {(one["op"], one.get("field")): one.get("as", "count") for one in self._measures}
-        return [
-            (one if isinstance(one, str) else called.get((one["op"], one.get("field")), one.get("as", "count")), is_descending)
-            for one, is_descending in self._ordering
-        ]
+        return [(self._column_name(column), is_descending) for column, is_descending in self._ordering]
+
+    def _column_name(self, column: str | dict[str, str]) -> str:
+        if isinstance(column, str):
+            return column
+        selected = {(measure["op"], measure.get("field")): measure for measure in self._measures}
+        return selected.get((column["op"], column.get("field")), column).get("as", "count")
 
     # ---- tokens ----
 
@@ -118,20 +125,22 @@ class _Parser:
         return self._tokens[self._at][1].lower() if self._at < len(self._tokens) else _END
 
     def _take(self, *expected: str) -> str:
+        """Consume the next token and return its text. If ``expected`` words are given, it must be one of them."""
         if expected and self._word not in expected:
-            raise self._syntax_error(" or ".join(repr(one) for one in expected))
+            raise self._syntax_error(" or ".join(map(repr, expected)))
         self._at += 1
         return self._tokens[self._at - 1][1]
 
     def _takes(self, word: str) -> bool:
+        """Consume the next token if it is ``word``, and return whether it was."""
         if self._word == word:
             self._at += 1
             return True
         return False
 
     def _syntax_error(self, expected: str) -> ValueError:
-        found = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
-        return ValueError(f"syntax error: the query {found} where {expected} is expected; {USE_SQL}")
+        actual = f"has {self._tokens[self._at][1]!r}" if self._at < len(self._tokens) else "ends"
+        return ValueError(f"syntax error: the query {actual} where {expected} is expected; {USE_SQL}")
 
     def _put_the_topic_first(self) -> None:
         """Rewrite ``select item from orders where …`` as ``orders select item where …``."""
@@ -163,11 +172,11 @@ class _Parser:
             self.words.append(Word(name, None))
         return name
 
-    def _listed(self, element: Callable[[], Any]) -> list[Any]:
-        found = [element()]
-        while self._takes(","):
-            found.append(element())
-        return found
+    def _listed(self, parse_item: Callable[[], _Item], separator: str = ",") -> list[_Item]:
+        items = [parse_item()]
+        while self._takes(separator):
+            items.append(parse_item())
+        return items
 
     # ---- grammar ----
 
@@ -199,12 +208,17 @@ class _Parser:
                 self.limit = int(self._take())
             elif not self._takes("*"):
                 for item in self._listed(self._item):
-                    (measures if isinstance(item, dict) else fields).append(item)
+                    if isinstance(item, dict):
+                        measures.append(item)
+                    else:
+                        fields.append(item)
         if groups or measures or "window" in body:
             if fields and not set(fields) <= set(groups):
                 raise ValueError("a query with aggregates can select only fields that are listed in `group by`")
             # Groups always include a count, but a query without `group by` needs at least one explicit measure.
-            explicit = [one for one in measures if one != _COUNT] or ([] if groups else measures[:1])
+            explicit = [measure for measure in measures if measure != _COUNT]
+            if not explicit and not groups:
+                explicit = measures[:1]
             body["aggregate"] = {"group_by": groups, "measures": explicit}
         elif self._ordering:
             raise ValueError("`order by` can sort only groups, not records; add `group by`, or use `ayder sql`")
@@ -249,16 +263,12 @@ class _Parser:
         return {**measure, "as": self._name("a name")} if self._takes("as") else measure
 
     def _any_of(self) -> dict[str, Any]:
-        found = [self._all_of()]
-        while self._takes("or"):
-            found.append(self._all_of())
-        return found[0] if len(found) == 1 else {"any": found}
+        parts = self._listed(self._all_of, "or")
+        return parts[0] if len(parts) == 1 else {"any": parts}
 
     def _all_of(self) -> dict[str, Any]:
-        found = [self._condition()]
-        while self._takes("and"):
-            found.append(self._condition())
-        return found[0] if len(found) == 1 else {"all": found}
+        parts = self._listed(self._condition, "and")
+        return parts[0] if len(parts) == 1 else {"all": parts}
 
     def _condition(self) -> dict[str, Any]:
         if self._word not in ("not", "("):

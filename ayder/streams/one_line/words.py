@@ -2,6 +2,9 @@
 
 The syntax alone cannot tell: ``tea`` in ``item = tea`` is text, but ``paid`` in ``billed != paid`` is a field. Likewise,
 ``user-agent`` is a field, but ``price-cost`` is arithmetic, which is not supported.
+
+A word that is compared with a field stays text if that field ever holds it as a value. Otherwise it becomes a field if some
+record has a field of that name.
 """
 
 from __future__ import annotations
@@ -13,9 +16,9 @@ from ayder.schemas.errors import Undecodable
 from ayder.streams.comparisons import comparable
 from ayder.streams.expressions import getter
 from ayder.streams.machine import ERASED, Batch
+from ayder.streams.omissions import UnseenFields
 from ayder.streams.one_line.query import NUMBER, OPERATOR, USE_SQL, Word
 from ayder.streams.spec import COMPARISONS
-from ayder.streams.unseen_fields import UnseenFields
 
 _MAX_WORDS: Final = 256
 """Maximum number of words to examine. Only long ``in`` lists have more, and their words are never fields."""
@@ -25,19 +28,23 @@ _MAX_OBSERVATIONS: Final = 200_000
 
 
 class _Evidence:
-    """What the sample shows about one word."""
+    """Collects the facts about one word from the sampled records."""
 
     def __init__(self, word: Word) -> None:
         self.word = word
-        self.operands = [one for one in OPERATOR.split(word.text, _MAX_OPERANDS) if one and not NUMBER.fullmatch(one)]
+        self.operands = [
+            operand for operand in OPERATOR.split(word.text, _MAX_OPERANDS) if operand and not NUMBER.fullmatch(operand)
+        ]
+        """The possible field names between the word's arithmetic operators."""
         self.unseen = UnseenFields([word.text, *self.operands])
         self._get = None if word.condition is None else getter(word.condition["field"])
+        """Reads the field that the word is compared with. ``None`` if the word is itself used as a field."""
         self.is_value = self.has_numbers = self.has_strings = False
         """Whether the field that the word is compared with ever holds the word itself, a number, or another string."""
 
-    def observe(self, found: dict[str, Any]) -> None:
-        self.unseen.observe((found,))
-        value = None if self._get is None else self._get(found)
+    def observe(self, record: dict[str, Any]) -> None:
+        self.unseen.observe((record,))
+        value = None if self._get is None else self._get(record)
         if value == self.word.text:
             self.is_value = True
         elif (compared := comparable(value)) is not None:
@@ -54,6 +61,7 @@ class _Evidence:
 
     @property
     def is_decided(self) -> bool:
+        """Whether more records could not change the word's meaning."""
         return self.is_value or (self.is_field and (self._get is None or self.is_compared_with_numbers))
 
     @property
@@ -61,10 +69,11 @@ class _Evidence:
         text = self.word.text
         if self.is_value or self.is_field or not OPERATOR.search(text):
             return False
-        are_fields = [one not in self.unseen.paths for one in self.operands]
+        are_fields = [operand not in self.unseen.paths for operand in self.operands]
         if self.is_compared_with_numbers or (are_fields and all(are_fields)):
             return True
-        return self._get is None and any(are_fields) and set(OPERATOR.findall(text)) != {"-"}
+        has_only_hyphens = set(OPERATOR.findall(text)) == {"-"}  # these are common in names
+        return self._get is None and any(are_fields) and not has_only_hyphens
 
 
 class WordResolver:
@@ -80,14 +89,14 @@ class WordResolver:
     def feed(self, batch: Batch) -> int:
         for taken, value in enumerate(batch.values, 1):
             try:
-                found = None if value is ERASED else self._decode(value)
+                record = None if value is ERASED else self._decode(value)
             except Undecodable:
-                found = None
-            if isinstance(found, dict):
+                record = None
+            if isinstance(record, dict):
                 self._observations += len(self._undecided)
-                for one in self._undecided:
-                    one.observe(found)
-                self._undecided = [one for one in self._undecided if not one.is_decided]
+                for evidence in self._undecided:
+                    evidence.observe(record)
+                self._undecided = [evidence for evidence in self._undecided if not evidence.is_decided]
             if not self._undecided or self._observations >= _MAX_OBSERVATIONS:
                 self.stopped_by = "done"
             if self.stopped_by or batch.slice_ended():
@@ -100,24 +109,25 @@ class WordResolver:
         Raises ``ValueError`` for arithmetic, and for a number in place of a field.
         """
         warnings = []
-        for one in self._words:
-            text, condition = one.word
-            if one.is_arithmetic:
+        for evidence in self._words:
+            text, condition = evidence.word
+            if evidence.is_arithmetic:
                 raise ValueError(f"{text} looks like arithmetic, which one-line queries do not support; {USE_SQL}")
             if condition is None:
-                if NUMBER.fullmatch(text) and self._observations and not one.is_field:
+                if NUMBER.fullmatch(text) and self._observations and not evidence.is_field:
                     raise ValueError(f"the query has the number {text} where a field name is expected; {USE_SQL}")
-            elif one.is_field and not one.is_value and condition["op"] in COMPARISONS:
+            elif evidence.is_field and not evidence.is_value and condition["op"] in COMPARISONS:
                 condition["value_field"] = condition.pop("value")
-                if not one.is_compared_with_numbers:
+                if not evidence.is_compared_with_numbers:
                     warnings.append(f"filter: {text} was read as a field; write '{text}' for the text, or `{text}` for the field")
-            elif self._is_doubtful_text(one, condition["op"]):
+            elif self._is_doubtful_text(evidence, condition["op"]):
                 warnings.append(f"filter: {text} was read as text; write '{text}' for the text, or `{text}` for the field")
         return warnings
 
-    def _is_doubtful_text(self, one: _Evidence, op: str) -> bool:
-        if one.is_field:
+    def _is_doubtful_text(self, evidence: _Evidence, op: str) -> bool:
+        """Return whether a word that is read as text may have been meant as a field."""
+        if evidence.is_field:
             return True
-        if one.is_value or op not in COMPARISONS:
+        if evidence.is_value or op not in COMPARISONS:
             return False
-        return op != "eq" or one.is_compared_with_numbers or not self._observations
+        return op != "eq" or evidence.is_compared_with_numbers or not self._observations
