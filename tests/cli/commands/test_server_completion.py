@@ -1,4 +1,4 @@
-"""Shell completion of the server commands' flags, setting names and manual pages."""
+"""Shell completion of subcommands, the server commands' flags, setting names and manual pages."""
 
 from __future__ import annotations
 
@@ -21,6 +21,10 @@ from tests.cli.conftest import Cli
         (["restore", "a.tar", "--new"], ["--new-cluster"]),
         (["serve", "--set", "storage.data"], ["storage.data_dir="]),
         (["serve", "--data", "./d"], []),
+        (["schedule", "sh"], ["show"]),
+        (["webhook", ""], ["ls"]),
+        (["bench", "co"], ["consume", "compare"]),
+        (["schedule", "put", "--ev"], ["--every"]),
         (["docs", "full"], ["full-disk"]),
         (["docs", "operations/ful"], ["operations/full-disk"]),
     ],

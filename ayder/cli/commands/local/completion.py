@@ -66,9 +66,9 @@ _ARGUMENTS: Final = {
     "schema show": ["schema"], "schema put": ["schema"], "schema check": ["schema"], "schema rm": ["schema"],
     "stream show": ["stream"], "stream pause": ["stream"], "stream resume": ["stream"], "stream rm": ["stream"],
     "context use": ["context"], "context set": ["context"], "context rm": ["context"], "completion": ["shell"], "erase": [],
-    "docs": ["page"],
+    "docs": ["page"], "schedule ls": [], "webhook ls": [], "bench compare": [],
 }  # fmt: skip
-"""The kind of name that each positional argument of a command takes, in order."""
+"""The kind of name that each positional argument of a command takes. Every command with subcommands needs at least one entry."""
 _FLAGS: Final = {
     "-g": "group",
     "--group": "group",
