@@ -145,8 +145,8 @@ def _parser(command: str, action: Action, document: str, *, is_client: bool) -> 
 
 def _examples(document: str) -> str | None:
     """Return the "Examples:" section of a module docstring, formatted for ``--help``, or ``None``."""
-    _, found, examples = document.partition("\nExamples:\n")
-    return f"examples:\n{examples.rstrip()}" if found else None
+    _, heading, examples = document.partition("\nExamples:\n")
+    return f"examples:\n{examples.rstrip()}" if heading else None
 
 
 def _add_common_flags(parser: argparse.ArgumentParser) -> None:

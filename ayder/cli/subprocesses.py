@@ -115,7 +115,7 @@ class Supervisor:
     def __enter__(self) -> Self:
         self._watchdog = self._closing.enter_context(Watchdog())
         # nohup ignores SIGHUP, and shells ignore SIGQUIT for background commands.
-        optional = [one for one in (signal.SIGHUP, signal.SIGQUIT) if signal.getsignal(one) != signal.SIG_IGN]
+        optional = [number for number in (signal.SIGHUP, signal.SIGQUIT) if signal.getsignal(number) != signal.SIG_IGN]
         self._closing.enter_context(handle_signals(self._on_signal, signal.SIGINT, signal.SIGTERM, *optional))
         self._closing.enter_context(handle_signals(self._suspend, signal.SIGTSTP, *_TERMINAL_ACCESS))
         return self

@@ -53,12 +53,12 @@ def _produce(options: Options) -> int:
     with _topic(options) as (node, topic):
         job = ProduceJob(topic, options.partitions, records, options.ack, style=options.request)
         load = _run(node, job, options)
-        found = _read_back(node, topic, records)
-    lost, wrong = found.lost(job.acknowledged), found.twice + found.out_of_order + found.torn()
+        tally = _read_back(node, topic, records)
+    lost, wrong = tally.lost(job.acknowledged), tally.twice + tally.out_of_order + tally.torn()
     checked = {"acknowledged and there": load.records - lost, "LOST": lost, "twice or torn": wrong}
     if job.unknown:
         checked["requests with unknown outcome"] = job.unknown
-        checked["of them there"] = found.unacknowledged(job.acknowledged)
+        checked["of them there"] = tally.unacknowledged(job.acknowledged)
     return _report(
         options, result_of("produce", _settings(options, "batch", "partitions", "ack", "request"), load, options.size, checked)
     )
@@ -67,10 +67,10 @@ def _produce(options: Options) -> int:
 def _consume(options: Options) -> int:
     records = _records(options, _FILL_BATCH)
     with _topic(options) as (node, topic):
-        found, lost = _fill(node, topic, options, records)
+        tally, lost = _fill(node, topic, options, records)
         job = ConsumeJob(topic, _ends(node, topic), options.batch, records)
         load = _run(node, job, options, _BINARY)
-    checked = {"records there": found.records, "LOST": lost, "pages with too few or too many": job.wrong}
+    checked = {"records there": tally.records, "LOST": lost, "pages with too few or too many": job.wrong}
     return _report(
         options, result_of("consume", _settings(options, "batch", "partitions", "records"), load, options.size, checked)
     )
@@ -79,13 +79,13 @@ def _consume(options: Options) -> int:
 def _queue(options: Options) -> int:
     records = _records(options, _FILL_BATCH)
     with _topic(options) as (node, topic):
-        found, lost = _fill(node, topic, options, records)
+        tally, lost = _fill(node, topic, options, records)
         job = QueueJob(topic, topic, _ends(node, topic), options.batch, options.together)
         load = _run(node, job, options)
         queue = node.json(Call("GET", path_of("broker", "queue", topic, topic), {"limit": 0}))
         node.json(Call("DELETE", path_of("broker", "groups", topic)))
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
-    missing = found.records - job.acknowledged - left
+    missing = tally.records - job.acknowledged - left
     checked = {
         "acknowledged once": job.acknowledged,
         "still to do": left,
@@ -104,10 +104,12 @@ def _keys(options: Options) -> int:
     job = KvJob(namespace, options.keys, options.size, options.reads / 100, options.connections)
     try:
         load = _run(node, job, options)
-        stored = {int(one["key"]): b64decode(one["value"]) for one in paginate(node, path_of("kv", namespace), "items", values=1)}
+        stored = {
+            int(item["key"]): b64decode(item["value"]) for item in paginate(node, path_of("kv", namespace), "items", values=1)
+        }
     finally:
-        for one in list(paginate(node, path_of("kv", namespace), "items")):
-            node.json(Call("DELETE", path_of("kv", namespace, one["key"])))
+        for item in list(paginate(node, path_of("kv", namespace), "items")):
+            node.json(Call("DELETE", path_of("kv", namespace, item["key"])))
     wrong = sum(1 for key, value in job.values.items() if value is not None and stored.get(key) != value)
     checked = {"keys": len(stored), "with another value than acknowledged": wrong, "wrong reads": job.wrong}
     if job.unknown:
@@ -148,13 +150,13 @@ def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) ->
     """
     filling = ProduceJob(topic, options.partitions, records, None, limit=-(-options.records // _FILL_BATCH))
     Load(filling, lambda: _leader(node), node.target.token, max(4, options.partitions)).run(600.0, None)
-    found = _read_back(node, topic, records)
-    return found, found.lost(filling.acknowledged)
+    tally = _read_back(node, topic, records)
+    return tally, tally.lost(filling.acknowledged)
 
 
 def _leader(node: Node) -> str:
     known = members(node)
-    return next((one for one in known if one.is_leader), known[0]).url
+    return next((member for member in known if member.is_leader), known[0]).url
 
 
 def _run(node: Node, job: Job, options: Options, accept: str = "*/*") -> Load:
@@ -167,12 +169,12 @@ def _run(node: Node, job: Job, options: Options, accept: str = "*/*") -> Load:
 
 def _ends(node: Node, topic: str) -> dict[int, int]:
     shown = node.json(Call("GET", path_of("broker", "topics", topic)))
-    return {one["partition"]: one["high_watermark"] for one in shown["partitions"]}
+    return {partition["partition"]: partition["high_watermark"] for partition in shown["partitions"]}
 
 
 def _read_back(node: Node, topic: str, records: NumberedRecords) -> RecordTally:
     """Read the whole topic and compare it with the records that were sent."""
-    found = RecordTally(records.batch)
+    tally = RecordTally(records.batch)
     for partition, end in _ends(node, topic).items():
         at = 0
         while at < end:
@@ -181,13 +183,13 @@ def _read_back(node: Node, topic: str, records: NumberedRecords) -> RecordTally:
                 Call("GET", path_of("broker", "topics", topic, partition, "records"), query, headers={"Accept": _BINARY})
             )
             try:
-                check(response.body, records, found)
+                check(response.body, records, tally)
             except ValueError as error:
                 raise CommandExit(
                     REFUSED, f"verification failed in partition {partition}, in the page at offset {at}: {error}"
                 ) from None
             at = int(response.headers["ayder-next-offset"])
-    return found
+    return tally
 
 
 def _settings(options: Options, *names: str) -> dict[str, Any]:

@@ -90,12 +90,12 @@ class ConsumeJob:
         if status >= 300:
             return 0
         at, end = self._offsets[slot], self._ends[slot % len(self._ends)][1]
-        found = 0
+        received = 0
         for begin, stop, gap in _value_columns(response, body_at):
-            found += (stop - begin + gap) // (self._records.size + gap)
-        self.wrong += found != min(self._page, end - at)
-        self._offsets[slot] = at + found
-        return found
+            received += (stop - begin + gap) // (self._records.size + gap)
+        self.wrong += received != min(self._page, end - at)
+        self._offsets[slot] = at + received
+        return received
 
     def on_disconnect(self, slot: int) -> None: ...
 
@@ -158,8 +158,8 @@ def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
         at = end
 
 
-def check(page: bytes, records: NumberedRecords, found: RecordTally) -> None:
+def check(page: bytes, records: NumberedRecords, tally: RecordTally) -> None:
     """Add the page's records to ``found``. Raise ``ValueError`` if one of them was never sent."""
     for begin, end, gap in _value_columns(page, 0):
         for stretch in records.numbers(page[begin:end], gap):
-            found.add(*stretch)
+            tally.add(*stretch)

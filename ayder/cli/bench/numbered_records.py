@@ -38,7 +38,7 @@ class NumberedRecords:
         Return (request number, position of the first record in that request, record count) for each group of consecutive
         records from one request. Raise ``ValueError`` for a record that was never sent.
         """
-        found, at, step = [], 0, self.size + gap
+        groups, at, step = [], 0, self.size + gap
         values += b"\n" * gap
         while at < len(values):
             request, first = int(values[at : at + _REQUEST_DIGITS]), int(values[at + _REQUEST_DIGITS : at + MIN_SIZE])
@@ -47,9 +47,9 @@ class NumberedRecords:
                 count = self.batch - first
             else:
                 count = self._common(values[at : at + len(wanted)], wanted, step)
-            found.append((request, first, count))
+            groups.append((request, first, count))
             at += count * step
-        return found
+        return groups
 
     def _common(self, values: bytes, wanted: bytes, step: int) -> int:
         """Return the number of leading records that ``values`` and ``wanted`` have in common."""

@@ -52,16 +52,16 @@ class QueueJob:
         elif status == 409 and acking:  # every lease was lost
             self.refused += len(self._held.pop(slot))
         elif status < 300:
-            found: dict[str, Any] = json.loads(response[body_at:])
-            counted = self._settle(self._held.pop(slot), found["refused"]) if acking else 0
-            if "messages" in found:
-                self._take(slot, found["messages"])
+            fields: dict[str, Any] = json.loads(response[body_at:])
+            counted = self._settle(self._held.pop(slot), fields["refused"]) if acking else 0
+            if "messages" in fields:
+                self._take(slot, fields["messages"])
             return counted
         return 0
 
     def _settle(self, held: dict[str, tuple[int, int]], refused: list[dict[str, str]]) -> int:
-        for one in refused:
-            del held[one["receipt"]]
+        for rejection in refused:
+            del held[rejection["receipt"]]
         self.refused += len(refused)
         for partition, offset in held.values():
             self.again += self._done[partition][offset]
@@ -70,7 +70,7 @@ class QueueJob:
         return len(held)
 
     def _take(self, slot: int, messages: list[dict[str, Any]]) -> None:
-        held = self._held[slot] = {one["receipt"]: (one["partition"], one["offset"]) for one in messages}
+        held = self._held[slot] = {message["receipt"]: (message["partition"], message["offset"]) for message in messages}
         self.again += sum(self._done[partition][offset] for partition, offset in held.values())
         if not held:
             self._finished.add(slot)

@@ -40,7 +40,7 @@ def formatter(output: str, format: str | None) -> Printer:
     """Return the formatter for ``--output`` and ``--format``. Raise ``ValueError`` for an unknown placeholder."""
     if format is None:
         return messages if output == "json" else values_in_lines
-    parts = [_part(*found.groups()) for found in _PARTS.finditer(format)]
+    parts = [_part(*match.groups()) for match in _PARTS.finditer(format)]
     return lambda records: b"".join([part if isinstance(part, bytes) else part(record) for record in records for part in parts])
 
 

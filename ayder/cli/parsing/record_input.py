@@ -196,11 +196,11 @@ def csv_batches(
     return _ending_like(data, _cut(rows, limit))
 
 
-def _ending_like(text: bytes, found: Iterator[Batch]) -> Iterator[Batch]:
+def _ending_like(text: bytes, source: Iterator[Batch]) -> Iterator[Batch]:
     """Yield the batches of a text, marking the last one if the text does not end with a line break."""
-    batch = next(found, None)
+    batch = next(source, None)
     while batch is not None:
-        following = next(found, None)
+        following = next(source, None)
         yield batch._replace(is_unterminated=following is None and not text.endswith((b"\n", b"\r", b"\n\0")))
         batch = following
 
@@ -231,15 +231,15 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 def _copied(line: bytes, form: RecordForm) -> bytes:
     """Drop the offset of a consumed record, which nodes before 0.3.0 reject, and choose its partition in the new topic."""
-    found = CONSUMED.match(line)
-    if found is None:
+    consumed = CONSUMED.match(line)
+    if consumed is None:
         return line
-    if form.repartition and _HAS_KEY.match(line, found.end()):
-        return b"{" + line[found.end() :]
-    partition = int(found[1]) if form.partition is None else form.partition
+    if form.repartition and _HAS_KEY.match(line, consumed.end()):
+        return b"{" + line[consumed.end() :]
+    partition = int(consumed[1]) if form.partition is None else form.partition
     if form.partition is None and form.partition_count:
         partition %= form.partition_count
-    return b'{"partition":%d,%b' % (partition, line[found.end() :])
+    return b'{"partition":%d,%b' % (partition, line[consumed.end() :])
 
 
 def has_consumed_records(batch: Batch) -> bool:
@@ -266,8 +266,8 @@ def _is_utf8(body: bytes) -> bool:
 def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
     key = form.key.encode()
     if form.separator:
-        key, found, line = line.partition(form.separator)
-        if not found:
+        key, separator, line = line.partition(form.separator)
+        if not separator:
             raise MissingKey(number)
     elif form.key_field:
         try:

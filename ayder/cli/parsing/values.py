@@ -31,11 +31,11 @@ def age_ms(text: str) -> int:
 
 def size_bytes(text: str) -> int:
     """Parse a size such as ``1000000``, ``64K`` or ``1.5GB`` (powers of 1000) or ``64KiB`` (powers of 1024)."""
-    found = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(?:([KMGT])(i?)B?|B)?", text, re.IGNORECASE)
-    if found is None:
+    match = re.fullmatch(r"(\d+(?:\.\d+)?)\s*(?:([KMGT])(i?)B?|B)?", text, re.IGNORECASE)
+    if match is None:
         raise ValueError(f"{text!r} is not a size; use a value such as 1000000, 64K, 1.5GB or 64MiB")
-    unit: int = (1024 if found[3] else 1000) ** _POWERS.index((found[2] or " ").upper())
-    return round(float(found[1]) * unit)
+    unit: int = (1024 if match[3] else 1000) ** _POWERS.index((match[2] or " ").upper())
+    return round(float(match[1]) * unit)
 
 
 class Position(NamedTuple):

@@ -14,7 +14,7 @@ Offsets = dict[int, int]
 def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Position) -> Offsets:
     """Return the offset of the first record at or after ``place`` in each given partition (default: all)."""
     shown = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
-    bounds = {one["partition"]: (one["log_start_offset"], one["high_watermark"]) for one in shown}
+    bounds = {part["partition"]: (part["log_start_offset"], part["high_watermark"]) for part in shown}
     absent = set(partitions or ()) - bounds.keys()
     if absent:
         raise CommandExit(REFUSED, f"{topic} has no partition {min(absent)}; its partitions are 0 to {len(bounds) - 1}")

@@ -61,7 +61,7 @@ class Contexts:
     def save(self) -> None:
         """Write the contexts file atomically."""
         os.makedirs(os.path.dirname(self.path), mode=0o700, exist_ok=True)
-        fields = {name: {key: value for key, value in one._asdict().items() if value} for name, one in self.all.items()}
+        fields = {name: {key: value for key, value in context._asdict().items() if value} for name, context in self.all.items()}
         temporary = f"{self.path}.{os.getpid()}"
         with open(os.open(temporary, os.O_CREAT | os.O_EXCL | os.O_WRONLY, 0o600), "w", encoding="utf-8") as file:
             json.dump({"current": self.current, "contexts": fields}, file, indent=1)

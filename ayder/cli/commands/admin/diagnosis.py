@@ -61,8 +61,8 @@ def findings(inputs: Inputs) -> Iterator[Finding]:
     """Yield the findings of every check whose input is present, in a fixed order."""
     for subject, (check, needed) in _CHECKS.items():
         if all(name in inputs for name in needed):
-            for found in check(*[inputs[name] for name in needed]):
-                yield Finding(found[0], subject, *found[1:])
+            for result in check(*[inputs[name] for name in needed]):
+                yield Finding(result[0], subject, *result[1:])
 
 
 Results = Iterator[tuple[str, ...]]
@@ -159,16 +159,16 @@ def _check_limit(what: str, needed: Requirement, written: Callable[[int], str], 
 
 
 def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Results:
-    for one in certificates:
-        name = f"the certificate for {one['for']}"
-        if one["ends_s"] is None:
-            yield PROBLEM, f"{name} cannot be read: {one['error']}", f"check {one['file']}"
+    for certificate in certificates:
+        name = f"the certificate for {certificate['for']}"
+        if certificate["ends_s"] is None:
+            yield PROBLEM, f"{name} cannot be read: {certificate['error']}", f"check {certificate['file']}"
             continue
-        ends = datetime.fromtimestamp(one["ends_s"], UTC).strftime("%Y-%m-%d")
-        if one["ends_s"] <= now_s:
-            yield PROBLEM, f"{name} expired on {ends}", f"replace {one['file']} and its key; no restart is needed"
-        elif one["ends_s"] < now_s + _CERTIFICATE_S:
-            yield WARNING, f"{name} expires on {ends}", f"replace {one['file']} and its key; no restart is needed"
+        ends = datetime.fromtimestamp(certificate["ends_s"], UTC).strftime("%Y-%m-%d")
+        if certificate["ends_s"] <= now_s:
+            yield PROBLEM, f"{name} expired on {ends}", f"replace {certificate['file']} and its key; no restart is needed"
+        elif certificate["ends_s"] < now_s + _CERTIFICATE_S:
+            yield WARNING, f"{name} expires on {ends}", f"replace {certificate['file']} and its key; no restart is needed"
         else:
             yield OK, f"{name} is valid until {ends}"
 
@@ -222,16 +222,16 @@ def _node(ready: dict[str, Any]) -> Results:
 
 def _streams(listing: dict[str, Any]) -> Results:
     """Name the continuous queries that the node's warnings only count."""
-    for one in listing["streams"]:
-        name = one["stream"]
-        if one["state"] == "failed":
-            text = f"continuous query {name} failed: {one.get('problem', f'see `ayder stream show {name}`')}"
-            if one.get("problem", "").startswith("retention deleted"):
+    for stream in listing["streams"]:
+        name = stream["stream"]
+        if stream["state"] == "failed":
+            text = f"continuous query {name} failed: {stream.get('problem', f'see `ayder stream show {name}`')}"
+            if stream.get("problem", "").startswith("retention deleted"):
                 yield WARNING, text, f"run `ayder stream resume {name} --skip-lost` to continue without those records"
             else:
                 yield WARNING, text, f"remove the cause, then run `ayder stream resume {name}`"
-        elif "problem" in one:
-            yield WARNING, f"continuous query {name} {one['problem']}", "correct or filter the records, or allow more lateness"
+        elif "problem" in stream:
+            yield WARNING, f"continuous query {name} {stream['problem']}", "correct or filter the records, or allow more lateness"
 
 
 def _release(release: str) -> Results:
@@ -266,13 +266,13 @@ def _rough_duration(ms: int) -> str:
 
 def _members(members: list[dict[str, Any]]) -> Results:
     """Check this node's connection to each other member."""
-    for one in members:
-        name, ahead_ms = one["node_id"], one["clock_ahead_ms"]
-        if one["refusal"]:
-            yield PROBLEM, f"{name} rejects connections from this node: {one['refusal']}", _REFUSAL_FIX
-        elif not one["connected"]:
+    for member in members:
+        name, ahead_ms = member["node_id"], member["clock_ahead_ms"]
+        if member["refusal"]:
+            yield PROBLEM, f"{name} rejects connections from this node: {member['refusal']}", _REFUSAL_FIX
+        elif not member["connected"]:
             yield PROBLEM, f"this node cannot reach {name}", f"start {name}, or check the network between the nodes"
-        elif one["older_release"]:
+        elif member["older_release"]:
             yield WARNING, f"{name} runs an older release", "upgrade it; new features stay disabled until then"
         elif ahead_ms is not None and abs(ahead_ms) > _CLOCK_MS:
             side = "ahead of" if ahead_ms > 0 else "behind"
@@ -287,16 +287,16 @@ def _members(members: list[dict[str, Any]]) -> Results:
 
 def _replicas(nodes: list[dict[str, Any]]) -> Results:
     """Check the replication state of each member, as reported by the leader."""
-    for one in nodes:
-        lag = f" by {one['lag_entries']:,} log entries" if one["lag_entries"] else ""
-        if one["state"] == "unreachable" and one.get("reason"):
-            yield PROBLEM, f"{one['node_id']} rejects connections from the leader: {one['reason']}", _REFUSAL_FIX
-        elif one["state"] == "unreachable":
-            yield PROBLEM, f"the leader cannot reach {one['node_id']}", f"start {one['node_id']}, or check its machine"
-        elif one["state"] != "ready":
+    for node in nodes:
+        lag = f" by {node['lag_entries']:,} log entries" if node["lag_entries"] else ""
+        if node["state"] == "unreachable" and node.get("reason"):
+            yield PROBLEM, f"{node['node_id']} rejects connections from the leader: {node['reason']}", _REFUSAL_FIX
+        elif node["state"] == "unreachable":
+            yield PROBLEM, f"the leader cannot reach {node['node_id']}", f"start {node['node_id']}, or check its machine"
+        elif node["state"] != "ready":
             yield (
                 WARNING,
-                f"{one['node_id']} is {one['state']}{lag}",
+                f"{node['node_id']} is {node['state']}{lag}",
                 "wait for it to catch up; if it does not, its disk or network is too slow",
             )
 

@@ -48,16 +48,16 @@ def run(options: Options) -> int:
     data = measured
     if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
         data = measured | _inspect_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
-    found = list(findings({**data, "now_s": time.time()}))
+    results = list(findings({**data, "now_s": time.time()}))
     if options.json or options.output == "json":
-        print_json(one._asdict() for one in found)
+        print_json(finding._asdict() for finding in results)
     else:
-        print("\n".join(map(_line, found)))
-    return REFUSED if any(one.state == PROBLEM for one in found) else DONE
+        print("\n".join(map(_line, results)))
+    return REFUSED if any(finding.state == PROBLEM for finding in results) else DONE
 
 
-def _line(one: Finding) -> str:
-    return f"{one.state:<7}  {one.subject:<12}  {one.text}{f'. Fix: {one.mend}' if one.mend else ''}"
+def _line(finding: Finding) -> str:
+    return f"{finding.state:<7}  {finding.subject:<12}  {finding.text}{f'. Fix: {finding.mend}' if finding.mend else ''}"
 
 
 def _inspect_machine(options: Options) -> dict[str, Any]:

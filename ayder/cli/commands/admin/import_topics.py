@@ -115,8 +115,8 @@ class _Import:
         self._require_same_source(partition, checkpoint)
         unread = 0
         if checkpoint.is_open:  # The last run was interrupted, so this batch may or may not be stored.
-            found = (one for one in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(one, Message))
-            self._send(partition, checkpoint, list(_up_to(found, checkpoint.end)))
+            messages = (item for item in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(item, Message))
+            self._send(partition, checkpoint, list(_up_to(messages, checkpoint.end)))
         for batch in _batches(self._old.read(self._old_name, partition, checkpoint.end)):
             if isinstance(batch, Unreadable):
                 unread += batch.last - batch.first + 1
@@ -137,10 +137,10 @@ class _Import:
         """
         if not checkpoint.end:
             return
-        found = self._old.record_at(self._old_name, partition, checkpoint.end - 1)
-        if found and (found[0].offset >= checkpoint.end or checkpoint.last in ("", _digest(found[0]))):
+        page = self._old.record_at(self._old_name, partition, checkpoint.end - 1)
+        if page and (page[0].offset >= checkpoint.end or checkpoint.last in ("", _digest(page[0]))):
             return
-        if found == [] and not self._old.record_at(self._old_name, partition, 0):
+        if page == [] and not self._old.record_at(self._old_name, partition, 0):
             return  # Retention has emptied the partition.
         raise CommandExit(
             REFUSED,
@@ -152,7 +152,7 @@ class _Import:
         if not batch:
             checkpoint.close(None)
             return
-        lines = [{"value_b64": one.value, **({"key_b64": one.key} if one.key else {})} for one in batch]
+        lines = [{"value_b64": message.value, **({"key_b64": message.key} if message.key else {})} for message in batch]
         body = "\n".join(json.dumps(line, separators=(",", ":")) for line in lines).encode()
         headers = {"Content-Type": RECORDS, "Idempotency-Key": f"import {checkpoint.name} {checkpoint.first}"}
         path = path_of("broker", "topics", self._name, "produce-ndjson")
@@ -202,7 +202,7 @@ class _Checkpoint:
         self.last: str = state.get("last", "")
         """The digest of the record before ``end``. Releases before 0.3.0 did not save it."""
         self.first, self.end, self.is_open = int(state["first"]), int(state["end"]), bool(state["open"])
-        self._shifts: list[tuple[int, int]] = [tuple(one) for one in state["shifts"]]
+        self._shifts: list[tuple[int, int]] = [tuple(pair) for pair in state["shifts"]]
         """Pairs of a source offset and the amount to subtract from it, and from later offsets, to get the new offset."""
         self.is_changed = False
 
@@ -249,19 +249,19 @@ def _up_to(messages: Iterator[Message], end: int) -> Iterator[Message]:
         yield message
 
 
-def _batches(found: Iterator[Message | Unreadable]) -> Iterator[list[Message] | Unreadable]:
+def _batches(items: Iterator[Message | Unreadable]) -> Iterator[list[Message] | Unreadable]:
     """Group messages into batches of consecutive offsets, so that one offset shift applies to a whole batch."""
     waiting: list[Message] = []
     size = 0
-    for one in found:
-        is_next = isinstance(one, Message) and (not waiting or one.offset == waiting[-1].offset + 1)
+    for item in items:
+        is_next = isinstance(item, Message) and (not waiting or item.offset == waiting[-1].offset + 1)
         if waiting and (not is_next or len(waiting) == _BATCH or size > _BATCH_CHARACTERS):
             yield waiting
             waiting, size = [], 0
-        if isinstance(one, Message):
-            waiting.append(one)
-            size += len(one.value)
+        if isinstance(item, Message):
+            waiting.append(item)
+            size += len(item.value)
         else:
-            yield one
+            yield item
     if waiting:
         yield waiting

@@ -94,9 +94,9 @@ class LegacyReader:
     def _page(self, topic: str, partition: int, offset: int, limit: int) -> list[Message] | None:
         """Return the records of one page, or ``None`` if the page is truncated."""
         page = self._ask(f"/broker/consume/{topic}/ayder-import/{partition}?offset={offset}&limit={limit}&encoding=b64")
-        if page is None or len(page["messages"]) != page["count"] or not all("value_b64" in one for one in page["messages"]):
+        if page is None or len(page["messages"]) != page["count"] or not all("value_b64" in item for item in page["messages"]):
             return None
-        return [Message(one["offset"], one["value_b64"], one.get("key_b64", "")) for one in page["messages"]]
+        return [Message(item["offset"], item["value_b64"], item.get("key_b64", "")) for item in page["messages"]]
 
     def _after_gap(self, topic: str, partition: int, end: int) -> int | None:
         """Return the first readable offset after ``end``, or ``None`` if ``end`` appears to be the real end."""

@@ -40,34 +40,36 @@ def members(node: Node) -> list[Member]:
         known = node.json(Call("GET", path_of("ha", "membership")))["membership"]["nodes"]
     except Refused:
         return [Member("", url) for url in node.target.urls]
-    shown = [one for one in known if one["is_voter"] or one["is_learner"]]  # A removed member may still be in `cluster.nodes`.
+    shown = [
+        member for member in known if member["is_voter"] or member["is_learner"]
+    ]  # A removed member may still be in `cluster.nodes`.
     if len(shown) == 1:  # A standalone node may not know the address that reaches it.
         return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
-    return [Member(one["node_id"], one["http_url"], one["is_leader"]) for one in shown]
+    return [Member(member["node_id"], member["http_url"], member["is_leader"]) for member in shown]
 
 
 def run(options: Options) -> int:
     """Print a table of the nodes, followed by their warnings and errors."""
-    found = [_node_status(member) for member in members(Node(options))]
-    if all("error" in status for status in found):
-        raise CommandExit(UNAVAILABLE, "; ".join(status["error"] for status in found))
+    statuses = [_node_status(member) for member in members(Node(options))]
+    if all("error" in status for status in statuses):
+        raise CommandExit(UNAVAILABLE, "; ".join(status["error"] for status in statuses))
     if options.output == "json":
-        print_json(found)
+        print_json(statuses)
     else:
-        newest = max(status.get("commit_index", 0) for status in found)
-        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG", "PAYLOAD"), [_row(s, newest) for s in found])
-        for status in found:
+        newest = max(status.get("commit_index", 0) for status in statuses)
+        print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG", "PAYLOAD"), [_row(s, newest) for s in statuses])
+        for status in statuses:
             for text in (
                 *status.get("reasons", ()),
                 *(text for text in status.get("warnings", ()) if not text.startswith(f"leader {status['leader']}: ")),
                 *([status["error"]] if "error" in status else ()),
             ):
                 print(f"{status['node']}: {text}")
-        levels = [status["feature_level"] for status in found if status.get("feature_level") is not None]
+        levels = [status["feature_level"] for status in statuses if status.get("feature_level") is not None]
         if levels and max(levels) < _NEWEST_LEVEL:
             print(below_level_3(max(levels)))
-    is_ready = all(status.get("ready") for status in found) and any(status.get("leader") for status in found)
-    has_warnings = any(status.get("warnings") for status in found)
+    is_ready = all(status.get("ready") for status in statuses) and any(status.get("leader") for status in statuses)
+    has_warnings = any(status.get("warnings") for status in statuses)
     return DONE if is_ready and (options.ready or not has_warnings) else REFUSED
 
 

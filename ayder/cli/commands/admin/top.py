@@ -58,7 +58,7 @@ def run(options: Options) -> int:
 def _sample(node: Node) -> Sample:
     """Sample the metrics of the leader, which handles all records."""
     known = members(node)
-    leader = next((one for one in known if one.is_leader), known[0])
+    leader = next((member for member in known if member.is_leader), known[0])
     try:
         return time.monotonic(), samples(get(leader.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
     except NoResponse as error:
@@ -82,33 +82,33 @@ def _size(node: Node, topic: str) -> dict[str, int]:
     except AyderError:  # The topic was deleted, or this label aggregates all remaining topics.
         return {}
     return {
-        "records": sum(one["high_watermark"] - one["log_start_offset"] for one in parts),
-        "bytes": sum(one["bytes"] for one in parts),
+        "records": sum(part["high_watermark"] - part["log_start_offset"] for part in parts),
+        "bytes": sum(part["bytes"] for part in parts),
     }
 
 
 def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
-    found: list[dict[str, Any]] = []
+    groups: list[dict[str, Any]] = []
     for (name, labels), lag in now[1].items():
         if name == "ayder_group_lag_records":
             change = (lag - before[1].get((name, labels), lag)) / (now[0] - before[0])
-            found.append({**labels_of(labels), "lag": int(lag), "change": change})
-    return sorted(found, key=lambda group: (-group["lag"], group["group"]))[:limit]
+            groups.append({**labels_of(labels), "lag": int(lag), "change": change})
+    return sorted(groups, key=lambda group: (-group["lag"], group["group"]))[:limit]
 
 
 def _draw(topics: list[dict[str, Any]], groups: list[dict[str, Any]]) -> None:
     rows = [
         (
-            one["topic"],
-            *(amount(one[name]) for name in ("in", "out")),
-            *(bytes_text(one[name]) for name in ("bytes_in", "bytes_out")),
-            amount(one["records"]) if "records" in one else None,
-            bytes_text(one["bytes"]) if "bytes" in one else None,
+            topic["topic"],
+            *(amount(topic[name]) for name in ("in", "out")),
+            *(bytes_text(topic[name]) for name in ("bytes_in", "bytes_out")),
+            amount(topic["records"]) if "records" in topic else None,
+            bytes_text(topic["bytes"]) if "bytes" in topic else None,
         )
-        for one in topics
+        for topic in topics
     ]
     lines = table(("TOPIC", "IN/s", "OUT/s", "BYTES IN/s", "BYTES OUT/s", "RECORDS", "SIZE"), rows)
     if groups:
-        lagging = [(one["group"], one["topic"], amount(one["lag"]), f"{one['change']:+,.0f}") for one in groups]
+        lagging = [(group["group"], group["topic"], amount(group["lag"]), f"{group['change']:+,.0f}") for group in groups]
         lines += ["", *table(("GROUP", "TOPIC", "LAG", "CHANGE/s"), lagging)]
     print((_CLEAR_SCREEN if is_terminal(error=False) else "") + "\n".join(lines), end="\n\n", flush=True)

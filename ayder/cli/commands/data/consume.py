@@ -93,7 +93,7 @@ def run(options: Options) -> int:
             raise UsageError("--decode takes two requests; with curl, use GET /broker/topics/TOPIC/export, which decodes")
         _print_call(node, options)
         return DONE
-    stop_signals = [one for one in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(one) == signal.SIG_DFL]
+    stop_signals = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
     try:
         with handle_signals(_raise_stopped, *(stop_signals if options.group else ())):
             _print_records(node, options, text_of)
@@ -192,7 +192,7 @@ class _Commits:
             group = self._node.client.group(self._group)
             response = group.backend.run(group.commit_plan(self._last.values())).json()
             self._last = {}
-            if self._warn_if_shared and any(one["ignored"] for one in response["results"]):
+            if self._warn_if_shared and any(result["ignored"] for result in response["results"]):
                 self._warn_if_shared = False
                 say(
                     f"another process is also reading as group {self._group}, and both receive every record; use `ayder "

@@ -22,13 +22,13 @@ _BEHIND_S = 60
 
 def _list(options: Options) -> int:
     node = Node(options)
-    groups = [one for one in paginate(node, _GROUPS, "groups") if one["group"].startswith(options.prefix)]
+    groups = [group for group in paginate(node, _GROUPS, "groups") if group["group"].startswith(options.prefix)]
     if options.output == "json":
         print_json(groups)
     elif not options.long:
-        print("".join(f"{one['group']}\n" for one in groups), end="")
+        print("".join(f"{group['group']}\n" for group in groups), end="")
     else:
-        shown = [node.json(Call("GET", path_of("broker", "groups", one["group"]))) for one in groups]
+        shown = [node.json(Call("GET", path_of("broker", "groups", group["group"]))) for group in groups]
         rows = [(group["group"], _topics(group), amount(group["lag"]), lag_text(group)) for group in shown]
         columns = 4 if any(group.get("lag_seconds", 0) >= _BEHIND_S for group in shown) else 3
         print_table(("GROUP", "TOPICS", "LAG", "BEHIND")[:columns], [row[:columns] for row in rows])
@@ -50,8 +50,8 @@ def _show(options: Options) -> int:
     if response.get("removed"):
         print(f"deleted before the group had committed them: {records_text(response['removed'])}")
     rows = [
-        (one["topic"], one["partition"], _next(one["committed_offset"]), one["high_watermark"], one["lag"])
-        for one in response["partitions"]
+        (part["topic"], part["partition"], _next(part["committed_offset"]), part["high_watermark"], part["lag"])
+        for part in response["partitions"]
     ]
     print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
     return DONE
@@ -74,7 +74,7 @@ def _seek(options: Options) -> int:
         body = {"topic": options.topic, "group": options.group, "partition": options.partition}
         response = node.json(json_call("POST", path_of("broker", "commit"), {**body, "next_offset": place.value, "reset": True}))
         response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
-    places = ", ".join(f"{one['partition']}: {one['next_offset']}" for one in response["partitions"])
+    places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response["partitions"])
     report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
     return DONE
 

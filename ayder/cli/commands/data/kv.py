@@ -68,15 +68,15 @@ def _list(options: Options) -> int:
         return DONE
     namespace, prefix = split_key(options.prefix)
     query = {"prefix": prefix or None, "values": 1 if options.long or options.output == "json" else None}
-    found = paginate(node, path_of("kv", namespace), "items", **query)
+    items = paginate(node, path_of("kv", namespace), "items", **query)
     if options.output == "json":
-        print_json(found)
+        print_json(items)
     elif options.long:
-        rows = [(key_text(namespace, one), one["cas"], len(b64decode(one["value"])), _expiry(one)) for one in found]
+        rows = [(key_text(namespace, item), item["cas"], len(b64decode(item["value"])), _expiry(item)) for item in items]
         print_table(("KEY", "VERSION", "BYTES", "EXPIRES"), rows)
     else:
-        for one in found:
-            write_row(key_text(namespace, one))
+        for item in items:
+            write_row(key_text(namespace, item))
     return DONE
 
 

@@ -175,7 +175,7 @@ class _Sender:
             page = self._node.json(Call("GET", path, {"offset": response["offset"], "limit": 1, "encoding": "b64"}))
         except Refused:  # The token may not read the topic, or retention has deleted the record.
             return False
-        keys = [b64decode(one.get("key_b64", "")) for one in page["messages"] if one["offset"] == response["offset"]]
+        keys = [b64decode(message.get("key_b64", "")) for message in page["messages"] if message["offset"] == response["offset"]]
         return any(key and key != os.fsencode(self._form.key) for key in keys)  # an erased record has no key
 
     def send_input(self) -> None:
@@ -330,8 +330,8 @@ def _form(options: Options) -> RecordForm:
         raise UsageError("--missing requires --csv")
     headers = dict[str, str]()
     for text in options.header:
-        name, found, value = text.partition("=")
-        if not name or not found:
+        name, equals, value = text.partition("=")
+        if not name or not equals:
             raise UsageError(f"--header {text}: expected NAME=VALUE")
         headers[name] = value
     separator = options.key_separator.replace("\\t", "\t").replace("\\0", "\0").encode()

@@ -57,11 +57,11 @@ class KeyCheck:
             return
         for line in batch.lines:
             consumed = CONSUMED.match(line)
-            found = consumed and _KEY.match(line, consumed.end())
-            if not consumed or not found or (consumed[1], found[0]) in self._checked:
+            key_match = consumed and _KEY.match(line, consumed.end())
+            if not consumed or not key_match or (consumed[1], key_match[0]) in self._checked:
                 continue
-            self._checked.add((consumed[1], found[0]))
-            key = json.loads(found[1]).encode() if found[1] else b64decode(found[2])
+            self._checked.add((consumed[1], key_match[0]))
+            key = json.loads(key_match[1]).encode() if key_match[1] else b64decode(key_match[2])
             if self._warn_if_misplaced(key, int(consumed[1])) or len(self._checked) >= _MAX_KEYS:
                 self._is_done = True
                 return

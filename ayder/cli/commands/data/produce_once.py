@@ -122,8 +122,8 @@ class Journal:
     def begin(self, part: Batch, request: RequestId) -> None:
         """Save that a request is about to be sent, and that all earlier ones are stored."""
         last = part.lines[-1] if part.is_unterminated else b""
-        found = _ROW_ENDING.search(last) if self._is_csv else None
-        ending = found[0].decode() if found else ""
+        match = _ROW_ENDING.search(last) if self._is_csv else None
+        ending = match[0].decode() if match else ""
         count, digest = len(part.lines), self._digest_with(part.lines)
         self._state = _State(self._count + count, digest, count, *request, len(last) - len(ending), ending)
         self.save()

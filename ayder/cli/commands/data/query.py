@@ -129,13 +129,16 @@ def _aggregate_on_older_node(node: Node, parsed: ParsedQuery, options: Options) 
     """Aggregate on a node of release 0.2.0 or earlier, which reads at most 100,000 records and does not sort groups."""
     source = {**parsed.body["source"], "limit": MAX_RECORDS}
     response = _ask(node, options, {**parsed.body, "source": source, "max_bytes": MAX_RESPONSE_BYTES, "max_ms": MAX_PAGE_MS})
-    rows = [({**one, "window": one.get("window", {}).get("start_ms"), **one["group"]}, one) for one in response["aggregates"]]
+    rows = [
+        ({**group, "window": group.get("window", {}).get("start_ms"), **group["group"]}, group)
+        for group in response["aggregates"]
+    ]
     order = parsed.order or [("window", False)]
     for name, _ in order:
         if rows and name not in rows[0][0]:
             raise UsageError(f"cannot order by {name}: there is no such column in the result")
     rows.sort(key=lambda row: [sort_key(row[0][name], descending=is_descending) for name, is_descending in order])
-    return {**response, "aggregates": [one for _, one in rows[: parsed.limit]]}
+    return {**response, "aggregates": [group for _, group in rows[: parsed.limit]]}
 
 
 def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
@@ -212,7 +215,7 @@ def _ask(node: Node, options: Options, body: Any, endpoint: str = "query", **par
 
 
 def _invalid_paths(error: Invalid) -> set[str]:
-    return {one["path"] for one in error.details.get("mistakes", ())}
+    return {problem["path"] for problem in error.details.get("mistakes", ())}
 
 
 def _all_rows(node: Node, parsed: ParsedQuery, options: Options) -> None:
@@ -239,7 +242,7 @@ def _show(response: dict[str, Any], options: Options, body: dict[str, Any]) -> N
         names = [*groups[0]["group"], *(name for name in groups[0] if name not in ("key", "group", "window"))]
         heads = ["window", *names] if "window" in groups[0] else names
         zone = _zone((body.get("window") or {}).get("time_zone"))
-        print_table(heads, [_row(one, zone) for one in groups])
+        print_table(heads, [_row(group, zone) for group in groups])
     _warn(response, options)
 
 

@@ -18,15 +18,16 @@ _TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "p
 
 
 def _list(options: Options) -> int:
-    found = paginate(Node(options), path_of("schemas"), "schemas")
+    schemas = paginate(Node(options), path_of("schemas"), "schemas")
     if options.output == "json":
-        print_json(found)
+        print_json(schemas)
     elif options.long:
         print_table(
-            ("SCHEMA", "VERSION", "ID", "COMPATIBILITY"), [(s["name"], s["version"], s["id"], s["compatibility"]) for s in found]
+            ("SCHEMA", "VERSION", "ID", "COMPATIBILITY"),
+            [(s["name"], s["version"], s["id"], s["compatibility"]) for s in schemas],
         )
     else:
-        print("".join(f"{one['name']}\n" for one in found), end="")
+        print("".join(f"{schema['name']}\n" for schema in schemas), end="")
     return DONE
 
 

@@ -21,15 +21,17 @@ _DROPPED = {"late": "late", "undecodable": "undecodable", "without_time": "witho
 
 
 def _list(options: Options) -> int:
-    found = Node(options).json(Call("GET", path_of("streams")))["streams"]
+    streams = Node(options).json(Call("GET", path_of("streams")))["streams"]
     if options.output == "json":
-        print_json(found)
+        print_json(streams)
     elif options.long:
-        columns = 4 if any("problem" in one for one in found) else 3
-        rows = [(one["stream"], one["state"], amount(one["lag"]), one.get("problem", ""))[:columns] for one in found]
+        columns = 4 if any("problem" in stream for stream in streams) else 3
+        rows = [
+            (stream["stream"], stream["state"], amount(stream["lag"]), stream.get("problem", ""))[:columns] for stream in streams
+        ]
         print_table(("STREAM", "STATE", "LAG", "PROBLEM")[:columns], rows)
     else:
-        print("".join(f"{one['stream']}\n" for one in found), end="")
+        print("".join(f"{stream['stream']}\n" for stream in streams), end="")
     return DONE
 
 
@@ -44,7 +46,7 @@ def _show(options: Options) -> int:
     if "without_number" in response:
         dropped.append(f"{amount(response['without_number'])} values skipped by numeric measures")
     print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
-    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(one.values()) for one in response["inputs"]])
+    print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(source.values()) for source in response["inputs"]])
     _warn(response)
     return DONE
 

@@ -23,16 +23,23 @@ _ACK = {"leader": "async", "majority": "sync-majority", "all": "sync-all"}
 
 def _list(options: Options) -> int:
     node = Node(options)
-    topics = [one for one in paginate(node, _TOPICS, "topics") if one["topic"].startswith(options.prefix)]
+    topics = [topic for topic in paginate(node, _TOPICS, "topics") if topic["topic"].startswith(options.prefix)]
     if options.output == "json":
         print_json(topics)
     elif not options.long:
-        print("".join(f"{one['topic']}\n" for one in topics), end="")
+        print("".join(f"{topic['topic']}\n" for topic in topics), end="")
     else:
-        shown = [node.json(Call("GET", path_of("broker", "topics", one["topic"]))) for one in topics]
+        shown = [node.json(Call("GET", path_of("broker", "topics", topic["topic"]))) for topic in topics]
         rows = [
-            (one["topic"], one["partition_count"], f"{_sums(one)[0]:,}", _sums(one)[1], _kept(one["retention"]), one["storage"])
-            for one in shown
+            (
+                topic["topic"],
+                topic["partition_count"],
+                f"{_sums(topic)[0]:,}",
+                _sums(topic)[1],
+                _kept(topic["retention"]),
+                topic["storage"],
+            )
+            for topic in shown
         ]
         print_table(("TOPIC", "PARTITIONS", "RECORDS", "SIZE", "KEPT", "STORAGE"), rows)
     return DONE
@@ -41,8 +48,8 @@ def _list(options: Options) -> int:
 def _sums(topic: dict[str, Any]) -> tuple[int, str]:
     """Return a topic's retained record count and its formatted size."""
     parts = topic["partitions"]
-    count = sum(one["high_watermark"] - one["log_start_offset"] for one in parts)
-    return count, bytes_text(sum(one["bytes"] for one in parts))
+    count = sum(part["high_watermark"] - part["log_start_offset"] for part in parts)
+    return count, bytes_text(sum(part["bytes"] for part in parts))
 
 
 def _kept(retention: dict[str, int | None]) -> str:
@@ -87,8 +94,8 @@ def _show(options: Options) -> int:
     parts += [f"values checked by {response['schema']['name']}"] if response.get("schema") else []
     print(", ".join(parts))
     rows = [
-        (one["partition"], one["log_start_offset"], one["high_watermark"], bytes_text(one["bytes"]))
-        for one in response["partitions"]
+        (part["partition"], part["log_start_offset"], part["high_watermark"], bytes_text(part["bytes"]))
+        for part in response["partitions"]
     ]
     print_table(("PARTITION", "FIRST", "END", "SIZE"), rows)
     return DONE
@@ -176,11 +183,11 @@ def _trim(options: Options) -> int:
 
 def _require_offset_in_all_partitions(node: Node, topic: str, offset: int) -> None:
     """Check every partition before any is trimmed, because each is trimmed by a request of its own."""
-    for one in node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]:
-        if offset > one["high_watermark"]:
+    for part in node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]:
+        if offset > part["high_watermark"]:
             raise CommandExit(
                 REFUSED,
-                f"offset {offset} is beyond the end of partition {one['partition']}, which is {one['high_watermark']}, so "
+                f"offset {offset} is beyond the end of partition {part['partition']}, which is {part['high_watermark']}, so "
                 "nothing was deleted; choose a partition with -p, or use a position such as latest or @2h",
             )
 

@@ -101,10 +101,10 @@ def complete(words: Sequence[str]) -> int:
     """Print the possible completions of the last argument."""
     *before, last = words or [""]
     try:
-        found = [one for one in _candidates(before, last) if one.startswith(last) and _SAFE.fullmatch(one)]
+        matches = [word for word in _candidates(before, last) if word.startswith(last) and _SAFE.fullmatch(word)]
     except (NoResponse, CommandExit, ValueError, KeyError):
         return DONE  # An error message would garble the prompt.
-    print("".join(f"{one}\n" for one in found), end="")
+    print("".join(f"{word}\n" for word in matches), end="")
     return DONE
 
 
@@ -135,7 +135,7 @@ def _server_candidates(command: str, before: list[str], last: str) -> list[str]:
     if before[-1:] == ["--set"]:
         from ayder.config.settings import settings  # noqa: PLC0415  (other commands load nothing of a node)
 
-        return [f"{section}.{one.name}=" for section, one in settings()]
+        return [f"{section}.{setting.name}=" for section, setting in settings()]
     from ayder.cli.commands.local import serve  # noqa: PLC0415  (slow to import, and needed only for server commands)
 
     return serve.flags_of(command) if last.startswith("-") else []
@@ -149,11 +149,11 @@ def _names(kind: str, last: str) -> list[str]:
         return list(Contexts().all)
     if kind == "page":
         pages = list(manual.files())
-        return pages if "/" in last or not last else [*pages, *(one.rpartition("/")[2] for one in pages if "/" in one)]
+        return pages if "/" in last or not last else [*pages, *(page.rpartition("/")[2] for page in pages if "/" in page)]
     if kind == "key":
         return _keys(last)
     path, field = _LISTS[kind]
-    return [one[kind] if kind in one else one["name"] for one in _ask(f"{path}?limit=1000")[field]]
+    return [item[kind] if kind in item else item["name"] for item in _ask(f"{path}?limit=1000")[field]]
 
 
 def _keys(last: str) -> list[str]:
@@ -162,8 +162,8 @@ def _keys(last: str) -> list[str]:
     namespace, slash, prefix = last.partition("/")
     if not slash:
         return [f"{name}/" for name in _ask("/kv")["namespaces"]]
-    found = _ask(f"/kv/{quote(namespace, safe='')}?limit=100&prefix={quote(prefix, safe='')}")["items"]
-    return [f"{namespace}/{one['key']}" for one in found if "key" in one]
+    items = _ask(f"/kv/{quote(namespace, safe='')}?limit=100&prefix={quote(prefix, safe='')}")["items"]
+    return [f"{namespace}/{item['key']}" for item in items if "key" in item]
 
 
 def _ask(target: str) -> dict[str, list[dict[str, str]]]:

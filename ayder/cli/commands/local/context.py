@@ -16,9 +16,9 @@ IS_LOCAL = True
 
 def _list(options: Options) -> int:
     contexts = Contexts()
-    for name, one in sorted(contexts.all.items()):
-        token = "with a token" if one.token else f"token in {one.token_file}" if one.token_file else "no token"
-        print(f"{'*' if name == contexts.current else ' '} {name}\t{one.url}\t{token}")
+    for name, context in sorted(contexts.all.items()):
+        token = "with a token" if context.token else f"token in {context.token_file}" if context.token_file else "no token"
+        print(f"{'*' if name == contexts.current else ' '} {name}\t{context.url}\t{token}")
     return DONE
 
 

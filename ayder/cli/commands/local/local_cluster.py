@@ -73,7 +73,7 @@ def members_for_clients(count: int, port: int) -> list[MemberConfig]:
 def serve_flags(member: MemberConfig, members: Sequence[MemberConfig], data_dir: str) -> list[str]:
     """Return the ``ayder serve`` flags for this member. They override the configuration file and the environment."""
     host, port = member.client_address
-    settings = {"raft.node_id": member.id, "cluster.nodes": json.dumps([attrs.asdict(one) for one in members])}
+    settings = {"raft.node_id": member.id, "cluster.nodes": json.dumps([attrs.asdict(peer) for peer in members])}
     flags = ["--bind", f"{host}:{port}", "--data", os.path.join(data_dir, member.id)]
     return [*flags, *(part for path, value in settings.items() for part in ("--set", f"{path}={value}"))]
 

@@ -120,7 +120,7 @@ def find_file(name: str) -> Path:
         return known[wanted]
     # Former names come first, so that a new page cannot make an abbreviation from an earlier release ambiguous.
     matches = [new for old, new in _OLD_NAMES.items() if f"/{old}".endswith(f"/{wanted}")]
-    matches = matches or [one for one in known if one.endswith(f"/{wanted}")]
+    matches = matches or [page for page in known if page.endswith(f"/{wanted}")]
     if len(matches) == 1:
         return known[matches[0]]
     hint = "`ayder docs` lists all pages, and `ayder docs --search WORD` searches them"
@@ -132,6 +132,6 @@ def find_file(name: str) -> Path:
 def _similar_names(wanted: str, known: Mapping[str, Path]) -> list[str]:
     from difflib import get_close_matches  # noqa: PLC0415  (needed only after a typo)
 
-    by_last_part = {old.rpartition("/")[2]: new for old, new in [*_OLD_NAMES.items(), *((one, one) for one in known)]}
+    by_last_part = {old.rpartition("/")[2]: new for old, new in [*_OLD_NAMES.items(), *((page, page) for page in known)]}
     close = get_close_matches(wanted.rpartition("/")[2], by_last_part, n=_MAX_SUGGESTIONS)
-    return list(dict.fromkeys(by_last_part[one] for one in close))
+    return list(dict.fromkeys(by_last_part[part] for part in close))

@@ -65,7 +65,7 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
     until_ms = None if options.until is None else _time(options.until)
     progress = Progress("pieces", quiet=False)
     try:
-        found = point_in_time.restore_from_archive(
+        restored = point_in_time.restore_from_archive(
             options.source,
             config,
             until_ms=until_ms,
@@ -77,7 +77,7 @@ def _restore_archive(options: argparse.Namespace, config: Config, incarnation: i
         )
     finally:
         progress.clear()
-    return found.report
+    return restored.report
 
 
 def _time(text: str) -> int:

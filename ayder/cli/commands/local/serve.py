@@ -97,9 +97,9 @@ def _parser() -> argparse.ArgumentParser:
     )
     restore = command("restore", _restore)
     restoring.add_arguments(restore)
-    for one in (serve, check, restore):
-        _add_setting_flags(one)
-        _add_legacy_flags(one, hidden=one is restore)
+    for subparser in (serve, check, restore):
+        _add_setting_flags(subparser)
+        _add_legacy_flags(subparser, hidden=subparser is restore)
     verify = command("verify", _verify)
     verify.add_argument("path", metavar="DIR|ARCHIVE", help="a stopped node's data directory, or a backup file")
     _add_cluster(command("cluster", _cluster))
@@ -251,14 +251,14 @@ def _verify(options: argparse.Namespace) -> int:
     from ayder.node import verify  # noqa: PLC0415  (slow, and only needed here)
 
     try:
-        found = verify.verify(options.path)
+        result = verify.verify(options.path)
     except Exception as exc:
         _print_causes([exc], None)
         return EXIT_FAILED
-    print("\n".join(found.report), flush=True)
-    for damage in found.damages:
+    print("\n".join(result.report), flush=True)
+    for damage in result.damages:
         print(f"ayder: {damage}", file=sys.stderr)
-    if found.damages:
+    if result.damages:
         return EXIT_FAILED
     print(f"{options.path}: whole", flush=True)
     return 0
@@ -380,11 +380,11 @@ def _token_of(config: Config, generated: str | None) -> tuple[str, str]:
     """Return a shell expression for the token and a description of it. A configured token is never shown."""
     if generated is not None:
         return f"$(cat {shlex.quote(launch.token_path(config))})", f"{generated} (kept in {launch.token_path(config)})"
-    if any(one.sha256 == token_hash(DEV_TOKEN) for one in config.auth.tokens):
+    if any(token.sha256 == token_hash(DEV_TOKEN) for token in config.auth.tokens):
         return DEV_TOKEN, DEV_TOKEN
     return (
         "$TOKEN",
-        f"configured: {', '.join(one.name for one in report.printable_tokens(config.auth.tokens))} (set TOKEN to yours)",
+        f"configured: {', '.join(token.name for token in report.printable_tokens(config.auth.tokens))} (set TOKEN to yours)",
     )
 
 
