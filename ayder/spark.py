@@ -58,7 +58,7 @@ _LATEST, _EARLIEST = -1, -2
 _RECORDS_TYPE = "application/vnd.ayder.records+ndjson"
 _Offset = dict[str, Any]
 """The next offset of each partition. ``_TOPIC_ID`` holds the topic's ID, unless the node or the checkpoint predates IDs."""
-_Tuple = tuple[bytes | None, bytes, str, int, int, datetime.datetime, dict[str, str]]
+_SparkRow = tuple[bytes | None, bytes, str, int, int, datetime.datetime, dict[str, str]]
 
 
 class AyderError(Exception):
@@ -81,12 +81,12 @@ class _Client:
         deadline = time.monotonic() + self._retry_s
         while True:
             try:
-                status, answer = self._follow(method, path + ("" if body else _redirect(path)), body, kind)
+                status, response = self._follow(method, path + ("" if body else _redirect(path)), body, kind)
                 if status < 400:
-                    return answer
+                    return response
                 if status not in _RETRIED:
-                    raise AyderError(f"{method} {path}: {status} {answer.get('error')}: {answer.get('message')}")
-                reason = f"{status} {answer.get('error')}"
+                    raise AyderError(f"{method} {path}: {status} {response.get('error')}: {response.get('message')}")
+                reason = f"{status} {response.get('error')}"
             except (OSError, http.client.HTTPException, ValueError) as error:
                 reason = repr(error)
                 self.close()
@@ -98,9 +98,9 @@ class _Client:
     def _follow(self, method: str, path: str, body: bytes | None, kind: str) -> tuple[int, dict[str, Any]]:
         url = self._urls[self._next_url % len(self._urls)]
         for _ in range(_MAX_REDIRECTS):
-            status, location, answer = self._send(url, method, path, body, kind)
+            status, location, response = self._send(url, method, path, body, kind)
             if status not in (307, 308) or not location:
-                return status, answer
+                return status, response
             url = urllib.parse.urlsplit(location)
         return 503, {"error": "too_many_redirects"}
 
@@ -112,9 +112,9 @@ class _Client:
             headers["Authorization"] = f"Bearer {self._token}"
         connection = self._connection(url)
         connection.request(method, path, body, headers)
-        answer = connection.getresponse()
-        data = json.loads(answer.read() or b"{}")
-        return answer.status, answer.headers.get("Location"), data
+        response = connection.getresponse()
+        data = json.loads(response.read() or b"{}")
+        return response.status, response.headers.get("Location"), data
 
     def _connection(self, url: urllib.parse.SplitResult) -> http.client.HTTPConnection:
         address = f"{url.scheme}://{url.netloc}"
@@ -154,7 +154,7 @@ class _Topic:
     def __init__(self, options: dict[str, str]) -> None:
         self.options = options
         self.name = _topic_of(options)
-        self.tolerant = options.get("failondataloss", "true").lower() == "false"
+        self.allows_data_loss = options.get("failondataloss", "true").lower() == "false"
         self.client = _Client(options)
 
     def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
@@ -170,35 +170,39 @@ class _Topic:
         given: _Offset = keywords[option] if option in keywords else json.loads(option)
         if unknown := given.keys() - bounds.keys() - {_TOPIC_ID}:
             raise AyderError(f"topic {self.name} has no partition {min(unknown)}")
-        found: _Offset = {}
+        resolved: _Offset = {}
         for number, (start, end) in bounds.items():
             offset = int(given.get(number, _EARLIEST))
             if offset < _EARLIEST:
                 raise AyderError(f"{offset} is not a valid offset; use -1 for the latest or -2 for the earliest")
-            found[number] = {_LATEST: end, _EARLIEST: start}.get(offset, offset)
+            resolved[number] = {_LATEST: end, _EARLIEST: start}.get(offset, offset)
         topic_id = given.get(_TOPIC_ID, topic_id)
-        return found if topic_id is None else {**found, _TOPIC_ID: topic_id}
+        return resolved if topic_id is None else {**resolved, _TOPIC_ID: topic_id}
 
-    def continued(self, start: _Offset, end: _Offset) -> _Offset:
-        """Return where to resume: ``start`` or, after data loss, the earliest offsets. ``failOnDataLoss`` raises instead."""
+    def resume_offsets(self, start: _Offset, end: _Offset) -> _Offset:
+        """Return the offsets at which to resume, which are normally ``start``.
+
+        If ``end`` shows that the topic was recreated or has lost records, raise ``AyderError``, or return the earliest offsets
+        if ``failOnDataLoss`` is false.
+        """
         ids = {offset[_TOPIC_ID] for offset in (start, end) if _TOPIC_ID in offset}
-        if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _numbers(end)):
+        if len(ids) < 2 and all(offset >= start.get(number, 0) for number, offset in _partition_offsets(end)):
             return start
-        if not self.tolerant:
+        if not self.allows_data_loss:
             why = f"topic {self.name} was deleted and recreated, or has lost records, since the query reached offsets {start}"
             raise AyderError(f"{why}; use a new checkpoint, or set failOnDataLoss=false to read the topic from its beginning")
         return self.offsets("earliest")
 
-    def is_gone(self, part: _Range) -> bool:
+    def was_recreated(self, part: _Range) -> bool:
         """Return whether the topic has been deleted and recreated since the offset range ``part`` was planned."""
-        # None: an older node that reports no ID
+        # An older node reports no ID.
         return part.topic_id is not None and self.describe()[0] not in (None, part.topic_id)
 
     def commit(self, group: str, end: _Offset) -> None:
         """Commit the offsets that Spark has processed for a consumer group."""
         commits = [
             {"topic": self.name, "group": group, "partition": int(number), "next_offset": offset}
-            for number, offset in _numbers(end)
+            for number, offset in _partition_offsets(end)
             if offset > 0
         ]
         if commits:
@@ -217,22 +221,22 @@ def _quoted(name: str) -> str:
     return urllib.parse.quote(name, safe="")
 
 
-def _numbers(offset: _Offset) -> list[tuple[str, int]]:
+def _partition_offsets(offset: _Offset) -> list[tuple[str, int]]:
     """Return the (partition, offset) pairs of a Spark offset."""
     return [(number, at) for number, at in offset.items() if number != _TOPIC_ID]
 
 
 def _ranges(start: _Offset, end: _Offset) -> list[InputPartition]:
-    ranges = [_Range(int(number), start.get(number, 0), stop, end.get(_TOPIC_ID)) for number, stop in _numbers(end)]
-    return [one for one in ranges if one.end > one.start]
+    ranges = [_Range(int(number), start.get(number, 0), stop, end.get(_TOPIC_ID)) for number, stop in _partition_offsets(end)]
+    return [part for part in ranges if part.end > part.start]
 
 
-def _read(options: dict[str, str], part: _Range) -> Iterator[_Tuple]:
+def _read(options: dict[str, str], part: _Range) -> Iterator[_SparkRow]:
     """Yield the records of a range in order. Records deleted by retention are an error unless ``failOnDataLoss`` is false."""
     topic = _Topic(options)
     offset = part.start
-    if topic.is_gone(part):
-        if topic.tolerant:
+    if topic.was_recreated(part):
+        if topic.allows_data_loss:
             return
         raise AyderError(f"topic {topic.name} was deleted before records {part.start} to {part.end - 1} were read")
     while offset < part.end:
@@ -242,7 +246,7 @@ def _read(options: dict[str, str], part: _Range) -> Iterator[_Tuple]:
             page = topic.client.call("GET", f"/broker/topics/{_quoted(topic.name)}/{part.partition}/records?{query}")
         except AyderError as error:
             lowest = topic.describe()[1][str(part.partition)][0]
-            if not topic.tolerant or lowest <= offset:
+            if not topic.allows_data_loss or lowest <= offset:
                 raise AyderError(
                     f"records {offset} to {part.end - 1} of partition {part.partition} cannot be read: {error}"
                 ) from error
@@ -257,11 +261,11 @@ def _read(options: dict[str, str], part: _Range) -> Iterator[_Tuple]:
                 "deleted and recreated"
             )
         offset = page["next_offset"]
-    if topic.is_gone(part):
+    if topic.was_recreated(part):
         raise AyderError(f"topic {topic.name} was deleted and recreated while it was being read")
 
 
-def _row(topic: str, message: dict[str, Any]) -> _Tuple:
+def _row(topic: str, message: dict[str, Any]) -> _SparkRow:
     key = message.get("key_b64")
     return (
         None if key is None else base64.b64decode(key),
@@ -317,10 +321,10 @@ class BatchReader(DataSourceReader):
         """Plan one task for each partition that has records to read."""
         topic = _Topic(self.options)
         start = topic.offsets(self.options.get("startingoffsets", "earliest"))
-        start = topic.continued(start, topic.offsets("latest"))
+        start = topic.resume_offsets(start, topic.offsets("latest"))
         return _ranges(start, topic.offsets(self.options.get("endingoffsets", "latest")))
 
-    def read(self, partition: InputPartition) -> Iterator[_Tuple]:
+    def read(self, partition: InputPartition) -> Iterator[_SparkRow]:
         """Read the rows of one task. This runs in a Spark worker."""
         assert isinstance(partition, _Range)
         return _read(self.options, partition)
@@ -357,8 +361,8 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
     def latestOffset(self, start: _Offset, limit: ReadLimit) -> _Offset:  # noqa: N802
         """Return the end of the next micro-batch. The limit is divided among the partitions in proportion to their backlog."""
         end = self._target or self.topic.offsets("latest")
-        start = self.topic.continued(start, end)
-        waiting = {number: offset - start.get(number, 0) for number, offset in _numbers(end)}
+        start = self.topic.resume_offsets(start, end)
+        waiting = {number: offset - start.get(number, 0) for number, offset in _partition_offsets(end)}
         total = sum(waiting.values())
         if not isinstance(limit, ReadMaxRows) or total <= limit.max_rows:
             return end
@@ -377,9 +381,9 @@ class StreamReader(DataSourceStreamReader, SupportsTriggerAvailableNow):
 
     def partitions(self, start: _Offset, end: _Offset) -> Sequence[InputPartition]:
         """Plan one task for each partition with new records."""
-        return _ranges(self.topic.continued(start, end), end)
+        return _ranges(self.topic.resume_offsets(start, end), end)
 
-    def read(self, partition: InputPartition) -> Iterator[_Tuple]:
+    def read(self, partition: InputPartition) -> Iterator[_SparkRow]:
         """Read the rows of one task. This runs in a Spark worker."""
         assert isinstance(partition, _Range)
         return _read(self.options, partition)
@@ -412,9 +416,9 @@ def _produce(options: dict[str, str], columns: list[str], rows: Iterator[Row], k
     records = duplicates = 0
     for number, chunk in enumerate(_chunks(lines)):
         query = urllib.parse.urlencode({"idempotency_key": f"{key}/{number}"})
-        answer = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(chunk), _RECORDS_TYPE)
-        records += answer["count"]
-        duplicates += answer["count"] if answer["duplicate"] else 0
+        response = client.call("POST", f"/broker/topics/{topic}/produce-ndjson?{query}", b"\n".join(chunk), _RECORDS_TYPE)
+        records += response["count"]
+        duplicates += response["count"] if response["duplicate"] else 0
     client.close()
     return _Written(records, duplicates)
 

@@ -30,13 +30,16 @@ class FinishedJob(Protocol):
 class AckBuffer:
     """The finished jobs of a ``Worker`` that have not been acknowledged yet. Threads may share it.
 
-    Only one request with acknowledgements is in flight at a time, so they arrive in the order in which the jobs finished.
+    A job stays in the buffer from ``add`` until a request with its receipt has succeeded or failed. If the request is cancelled,
+    the job remains and its receipt is sent again. Only one such request is in flight at a time, so the acknowledgements arrive
+    in the order in which the jobs finished.
     """
 
     def __init__(self, session: Session, topic: str, path: str, timer: Event) -> None:
         self.is_open = False
         """Whether the worker's ``with`` block is running, and therefore also the timer that flushes this buffer."""
         self.is_timer_set = False
+        """Whether the worker has been woken, through ``timer``, to flush this buffer after ``ACK_DELAY_S``."""
         self.failure: AyderError | None = None
         """The first failure that ``Worker.flush`` has not raised yet."""
         self._policy = session.policy
@@ -70,7 +73,7 @@ class AckBuffer:
 
     def flush(self, limit_s: float = math.inf) -> Plan[None]:
         """Acknowledge every job that is buffered now, or give up after ``limit_s`` seconds."""
-        newest = self._jobs[-1:]
+        newest = self._jobs[-1:]  # a slice, because another thread may empty the list at any moment
         deadline = self._policy.now() + limit_s
         while newest and newest[0] in self._jobs and (left := deadline - self._policy.now()) > 0:
             if self._is_sending:
@@ -94,11 +97,11 @@ class AckBuffer:
             body, timeout = as_bytes({field: receipts}), min(limit_s, self._lease)
             request = Call("POST", f"{self._path}/{endpoint}", _ack_result, parameters, body, timeout=timeout)
             try:
-                messages, refused = yield from self._policy.execute(request)
-                self._report_refused(jobs, refused)
+                messages, rejections = yield from self._policy.execute(request)
+                self._report_rejections(jobs, rejections)
             except AyderError as error:
                 if "refused" in error.details:
-                    self._report_refused(jobs, error.details["refused"])
+                    self._report_rejections(jobs, error.details["refused"])
                 elif endpoint == "receive" and isinstance(error, Refused):
                     return []  # the fault may lie in the receive parameters, so the jobs stay in the buffer
                 else:
@@ -120,10 +123,15 @@ class AckBuffer:
             self.is_timer_set = True
             self._timer.set()
 
-    def _report_refused(self, jobs: Sequence[FinishedJob], refused: Messages) -> None:
-        lost = {one["receipt"]: one for one in refused if one["reason"] != "finished" or one["receipt"] not in self._interrupted}
+    def _report_rejections(self, jobs: Sequence[FinishedJob], rejections: Messages) -> None:
+        """Report the jobs whose receipts the node rejected, except those that a cancelled request had already acknowledged."""
+        lost = {
+            entry["receipt"]: entry
+            for entry in rejections
+            if not (entry["reason"] == "finished" and entry["receipt"] in self._interrupted)
+        }
         if lost:
-            reasons = ", ".join(sorted({one["reason"] for one in lost.values()}))
+            reasons = ", ".join(sorted({entry["reason"] for entry in lost.values()}))
             text = f"the lease was lost ({reasons}), so another worker may process the record too"
             error = Conflict(text, code="lease_lost", details={"refused": list(lost.values())})
             self._report([job for job in jobs if job.receipt in lost], error)
@@ -138,5 +146,5 @@ class AckBuffer:
 def _ack_result(reply: Reply) -> tuple[Messages, Messages]:
     """Parse the response to an acknowledgement into the newly received records, if any, and the rejected receipts."""
     fields = json_of(reply)
-    refused = list(fields["refused"])
-    return fields.get("messages", []), refused
+    rejections = list(fields["refused"])
+    return fields.get("messages", []), rejections

@@ -83,7 +83,10 @@ class AsyncBackend:
         return False
 
     def run_soon(self, make_plan: Callable[[], Plan[None]], limit_s: float) -> None:
-        """Run a plan in a task of this thread's event loop, if there is one, as the loops finalize async generators."""
+        """Run a cleanup plan for at most ``limit_s`` seconds in a new task of this thread's event loop, if there is one.
+
+        This is safe to call during garbage collection. Trio and asyncio finalize async generators in the same way.
+        """
 
         async def run() -> None:
             try:
@@ -214,14 +217,15 @@ class BackgroundTask:
             with anyio.move_on_after(CLEANUP_TIMEOUT_S, shield=True), suppress(AyderError):
                 await self._backend.run(end_early(outer))
             raise
-        ours = cancelled is not None and bool(caught)
-        error = None if ours else error
+        is_own_cancellation = cancelled is not None and bool(caught)
+        if is_own_cancellation:
+            error = None
         await self._backend.run_or_clean_up(end(error), end_early)
-        return ours
+        return is_own_cancellation
 
 
 class TaskEvent:
-    """An ``Event`` for tasks. Between waits it belongs to no event loop, so it can be used in one after another."""
+    """An ``Event`` for tasks. It is bound to an event loop only during a wait, so successive loops can share it."""
 
     def __init__(self) -> None:
         self._is_set = False

@@ -34,7 +34,7 @@ from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], Awaitable[bool]] | None
-"""Returns whether the node is gone; ``None`` if only the timeout ends a wait."""
+"""A function that probes a silent node and returns whether to stop waiting for it (see ``liveness.py``), or ``None``."""
 
 MAX_ACTIVE_REQUESTS = 100
 """Maximum number of concurrent requests in one event loop. Long polls are not counted, so they cannot starve other requests."""
@@ -98,7 +98,7 @@ class AsyncTransport:
         return reply
 
     async def _run_probes(self, probes: Callable[[], Plan[bool]], loop: object) -> bool:
-        """Send probes without taking a slot, because the requests that wait for their outcome may hold all of them."""
+        """Run a plan of liveness probes. They bypass ``MAX_ACTIVE_REQUESTS``, because stalled requests may have reached it."""
         runner = PlanRunner(probes())
         while runner.advance():
             assert isinstance(runner.effect, Exchange), runner.effect

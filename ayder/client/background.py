@@ -1,7 +1,13 @@
 """The base class of context managers with background work: producers send batches, and locks and jobs renew their leases.
 
 The work runs in a thread for blocking code, and in a task group around the block for async code. In both cases it finishes
-before the ``with`` statement does.
+before the ``with`` statement does. A subclass supplies three plans (see ``plans.py``), which run in this order:
+
+1. ``begin`` runs when the block is entered.
+2. ``work`` runs concurrently with the block. When the block exits, ``stopping`` and ``wakeup`` are set, and ``work`` returns.
+3. ``end`` cleans up. After Ctrl-C or a cancellation, ``abandoned`` is also set, and the cleanup gets only a short time.
+
+A ``BackgroundContext`` holds the state of one block. A ``SharedContext`` creates a new one for each ``with`` statement.
 """
 
 from __future__ import annotations
@@ -149,14 +155,14 @@ class SharedContext(Resource[W], Generic[W, C]):
 
     def _own_block(self) -> C | None:
         """Return the running block that the calling thread or task entered, if any."""
-        blocks = self._blocks.copy()
-        return next((block for entered in reversed(_entered.get()) for block in blocks if block is entered), None)
+        running = self._blocks.copy()
+        return next((block for entered in reversed(_entered.get()) for block in running if block is entered), None)
 
     def _push(self, block: C) -> None:
         self._blocks.append(block)
         self._latest = block
-        # A block that exited in another context is still listed in this one.
-        _entered.set((*[one for one in _entered.get() if not one.stopping], block))
+        # Drop the blocks that have exited. One that exited in another thread or task could not remove itself from this list.
+        _entered.set((*[entered for entered in _entered.get() if not entered.stopping], block))
 
     def _pop(self) -> C:
         block = self._own_block() or self._blocks[0]  # web frameworks may enter in one thread and exit in another

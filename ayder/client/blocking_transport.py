@@ -28,7 +28,7 @@ from ayder.client.plans import Exchange, Plan, PlanRunner, Reply, Unreachable
 
 T = TypeVar("T")
 _Check: TypeAlias = Callable[[], bool] | None
-"""Returns whether the node is gone; ``None`` if only the timeout ends a wait."""
+"""A function that probes a silent node and returns whether to stop waiting for it (see ``liveness.py``), or ``None``."""
 
 
 class BlockingTransport:

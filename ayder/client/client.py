@@ -21,9 +21,9 @@ from ayder.client.plans import Awaits, Backend, Blocks, Plan, Reply, W, call
 from ayder.client.queries import run_query
 from ayder.client.queues import Queue
 from ayder.client.records import Data, as_bytes, seconds_of
-from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.retry_policy import Call, RetryPolicy
 from ayder.client.schedules import Schedule
-from ayder.client.session import Session
+from ayder.client.session import Session, list_names
 from ayder.client.sql.methods import SqlMethods
 from ayder.client.topics import Topic
 from ayder.client.transactions import Transaction
@@ -33,8 +33,6 @@ DEV_TOKEN = "dev"
 """The token that a node without configured tokens accepts from loopback connections."""
 _SAFE_PATH_CHARACTERS = "%/?&=:@!$'()*+,;~"
 """The characters that ``api`` leaves unescaped in a path."""
-WORK_S = 60.0
-"""Extra time, in seconds, allowed for a query, which may scan many records."""
 
 
 class _Client(SqlMethods[W]):
@@ -73,28 +71,17 @@ class _Client(SqlMethods[W]):
     @call
     def topics(self) -> Plan[list[str]]:
         """Return the names of all topics."""
-        return self._names("topic")
+        return list_names(self._session.policy, "/broker/topics", "topic")
 
     @call
     def groups(self) -> Plan[list[str]]:
         """Return the names of all consumer groups."""
-        return self._names("group")
+        return list_names(self._session.policy, "/broker/groups", "group")
 
     @call
     def schedules(self) -> Plan[list[str]]:
         """Return the names of all schedules."""
-        return self._names("schedule", "")
-
-    def _names(self, kind: str, prefix: str = "/broker") -> Plan[list[str]]:
-        names: list[str] = []
-        after = None
-        while True:
-            listed = Call("GET", f"{prefix}/{kind}s", json_of, {"limit": 1000, "after": after}, changes=False)
-            page = yield from self._session.policy.execute(listed)
-            names += [one[kind] for one in page[f"{kind}s"]]
-            after = page["next_after"]
-            if after is None:
-                return names
+        return list_names(self._session.policy, "/schedules", "schedule")
 
     def topic(self, name: str) -> Topic[W]:
         """Return a handle for the topic ``name``. No request is sent, and the topic need not exist."""
@@ -287,7 +274,7 @@ class AsyncClient(_Client[Awaits]):
     """
 
     def _open(self, verify: ssl.SSLContext | bool) -> Backend:
-        from ayder.client.async_backend import AsyncBackend  # noqa: PLC0415 - what only async code needs takes its time
+        from ayder.client.async_backend import AsyncBackend  # noqa: PLC0415 - AnyIO is slow to import, and only async code needs it
 
         self._async_backend = AsyncBackend(verify)
         return self._async_backend
@@ -308,13 +295,12 @@ class AsyncClient(_Client[Awaits]):
 
 def _session(backend: Backend, url: str | Sequence[str] | None, token: str | None, timeout: float) -> Session:
     given: Any = url or os.environ.get("AYDER_URL") or DEFAULT_URL
-    nodes = (
-        [one.strip() for one in given.split(",")]
-        if isinstance(given, str)
-        else list(given)
-        if isinstance(given, Iterable)
-        else [given]
-    )
+    if isinstance(given, str):
+        nodes = [part.strip() for part in given.split(",")]
+    elif isinstance(given, Iterable):
+        nodes = list(given)
+    else:
+        nodes = [given]  # ``Nodes`` reports the wrong type
     secret = os.environ.get("AYDER_TOKEN", DEV_TOKEN) if token is None else token
     if not isinstance(secret, str):
         raise TypeError(f"the token must be a str, not {type(secret).__name__}")

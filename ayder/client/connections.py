@@ -30,7 +30,7 @@ MAX_IDLE_S = 20.0
 MAX_IDLE_CONNECTIONS = 20
 """Maximum number of idle connections to one node."""
 CHECK_INTERVAL_S = 0.5
-"""Silence, in seconds, after which a transport checks whether the node is gone (``Exchange.is_gone``), and checks again."""
+"""Interval, in seconds, at which a transport that is waiting for a node calls ``Exchange.is_gone``."""
 _RECEIVE_BYTES = 64 << 10
 
 
@@ -155,7 +155,8 @@ class ConnectionPool:
                 connection = idle.pop()
             except IndexError:  # another thread took the last one
                 break
-            if connection.pid == os.getpid() and time.monotonic() - connection.idle_since < MAX_IDLE_S and connection.is_usable():
+            is_fresh = time.monotonic() - connection.idle_since < MAX_IDLE_S
+            if is_fresh and connection.pid == os.getpid() and connection.is_usable():
                 return connection
             connection.close()
         return None

@@ -25,7 +25,7 @@ class Entry(JsonValue):
     """The key. Bytes that are not valid UTF-8 appear as surrogate escapes, as in file names."""
     value: bytes
     cas: int
-    """The version. Pass it to ``put`` or ``delete`` to change the key only if nobody else has changed it since."""
+    """The version. Pass it to ``put`` or ``delete`` to change the key only if it still has this version."""
     expires_at: datetime | None = None
 
     @property
@@ -70,11 +70,11 @@ def delete_call(path: str, key: str, request_key: str, cas: int | None, timeout:
 def get_call(path: str, key: str) -> Call[Entry | None]:
     """Return the request that reads a key. It uses the list endpoint, because only that reports the expiry time."""
 
-    def found(reply: Reply) -> Entry | None:
+    def entry_of(reply: Reply) -> Entry | None:
         entries, _ = _listed(reply)
         return entries[0] if entries and entries[0].key == key else None
 
-    return Call("GET", path, found, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False)
+    return Call("GET", path, entry_of, {"prefix": _bytes(key), "limit": 1, "values": 1}, changes=False)
 
 
 def list_call(path: str, prefix: str, after: bytes) -> Call[tuple[list[Entry], bytes | None]]:
@@ -92,7 +92,7 @@ def watch_call(path: str, since: int | None, wait_s: float, prefix: str = "") ->
 
 def _listed(reply: Reply) -> tuple[list[Entry], bytes | None]:
     fields = json_of(reply)
-    return [_entry(one) for one in fields["items"]], _name(fields, "next_after")
+    return [_entry(item) for item in fields["items"]], _name(fields, "next_after")
 
 
 def _entry(fields: Mapping[str, Any]) -> Entry:
@@ -104,8 +104,8 @@ def _entry(fields: Mapping[str, Any]) -> Entry:
 def _changed(reply: Reply) -> tuple[list[Change], int]:
     fields = json_of(reply)
     changes = [
-        Change(one["revision"], one["type"], _text(_name(one, "key")), _entry(one) if "value" in one else None)
-        for one in fields["changes"]
+        Change(change["revision"], change["type"], _text(_name(change, "key")), _entry(change) if "value" in change else None)
+        for change in fields["changes"]
     ]
     return changes, fields["next_since"]
 
@@ -114,8 +114,8 @@ def _name(fields: Mapping[str, Any], field: str) -> bytes | None:
     """Return a key from a response, where it is text or, if it is not valid UTF-8, base64."""
     if f"{field}_b64" in fields:
         return base64.b64decode(fields[f"{field}_b64"])
-    found = fields[field]
-    return None if found is None else str(found).encode()
+    text = fields[field]
+    return None if text is None else str(text).encode()
 
 
 def _bytes(key: str) -> bytes:

@@ -37,8 +37,8 @@ class Erasure(Resource[W]):
     @property
     def members(self) -> Mapping[str, bool]:
         """For each node, whether it has removed the data, as of the most recent status."""
-        found: Mapping[str, bool] = self.info["members"]
-        return found
+        members: Mapping[str, bool] = self.info["members"]
+        return members
 
     @call
     def refresh(self, *, timeout: float | None = None) -> Plan[bool]:
@@ -74,9 +74,11 @@ def erase_call(
     keys: ErasedKeys, topics: str | Iterable[str], stored: Mapping[str, ErasedKeys], timeout: float | None
 ) -> Call[Mapping[str, Any]]:
     """Return the request ``POST /broker/erase``. It is safe to retry, because erasing twice does no harm."""
+    if isinstance(topics, str) and topics != "*":
+        topics = [topics]
     body = {
         "keys": _encoded(keys),
-        "topics": topics if topics == "*" else [topics] if isinstance(topics, str) else list(topics),
+        "topics": "*" if topics == "*" else list(topics),
         "stored": [{"namespace": namespace, "key": key} for namespace, names in stored.items() for key in _encoded(names)],
     }
     text = json.dumps(body).encode()

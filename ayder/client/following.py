@@ -18,11 +18,12 @@ logger = logging.getLogger("ayder.client")
 
 
 class Following:
-    """The waiting of one iterator.
+    """Decides how long one iterator waits for new data, and whether its requests are retried through an outage.
 
-    With ``follow``, requests are retried indefinitely. With ``idle_timeout``, the iterator also waits for new data, but ends
-    once it has waited that long for an item. Its requests then have the client's time limit, so that an outage raises
-    ``Unavailable`` instead of looking like the end of the data.
+    * By default, the iterator ends when there is nothing new.
+    * With ``follow``, it waits for new data forever, and its requests are retried indefinitely.
+    * With ``idle_timeout``, it ends once it has waited that long for an item. Its requests have the client's time limit, so that
+      an outage raises ``Unavailable`` instead of looking like the end of the data.
     """
 
     def __init__(self, policy: RetryPolicy, idle_timeout: float | None, *, follow: bool) -> None:
@@ -57,7 +58,7 @@ class Following:
         return not self.is_enabled or (self._idle_until is not None and self._policy.now() >= self._idle_until)
 
     def execute(self, call: Call[T]) -> Plan[T]:
-        """Send a request, and retry it through an outage if the iterator outlasts those."""
+        """Send a request. With ``follow`` and no idle timeout, retry it until a node is available."""
         while True:
             try:
                 result = yield from self._policy.execute(call)

@@ -11,7 +11,7 @@ from ayder.client.errors import Invalid
 from ayder.client.plans import Backend, Pages, Plan, Reply, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
 from ayder.client.records import Record, as_bytes
-from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.retry_policy import Call, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 T = TypeVar("T")
@@ -50,7 +50,7 @@ class Group(Resource[W]):
             NotFound: The topic or a partition does not exist, or the topic was recreated during the iteration.
         """
         begin = None if start is None else from_parameter(start, self._session.now())
-        options = Options(begin, follow, limit, partition_numbers(partition), path_segment(self.name) and self.name, idle_timeout)
+        options = Options(begin, follow, limit, partition_numbers(partition), self.name, idle_timeout)
         path_segment(topic)  # reject a ``Topic`` object now, with a clear message
         return Reader(self._session.policy, topic, partial(GroupRecord[W], group=self), options)
 
@@ -72,9 +72,11 @@ class Group(Resource[W]):
             if where not in newest or record.offset >= newest[where]["next_offset"]:
                 newest[where] = fields
         commits = list(newest.values())
-        return execute_commits(
-            self._session.policy, lambda: Call("POST", "/broker/commit", lambda reply: reply, body=as_bytes(commits)), commits
-        )
+
+        def request() -> Call[Reply]:
+            return Call("POST", "/broker/commit", lambda reply: reply, body=as_bytes(commits))
+
+        return execute_commits(self._session.policy.execute, request, commits)
 
     @call
     def seek(self, topic: str, to: Start, *, partition: int | None = None) -> Plan[None]:
@@ -98,7 +100,9 @@ class Group(Resource[W]):
             path = "/broker/commit"
         else:
             fields, path = {"to": where}, f"{self._path}/reset"
-        fields |= {"topic": topic} if partition is None else {"topic": topic, "partition": partition}
+        fields["topic"] = topic
+        if partition is not None:
+            fields["partition"] = partition
         return self._session.policy.execute(Call("POST", path, lambda _reply: None, body=as_bytes(fields)))
 
     @call
@@ -135,21 +139,19 @@ def commit_fields(group: str, record: Record) -> dict[str, object]:
     if not isinstance(record, Record):
         raise TypeError(f"only a Record can be committed, not {type(record).__name__}; for a list, write commit(*records)")
     fields = {"topic": record.topic, "group": group, "partition": record.partition, "next_offset": record.offset + 1}
-    return fields | {"topic_id": record.topic_id} if isinstance(record, GroupRecord) and record.topic_id else fields
+    if isinstance(record, GroupRecord) and record.topic_id:
+        fields["topic_id"] = record.topic_id
+    return fields
 
 
 def execute_commits(
-    policy: RetryPolicy,
-    request: Callable[[], Call[T]],
-    commits: Sequence[dict[str, object]],
-    execute: Callable[[Call[T]], Plan[T]] | None = None,
+    execute: Callable[[Call[T]], Plan[T]], request: Callable[[], Call[T]], commits: Sequence[dict[str, object]]
 ) -> Plan[T]:
-    """Send a request that contains ``commits``. If the node rejects their ``topic_id``, remove it and build the request again.
+    """Build a request that contains ``commits``, and send it with ``execute``.
 
-    That happens during a rolling upgrade, when the records came from a newer leader than the current one. ``execute`` replaces
-    that of the policy.
+    During a rolling upgrade, the leader may be older than the node from which the records came, and reject the field
+    ``topic_id``. That field is then removed from ``commits``, and the request is built and sent again.
     """
-    execute = execute or policy.execute
     try:
         return (yield from execute(request()))
     except Invalid as error:

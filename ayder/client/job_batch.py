@@ -1,4 +1,14 @@
-"""The records that a job iterator has received but not yet handed out, and the partitions that its worker name owns."""
+"""The records that a ``Queue.jobs`` iterator has prefetched: they are leased, but not yet handed to the caller.
+
+``fill`` stores the records of one receive response. Each of them then leaves the batch in one of three ways:
+
+* ``take`` hands it to the caller.
+* ``renew`` drops it, because the node reports that its lease is lost.
+* ``release`` returns it to the queue, because a job failed or the iteration has ended (``close``).
+
+In a queue that is ordered by partition, the node also assigns partitions to the worker's name. ``close`` gives them up.
+An iterator that is dropped before its end is closed by ``abandon``.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +35,8 @@ _abandoned: dict[JobBatch, float] = {}
 
 
 class _AsyncBackend(Protocol):
+    """The part of ``AsyncBackend`` that is used here. This module must not import it, because it performs I/O."""
+
     def run_soon(self, make_plan: Callable[[], Plan[None]], limit_s: float) -> None: ...
 
 
@@ -47,6 +59,7 @@ class JobBatch:
         self._waiting: dict[str, Mapping[str, Any]] = {}
         """The records by receipt, last to be handed out first."""
         self._needs_check = False
+        """Whether the leases must be renewed, and thereby verified, before the next record is handed out."""
         self._closing_until = -math.inf
         """While another task or thread is closing the batch, the time when it gives up."""
         session.buffers[id(self)] = self  # so that closing the client closes this batch
@@ -63,15 +76,17 @@ class JobBatch:
 
     def take(self) -> Plan[Mapping[str, Any] | None]:
         """Return the next record whose lease is still held, or ``None`` if there is none."""
-        if (self._needs_check or not self.renewal.due_in) and not (yield from self.renew()):
-            self._waiting.clear()
+        if self._needs_check or self.renewal.due_in == 0:
+            has_responded = yield from self.renew()
+            if not has_responded:
+                self._waiting.clear()
         try:
             return self._waiting.popitem()[1]
         except KeyError:
             return None
 
     def check_before_next(self) -> None:
-        """Verify the leases before the next record is handed out. With partition ordering, a nack has ended some of them."""
+        """Verify the leases before the next ``take``. With partition ordering, a nack ends the leases of later records."""
         self._needs_check = True
 
     def renew(self) -> Plan[bool]:
@@ -80,12 +95,14 @@ class JobBatch:
         if not receipts:
             return True
         try:
-            refused = yield from self._post("extend", self.renewal.timeout, receipts=receipts, lease_ms=round(self._lease * 1000))
+            rejected = yield from self._post(
+                "extend", self.renewal.timeout, receipts=receipts, lease_ms=round(self._lease * 1000)
+            )
         except AyderError as error:
             logger.warning("cannot renew the leases of %d prefetched record(s): %s", len(receipts), error)
             return False
-        for one in refused:
-            self._waiting.pop(one["receipt"], None)
+        for rejection in rejected:
+            self._waiting.pop(rejection["receipt"], None)
         self.renewal.renewed_at, self._needs_check = began, False
         return True
 
@@ -97,7 +114,8 @@ class JobBatch:
         waiting, self._waiting = self._waiting, {}
         try:
             yield from self._post("release", timeout, receipts=list(waiting)[::-1], worker=worker)
-            self.owns_partitions &= not leave
+            if leave:
+                self.owns_partitions = False
         except (NotFound, GeneratorExit) as error:  # release 0.2.0 lacks the endpoint, or the request was cancelled
             self._waiting.update(waiting)
             self.check_before_next()
@@ -113,7 +131,8 @@ class JobBatch:
 
     def close(self) -> Plan[None]:
         """Return the records and partitions, because the iteration has ended."""
-        while self.session.policy.now() < self._closing_until:  # or the next receive request might not find the records
+        # Wait for any concurrent call. Otherwise our caller's next receive request might arrive before the records are back.
+        while self.session.policy.now() < self._closing_until:
             yield Pause(_CLOSING_POLL_S)
         self._closing_until = self.session.policy.now() + CLEANUP_TIMEOUT_S
         try:

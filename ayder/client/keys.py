@@ -116,10 +116,10 @@ class Keys(Resource[W]):
 
     def __getitem__(self: Keys[Blocks], key: str) -> bytes:
         self._require_blocking("`await keys.get(key)`")
-        found = self.get(key)
-        if found is None:
+        entry = self.get(key)
+        if entry is None:
             raise KeyError(key)
-        return found.value
+        return entry.value
 
     def __setitem__(self: Keys[Blocks], key: str, value: Data) -> None:
         self._require_blocking("`await keys.put(key, value)`")

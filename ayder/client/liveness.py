@@ -25,13 +25,13 @@ PROBE_TIMEOUT_S = 1.0
 RESPONSIVE_S = 0.9
 """Time, in seconds, for which a response shows that its node is responsive."""
 SUSPECT_S = 2.0
-"""Time, in seconds, between the probes of a suspect. Waiting for each would delay the news of an election."""
+"""Time, in seconds, between the probes of a suspect. They may time out, which delays asking the other nodes for the leader."""
 VERDICT_S = 0.4
 """Time, in seconds, for which concurrent requests share a verdict about a suspect."""
 
 
 class _View(NamedTuple):
-    """What a node reports about its cluster."""
+    """A node's response to a probe: its own ID, its Raft term, and the leader that it knows, if any."""
 
     node_id: str
     term: int
@@ -40,12 +40,12 @@ class _View(NamedTuple):
 
 @dataclass(slots=True)
 class _State:
-    """What the client knows about the node at one address."""
+    """The client's knowledge of the node at one address."""
 
     node_id: str = ""
     """Empty until the node has responded."""
     term: int | None = None
-    """The term of the node's last response. Before the first, a term in which it may have been the leader."""
+    """The Raft term in the node's last response. Until it responds, a term in which it may have been the leader."""
     check_at: float = -math.inf
     """The time until which ``is_gone`` is up to date."""
     is_gone: bool = False
@@ -67,7 +67,7 @@ class Liveness:
         state.check_at, state.is_gone, state.suspected_at = self._now() + RESPONSIVE_S, False, -math.inf
 
     def redirected(self, leader: str, headers: Mapping[str, str]) -> None:
-        """Record that a response with these headers named the address ``leader``."""
+        """Record that another node, in a response with these headers, redirected the client to the address ``leader``."""
         state = self._state(leader)
         if not state.node_id:
             state.term = _term(headers)
@@ -81,7 +81,7 @@ class Liveness:
         state.check_at = self._now() + PROBE_TIMEOUT_S * len(self._nodes.known)  # other requests need not probe meanwhile
         if self._now() >= state.suspected_at + SUSPECT_S:
             reply = yield from _probe(node)
-            if reply is not None and ((view := _view(reply)) is None or view.leader_id is not None):
+            if reply is not None and not _reports_no_leader(reply):
                 self.responded(node, reply.headers)
                 return False
             state.suspected_at = self._now()
@@ -107,6 +107,7 @@ class Liveness:
                 continue
             if state.node_id:
                 return None if view.leader_id == state.node_id else node
+            # The suspect's ID is unknown, so it counts as replaced only if this node leads, or there has been an election.
             if view.leader_id == view.node_id or view.term > state.term:
                 return node
         return None
@@ -130,6 +131,11 @@ def _view(reply: Reply) -> _View | None:
         return _View(reply.headers["ayder-node"], int(fields["term"]), fields["leader"])
     except (ValueError, TypeError, LookupError):
         return None
+
+
+def _reports_no_leader(reply: Reply) -> bool:
+    view = _view(reply)
+    return view is not None and view.leader_id is None
 
 
 def _term(headers: Mapping[str, str]) -> int | None:

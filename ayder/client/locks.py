@@ -70,6 +70,7 @@ class _Hold(BackgroundContext[W]):
         self._ttl = ttl
         self._wait = wait
         self._version = 0
+        """The version of the key after our last write; 0 until the lock is acquired."""
         self._renewal = Renewal(session.policy.now, ttl)
         self._release_key = session.new_key()
         self._pending: Call[int] | None = None
@@ -86,12 +87,12 @@ class _Hold(BackgroundContext[W]):
                 if left <= 0:
                     text = f"another program holds the lock {self._name!r}"
                     raise Conflict(text, code=error.code, status=error.status, details=error.details) from None
-                holder = error.details.get("current", 0)
+                holder_version = error.details.get("current", 0)
             else:
                 self.token = self._version
                 return
             try:  # wait until the holder releases or renews the lock
-                yield from policy.execute(watch_call(key_path(self._path, self._name), holder, left))
+                yield from policy.execute(watch_call(key_path(self._path, self._name), holder_version, left))
             except NotFound:  # the key is older than the retained change history
                 yield Pause(min(left, 1.0))
 

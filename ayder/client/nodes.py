@@ -37,8 +37,11 @@ class Nodes:
             raise ValueError("a client needs the address of at least one node")
         self.given = [address(url) for url in urls]
         self._leader = self.given[0]
+        """The node to try first, which is presumed to be the leader."""
         self._free_at: dict[str, float] = dict.fromkeys(self.given, 0.0)
+        """For each known node, the time at which its backoff ends."""
         self._failures: dict[str, int] = {}
+        """For each node, the number of consecutive failed requests."""
         self._failed_at: dict[str, float] = {}
         self._forward_until = 0.0
         self._jitter = jitter
@@ -54,7 +57,7 @@ class Nodes:
         if free_at.get(leader := self._leader, math.inf) <= now:
             return leader, 0.0
         soonest = max(now, min(free_at.values()))
-        node = next(one for one in (self._leader, *free_at) if free_at.get(one, math.inf) <= soonest)
+        node = next(candidate for candidate in (self._leader, *free_at) if free_at.get(candidate, math.inf) <= soonest)
         return node, soonest - now
 
     def succeeded(self, node: str, forwarded_to: str = "", now: float = 0.0) -> None:
@@ -69,7 +72,8 @@ class Nodes:
             with suppress(ValueError):
                 leader = address(forwarded_to)
                 is_downgrade = node.startswith("https:") and not leader.startswith("https:")
-                if leader in self._free_at and not is_downgrade and now - self._failed_at.get(leader, -math.inf) > AVOID_S:
+                has_failed_recently = now - self._failed_at.get(leader, -math.inf) <= AVOID_S
+                if leader in self._free_at and not is_downgrade and not has_failed_recently:
                     self._leader = leader
 
     def forwards(self, now: float) -> bool:
@@ -110,7 +114,7 @@ class Nodes:
             self.failed(node, now)
         else:  # the given nodes may still be able to reach it
             self._forward_until = now + FORWARD_S
-            self._free_at = {one: self._free_at[one] for one in self.given}
+            self._free_at = {given: self._free_at[given] for given in self.given}
             if self._leader not in self.given:
                 self._leader = self.given[0]
 
@@ -123,9 +127,12 @@ class Nodes:
         self._failed_at[node] = now
         if node not in self.given and (silent or failures > 1):  # it accepts connections, but may not be the leader at all
             self._forward_until = now + FORWARD_S
-        pause = (
-            TIMEOUT_PAUSE_S if silent else min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), MAX_PAUSE_S) if failures > 1 else 0.0
-        )
+        if silent:
+            pause = TIMEOUT_PAUSE_S
+        elif failures > 1:
+            pause = min(FIRST_PAUSE_S * 2 ** min(failures - 2, 10), MAX_PAUSE_S)
+        else:
+            pause = 0.0
         self._back_off(node, now, pause)
 
     def _back_off(self, node: str, now: float, seconds: float) -> None:

@@ -4,7 +4,14 @@ A **plan** is a generator that yields effects (an HTTP request, a pause, a wait 
 does no I/O itself. A **backend** performs the effects, either in the calling thread or under Trio or asyncio.
 
 ``@call`` turns a plan into a method, which returns the result with the blocking backend and an awaitable with the async one.
-Type checkers see the right type. ``@pages`` does the same for iterators.
+Type checkers see the right type. ``@pages`` does the same for iterators. For example::
+
+    @call
+    def refresh(self) -> Plan[bool]:
+        self.info = yield from self._session.policy.execute(request)  # yields an ``Exchange`` for each attempt
+        return self.info["done"]
+
+Blocking code calls ``erasure.refresh()``, and async code ``await erasure.refresh()``.
 """
 
 from __future__ import annotations
@@ -68,9 +75,9 @@ class Exchange:
     stop: StopSignal | None = None
     """A signal that aborts the request, which then raises ``Broken``."""
     is_gone: Callable[[], Plan[bool]] | None = field(default=None, repr=False)
-    """Returns a plan of probes, which is run at intervals while the node is silent. If it returns true, the request times out."""
+    """Creates the plan that probes the node while no response arrives. If that plan returns true, the request times out."""
     is_repeatable: bool = True
-    """If false, ``is_gone`` applies only until the connection is made."""
+    """Whether the request is safe to send again. If it is not, ``is_gone`` is consulted only while connecting."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -149,13 +156,15 @@ class Follower:
 
 def next_page_until_closed(items: Pages[T], closed: StopSignal) -> Plan[Sequence[T] | None]:
     """Fetch the next page, or return ``None`` if closing the client has ended the iteration."""
-    if isinstance(items, Follower) and items.follows:
-        return until_stopped(items.next_page(), closed, only_idle=not items.only_reads)
-    return until_stopped(items.next_page(), closed, only_idle=True)
+    may_abort_any_request = isinstance(items, Follower) and items.follows and items.only_reads
+    return until_stopped(items.next_page(), closed, only_idle=not may_abort_any_request)
 
 
 def ending_signal(items: Pages[Any], closed: StopSignal) -> StopSignal:
-    """Return the signal after which an iterator yields no further item, not even from a page that it has fetched."""
+    """Return the signal that ends an iterator at once, even in the middle of a page.
+
+    That is ``closed`` for an iterator that waits for new data. A finite one gets a signal that is never set.
+    """
     return closed if isinstance(items, Follower) and items.follows else StopSignal()
 
 
@@ -210,7 +219,7 @@ def until_stopped(plan: Plan[T], stop: StopSignal, *, only_idle: bool = False) -
     runner = PlanRunner(plan)
     while runner.advance():
         effect = runner.effect
-        is_idle = effect.is_long_poll if isinstance(effect, Exchange) else isinstance(effect, Pause) and effect.is_idle
+        is_idle = (isinstance(effect, Exchange) and effect.is_long_poll) or (isinstance(effect, Pause) and effect.is_idle)
         if is_idle or not only_idle:
             if stop.is_set:
                 plan.close()

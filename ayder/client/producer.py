@@ -3,6 +3,9 @@
 Only one batch is in flight at a time, which keeps the records in order. The next batch accumulates meanwhile. Batches are sent
 by a thread that exists while there are records, or by a task that runs during an ``async with`` block. If neither is
 available, the caller sends them, so an accepted record never depends on a sender that does not exist.
+
+A record is *queued* in ``_Buffer.entries``, then *in flight* in ``_Buffer._batch``, and leaves both once it is *stored*. If a
+batch fails, the producer is *failed* for good: its records stay in the buffer, and later calls raise the same error.
 """
 
 from __future__ import annotations
@@ -217,7 +220,7 @@ class _Buffer:
             self._raise_failure()
 
     def close(self) -> Plan[None]:
-        """Flush on behalf of a client that is closing, unless the program has already been told of a failure."""
+        """Flush on behalf of a client that is closing, unless the producer has failed and has already raised its error."""
         if self._pid == os.getpid() and not self._is_failure_raised:
             yield from self.flush()
 
@@ -251,7 +254,10 @@ class _Buffer:
             self.senders.add(token)
             try:
                 exit_at = now() + THREAD_IDLE_S
-                while not self._failed.is_set and ((is_busy := bool(self.entries)) or now() < exit_at):
+                while not self._failed.is_set:
+                    is_busy = bool(self.entries)
+                    if not is_busy and now() >= exit_at:
+                        break
                     yield from self.send_next(THREAD_IDLE_S, self._session.backend.is_exiting)
                     if is_busy:
                         exit_at = now() + THREAD_IDLE_S
@@ -266,7 +272,10 @@ class _Buffer:
         try:
             self.wakeup.set()
             while self.failure is None and not is_done() and (left := deadline - now()) > 0:
-                if self._ensure_sender() or not (yield from self._send_batch(limit_s)):
+                has_sent = False
+                if not self._ensure_sender():
+                    has_sent = yield from self._send_batch(limit_s)
+                if not has_sent:
                     yield Wait(progress, min(left, MAX_WAIT_S))
         finally:
             self._waiters.discard(progress)

@@ -27,18 +27,20 @@ class Incomplete(AyderError):
 
 
 def _is_paged(source: Any) -> bool:
+    """Return whether the source of a query or join selects only part of its topic."""
     if not isinstance(source, Mapping):
         return False
     return isinstance(source.get("partitions"), list) or any(source.get(name) is not None for name in _PAGING_FIELDS)
 
 
 def _covers_whole_topic(query: Any) -> bool:
+    """Return whether a request is meant to read its topics to the end, as opposed to one page of them."""
     if not isinstance(query, Mapping):
         return False
     if "left" in query:
         return not _is_paged(query["left"]) and not _is_paged(query.get("right"))
     if not isinstance(query.get("source"), Mapping):
-        return "query" in query
+        return "query" in query  # the one-line syntax
     return not _is_paged(query["source"]) and bool(query.get("aggregate") or query.get("window"))
 
 

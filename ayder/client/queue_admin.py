@@ -8,10 +8,9 @@ from datetime import timedelta
 from typing import Any, Protocol
 
 from ayder.client.errors import AyderError
-from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Plan, Reply
 from ayder.client.records import as_bytes, seconds_of
-from ayder.client.retry_policy import Call, RetryPolicy, json_of
+from ayder.client.retry_policy import Call, RetryPolicy, json_of, json_with_warning
 from ayder.client.topics import Receipt
 
 _MAX_REDRIVE_LIMIT = 10_000
@@ -83,9 +82,9 @@ def _job_ids(jobs: Sequence[JobReference]) -> list[dict[str, int]]:
         raise ValueError(f"at most {_MAX_JOBS} jobs can be given in one call, got {sum(counts)}")
     ids = []
     for job, count in zip(jobs, counts, strict=True):
-        position: tuple[Any, ...] = (
-            job if isinstance(job, tuple) else (getattr(job, "partition", None), getattr(job, "offset", None))
-        )
+        position: tuple[Any, ...] = getattr(job, "partition", None), getattr(job, "offset", None)
+        if isinstance(job, tuple):
+            position = job
         if list(map(type, position)) != [int, int]:
             raise TypeError(f"a job must be a (partition, offset) pair or have those attributes, not {job!r}")
         partition, first = position
@@ -94,19 +93,19 @@ def _job_ids(jobs: Sequence[JobReference]) -> list[dict[str, int]]:
 
 
 def change_jobs(policy: RetryPolicy, url: str, jobs: Sequence[JobReference], **more: str) -> Plan[None]:
-    """Send a cancel, run-now or dead-letter request. Raises ``AyderError`` if any of the jobs was refused."""
+    """Send a cancel, run-now or dead-letter request. Raises ``AyderError`` if any of the jobs was rejected."""
     if jobs:
         body = as_bytes({"jobs": _job_ids(jobs), **more})
-        # A retry would be refused if the first request took effect, and the caller would conclude that the job has run.
+        # A retry would be rejected if the first request took effect, and the caller would conclude that the job has run.
         fields = yield from policy.execute(Call("POST", url, json_of, body=body, repeatable=False))
-        _raise_if_refused(fields["refused"])
+        _raise_if_rejected(fields["refused"])
 
 
-def _raise_if_refused(refused: Sequence[Mapping[str, Any]]) -> None:
-    if refused:
-        first = "{partition}:{offset} ({reason})".format_map(refused[0])
-        message = f"{len(refused)} of the jobs were refused, starting with {first}; the others were changed"
-        raise AyderError(message, details={"refused": refused})  # not ``Conflict``, which says that nothing happened
+def _raise_if_rejected(rejected: Sequence[Mapping[str, Any]]) -> None:
+    if rejected:
+        first = "{partition}:{offset} ({reason})".format_map(rejected[0])
+        message = f"{len(rejected)} of the jobs were refused, starting with {first}; the others were changed"
+        raise AyderError(message, details={"refused": rejected})  # not ``Conflict``, which says that nothing happened
 
 
 def settings_call(
@@ -157,7 +156,7 @@ def redrive(
             return 0
     action, done = ("discard", "discarded") if discard else ("redrive", "redriven")
     redriven = failed = 0
-    refused = []
+    rejected = []
     while limit is None or redriven < limit:
         if limit is not None:
             body["limit"] = min(limit - redriven, _MAX_REDRIVE_LIMIT)
@@ -165,7 +164,7 @@ def redrive(
         call = Call("POST", f"{path}/{action}", json_of, body=as_bytes(body), repeatable=False, wait_s=_REDRIVE_WAIT_S)
         fields = yield from policy.execute(call)
         redriven += fields[done]
-        refused += fields.get("refused", [])
+        rejected += fields.get("refused", [])
         failed += fields.get("failed", 0)
         if "next_cursor" in fields:
             body["cursor"] = fields["next_cursor"]
@@ -175,5 +174,5 @@ def redrive(
             raise AyderError(f"{redriven} dead letters were redriven, but the node's release cannot examine the rest; upgrade it")
     if failed:
         raise AyderError(f"{redriven} dead letters were {done}, but {failed} could not be moved; see the node's log")
-    _raise_if_refused(refused)
+    _raise_if_rejected(rejected)
     return redriven

@@ -1,4 +1,16 @@
-"""Work queues: the workers of a group share a topic, and each record is leased to one worker at a time."""
+"""Work queues: the workers of a group share a topic, and each record is leased to one worker at a time.
+
+``Queue.jobs`` receives records and yields a ``Job`` for each. The job's lease is renewed while its ``with`` block runs. When the
+block exits, the job reports the first of these outcomes that applies:
+
+* nothing, if the lease is lost or a transaction has acknowledged the job;
+* *dead-letter*, after ``Job.dead_letter``;
+* *release*, which does not count as an attempt, after ``Job.release``, Ctrl-C or an orderly exit;
+* *nack*, which counts as a failed attempt, after any other exception or ``Job.retry``;
+* *ack* otherwise. A ``Worker`` buffers it (``acks.py``), and an open transaction that includes the job sends it instead.
+
+Records that are received ahead of their turn wait in a ``JobBatch``.
+"""
 
 from __future__ import annotations
 
@@ -147,7 +159,10 @@ class Queue(Resource[W]):
         limit: int | None = None,
         all: bool = False,
     ) -> Plan[int]:
-        """Give up the dead letters that ``redrive`` would select, and return how many. Without a selection, pass ``all=True``."""
+        """Permanently exclude dead letters from redrives, and return how many were discarded.
+
+        The arguments select dead letters as those of ``redrive`` do. To discard every dead letter, pass ``all=True``.
+        """
         return redrive(self._session.policy, self.path, reason, filter, limit, jobs, discard=True, all=all)
 
     @call
@@ -173,7 +188,7 @@ class Queue(Resource[W]):
 
         Raises:
             Conflict: Every job was leased, finished or unknown. ``details["refused"]`` gives the reasons.
-            AyderError: Only the jobs in ``details["refused"]`` were, and the others have been cancelled.
+            AyderError: The jobs in ``details["refused"]`` could not be cancelled, but the others have been.
         """
         return change_jobs(self._session.policy, f"{self.path}/cancel", jobs)
 
@@ -231,6 +246,7 @@ class Job(BackgroundContext[W], JsonValue):
         """Whether an open transaction will acknowledge the job."""
         self._lease = lease
         self._retry: dict[str, object] | None = None
+        """The fields of the nack request, once ``retry``, ``release`` or ``dead_letter`` has been called."""
         self._is_released = False
         self._is_dead = False
         self._renewal = Renewal(session.policy.now, lease)
@@ -239,7 +255,7 @@ class Job(BackgroundContext[W], JsonValue):
         self._acks = acks
         """The buffered acknowledgements of the ``Worker`` that received this job, if any."""
         self._batch = batch
-        """The records that wait behind this job."""
+        """The prefetched records that follow this job. Their leases are renewed along with its own."""
         self._is_in_transaction = False
         self._span: tracing.ProcessSpan | None = None
 
@@ -316,7 +332,8 @@ class Job(BackgroundContext[W], JsonValue):
                     yield from self.renew()
             except AyderError as error:
                 # The job's transaction may have been applied just before the renewal.
-                if not self.is_settled and not (self._is_in_transaction and _reason(error) == "finished"):
+                is_acknowledged = self.is_settled or (self._is_in_transaction and _reason(error) == "finished")
+                if not is_acknowledged:
                     self._warn("renew the lease on", error)
                     self.lost = True
                     return True
@@ -358,13 +375,15 @@ class Job(BackgroundContext[W], JsonValue):
             span.end(error, "" if self._retry is None else "nacked")
 
     def _report(self, error: BaseException | None) -> Plan[None]:
+        """Send the job's outcome to the node, given the exception that left its block, if any."""
         verb, fields = "ack", dict[str, object]()
         if self._is_dead:
             verb, fields = "dead-letter", self._retry or {}
         elif self._is_released or _is_shutdown(error):
             verb = "release"
         elif error is not None:
-            verb, fields = "nack", _nack_fields(None if isinstance(error, Exception) else 0, _describe(error))
+            delay = None if isinstance(error, Exception) else 0  # a cancelled job is redelivered without the queue's backoff
+            verb, fields = "nack", _nack_fields(delay, _describe(error))
         elif self._retry is not None:
             verb, fields = "nack", self._retry
         elif self.awaits_transaction or (self._acks is not None and self._acks.add(self, self._lease)):
@@ -374,10 +393,10 @@ class Job(BackgroundContext[W], JsonValue):
         try:
             try:
                 yield from self._settle(verb, fields, timeout=self.at_most(self._lease))
-            except (NotFound, Invalid) as refusal:
+            except (NotFound, Invalid) as rejection:
                 if verb == "dead-letter":  # the queue has no dead-letter topic, or the node's release is older
-                    self._warn("dead-letter", refusal)
-                elif verb == "release" and isinstance(refusal, NotFound):  # a node of release 0.2.0
+                    self._warn("dead-letter", rejection)
+                elif verb == "release" and isinstance(rejection, NotFound):  # a node of release 0.2.0
                     fields = {"delay_ms": 0}
                 else:
                     raise
@@ -498,7 +517,11 @@ class _Jobs(Follower, Generic[W]):
         following: Following,
         acks: AckBuffer | None = None,
     ) -> None:
-        lease = _checked_arguments(lease, batch, worker)
+        if not isinstance(batch, int):
+            raise TypeError(f"batch must be an int, not {type(batch).__name__}")
+        if not isinstance(worker, str | int | None):
+            raise TypeError(f"worker must be a str, not {type(worker).__name__}")
+        lease = seconds_of("lease", lease)
         worker = worker or session.new_key()
         self.batch = JobBatch(session, queue.path, worker, lease, acks)
         self._acks = acks
@@ -514,9 +537,11 @@ class _Jobs(Follower, Generic[W]):
         weakref.finalize(self, self.batch.abandon)
 
     def next_page(self) -> Plan[Sequence[Job[W]] | None]:
-        if not self.batch and not (yield from self._receive()) and self._following.is_over:
-            yield from self.batch.close()
-            return None
+        if not self.batch:
+            has_work = yield from self._receive()
+            if not has_work and self._following.is_over:
+                yield from self.batch.close()
+                return None
         message = yield from self.batch.take()
         if message is None:
             return []
@@ -558,15 +583,6 @@ class _Jobs(Follower, Generic[W]):
         return self._following.execute(received)
 
 
-def _checked_arguments(lease: float | timedelta, batch: object, worker: object) -> float:
-    """Validate the arguments of ``jobs``, and return the lease duration in seconds."""
-    if not isinstance(batch, int):
-        raise TypeError(f"batch must be an int, not {type(batch).__name__}")
-    if not isinstance(worker, str | int | None):
-        raise TypeError(f"worker must be a str, not {type(worker).__name__}")
-    return seconds_of("lease", lease)
-
-
 def _received(reply: Reply) -> tuple[Messages, bool, bool]:
     """Parse a receive response into its records, whether more may be due, and whether the worker owns partitions."""
     fields = json_of(reply)
@@ -575,7 +591,7 @@ def _received(reply: Reply) -> tuple[Messages, bool, bool]:
 
 def _reason(error: AyderError) -> str:
     """Return why a node rejected a receipt, or an empty string for any other error."""
-    return next((str(one["reason"]) for one in error.details.get("refused", ())), "")
+    return next((str(rejection["reason"]) for rejection in error.details.get("refused", ())), "")
 
 
 def _is_shutdown(error: BaseException | None) -> bool:
@@ -602,6 +618,9 @@ def _record(topic: str, message: Mapping[str, Any]) -> Record:
 
 
 def _nack_fields(seconds: float | None, reason: str) -> dict[str, object]:
-    delay = {} if seconds is None else {"delay_ms": round(seconds * 1000)}
-    reason = reason.encode("utf-8", "backslashreplace").decode()  # file names can contain surrogates
-    return {**delay, **({"reason": reason[:MAX_REASON_LENGTH]} if reason else {})}
+    fields: dict[str, object] = {}
+    if seconds is not None:
+        fields["delay_ms"] = round(seconds * 1000)
+    if reason:  # it may quote a file name, which can contain surrogates
+        fields["reason"] = reason.encode("utf-8", "backslashreplace").decode()[:MAX_REASON_LENGTH]
+    return fields

@@ -1,7 +1,15 @@
 """Reading a topic or some of its partitions, with or without a consumer group.
 
 The reader buffers one page of each partition and merges them by timestamp. Within a partition, records are always in offset
-order.
+order. ``Reader.next_page`` goes through these stages:
+
+1. **Starting.** It finds the partitions, fetches the first page of each, and applies a ``tail:N`` start.
+2. **Catching up.** It refills each partition whose buffer is empty, and merges. A finite read ends here, at the end offsets that
+   it first saw.
+3. **Following.** It waits for new records and then catches up again. All partitions are covered by one long poll with a
+   topic-wide cursor. A single partition has a long poll of its own. Otherwise the reader polls the end offsets.
+
+Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
 """
 
 from __future__ import annotations
@@ -96,6 +104,8 @@ def partition_numbers(partition: object) -> Sequence[int] | None:
 
 @dataclass(slots=True)
 class _Partition(Generic[R]):
+    """The reader's position in one partition, and the fetched records that it has not returned yet."""
+
     number: int
     start: str | None = None
     """Where reading begins, as in ``Options.start``."""
@@ -146,9 +156,7 @@ class Reader(Follower, Generic[R]):
                 return None
             yield from self._begin()
             self._has_begun = True
-        for one in self._partitions.values():
-            if one.needs_fetch:
-                yield from self._fill(one)
+        yield from self._fill_all()
         if page := self._in_order():
             self._pause_s = POLL_INTERVAL_S[0]
             self._following.received()
@@ -163,20 +171,24 @@ class Reader(Follower, Generic[R]):
 
     def _begin(self) -> Plan[None]:
         """Fetch the first page of each partition. After a cancellation, this continues where it stopped."""
-        for one in self._partitions.values():
-            if one.needs_fetch:
-                yield from self._fill(one)
-        _, tail, newest = (self._options.start or "").partition("tail:")
-        if tail:  # the count applies to the whole topic, not to each partition
-            surplus = sum(one.end - one.waiting[0].offset for one in self._partitions.values() if one.waiting) - int(newest)
-            while surplus > 0:
-                dropped = self._in_order(surplus)
-                if not dropped:  # the remaining offsets hold records that were redriven for another group
-                    break
-                surplus -= len(dropped)
-                for one in self._partitions.values():
-                    if one.needs_fetch:
-                        yield from self._fill(one)
+        yield from self._fill_all()
+        _, tail, wanted = (self._options.start or "").partition("tail:")
+        if not tail:
+            return
+        # The node applies the count to each partition, but it is meant for the whole topic.
+        available = sum(part.end - part.waiting[0].offset for part in self._partitions.values() if part.waiting)
+        surplus = available - int(wanted)
+        while surplus > 0:
+            dropped = self._in_order(surplus)
+            if not dropped:  # the remaining offsets hold records that were redriven for another group
+                break
+            surplus -= len(dropped)
+            yield from self._fill_all()
+
+    def _fill_all(self) -> Plan[None]:
+        for partition in self._partitions.values():
+            if partition.needs_fetch:
+                yield from self._fill(partition)
 
     def _find_partitions(self) -> Plan[bool]:
         """Determine the partitions to read. Return ``False`` if the idle timeout expired before the topic existed.
@@ -199,15 +211,15 @@ class Reader(Follower, Generic[R]):
         self._partitions = {number: _Partition(number, self._options.start) for number in numbers}
         return True
 
-    def _fill(self, one: _Partition[R], wait_s: float = 0.0) -> Plan[None]:
+    def _fill(self, partition: _Partition[R], wait_s: float = 0.0) -> Plan[None]:
         """Fetch the next records of a partition."""
         options = self._options
-        where: dict[str, object] = {"offset": one.next_offset}
-        if one.next_offset is None and one.start is not None:
-            where = {"offset" if one.start.isdecimal() else "from": one.start}
-        path = f"consume/{quote(self._topic, safe='')}/{quote(options.group, safe='')}/{one.number}"
+        where: dict[str, object] = {"offset": partition.next_offset}
+        if partition.next_offset is None and partition.start is not None:
+            where = {"offset" if partition.start.isdecimal() else "from": partition.start}
+        path = f"consume/{quote(self._topic, safe='')}/{quote(options.group, safe='')}/{partition.number}"
         if not options.group:
-            path = f"topics/{quote(self._topic, safe='')}/{one.number}/records"
+            path = f"topics/{quote(self._topic, safe='')}/{partition.number}/records"
         limit = PAGE if self._left is None else min(PAGE, self._left)
         size = max(MIN_PAGE_BYTES, MAX_BUFFERED_BYTES // len(self._partitions))
         parameters = {**where, "limit": limit, "max_bytes": size, "wait_ms": round(wait_s * 1000) or None}
@@ -219,17 +231,19 @@ class Reader(Follower, Generic[R]):
             self._commit_id = reply.headers.get("ayder-topic-id", "")
         records = self._records(reply)
         if skipped_to := reply.headers.get("ayder-skipped-to"):
-            logger.warning("%s: partition %d of topic %s resumes at offset %s", _SKIPPED, one.number, self._topic, skipped_to)
+            logger.warning(
+                "%s: partition %d of topic %s resumes at offset %s", _SKIPPED, partition.number, self._topic, skipped_to
+            )
         end = int(reply.headers["ayder-high-watermark"])
-        self._require_same_topic(one, end)
+        self._require_same_topic(partition, end)
         if records:
-            one.waiting += records
-            one.newest = records[-1].offset
-        one.next_offset = int(reply.headers["ayder-next-offset"])
+            partition.waiting += records
+            partition.newest = records[-1].offset
+        partition.next_offset = int(reply.headers["ayder-next-offset"])
         if not records:
-            one.end = one.next_offset
-        elif self.follows or one.end < 0:
-            one.end = end
+            partition.end = partition.next_offset
+        elif self.follows or partition.end < 0:
+            partition.end = end
 
     def _records(self, reply: Reply) -> list[R]:
         factory = partial(self._factory, topic_id=self._commit_id) if self._commit_id else self._factory
@@ -248,34 +262,36 @@ class Reader(Follower, Generic[R]):
             f"topic {self._topic!r} {what_happened}", code="topic_made_anew", details={"topic": self._topic, **details}
         )
 
-    def _require_same_topic(self, one: _Partition[R], end: int) -> None:
+    def _require_same_topic(self, partition: _Partition[R], end: int) -> None:
         """Raise ``NotFound`` if a partition's end has moved backwards. Older nodes give no other sign of a recreated topic."""
-        if end <= one.newest:
+        if end <= partition.newest:
             text = (
-                f"was deleted and recreated: partition {one.number} now ends at offset {end}, but offset {one.newest} was "
-                "already read"
+                f"was deleted and recreated: partition {partition.number} now ends at offset {end}, but offset "
+                f"{partition.newest} was already read"
             )
-            raise self._recreated(text, partition=one.number)
+            raise self._recreated(text, partition=partition.number)
 
     def _in_order(self, limit: int = sys.maxsize) -> list[R]:
         """Merge buffered records by timestamp. Stop when a partition with unfetched records has none left in its buffer."""
-        heads = [(one.waiting[0].timestamp_ms, one.number) for one in self._partitions.values() if one.waiting]
+        heads = [
+            (partition.waiting[0].timestamp_ms, partition.number) for partition in self._partitions.values() if partition.waiting
+        ]
         heapq.heapify(heads)
-        found: list[R] = []
-        while heads and len(found) < limit:
-            one = self._partitions[heads[0][1]]
-            if len(heads) == 1 and len(one.waiting) <= limit - len(found):
-                found += one.waiting
-                one.waiting.clear()
+        merged: list[R] = []
+        while heads and len(merged) < limit:
+            partition = self._partitions[heads[0][1]]
+            if len(heads) == 1 and len(partition.waiting) <= limit - len(merged):
+                merged += partition.waiting
+                partition.waiting.clear()
                 break
-            found.append(one.waiting.popleft())
-            if one.waiting:
-                heapq.heapreplace(heads, (one.waiting[0].timestamp_ms, one.number))
-            elif one.needs_fetch:
+            merged.append(partition.waiting.popleft())
+            if partition.waiting:
+                heapq.heapreplace(heads, (partition.waiting[0].timestamp_ms, partition.number))
+            elif partition.needs_fetch:
                 break
             else:
                 heapq.heappop(heads)
-        return found
+        return merged
 
     def _wait(self) -> Plan[None]:
         """Wait until there may be new records."""
@@ -287,17 +303,17 @@ class Reader(Follower, Generic[R]):
         if reads_all and cursor is None:
             cursor = yield from self._latest_cursor()
         elif len(self._partitions) == 1:
-            (one,) = self._partitions.values()
-            yield from self._fill(one, self._following.wait_s())
-            if one.waiting or not reads_all:
+            (partition,) = self._partitions.values()
+            yield from self._fill(partition, self._following.wait_s())
+            if partition.waiting or not reads_all:
                 return
         else:
             yield Pause(self._following.wait_s(self._pause_s), is_idle=True)
             self._pause_s = min(2 * self._pause_s, POLL_INTERVAL_S[1])
         ends = yield from self._ends()
-        for number, one in self._partitions.items():
-            self._require_same_topic(one, ends.get(number, 0))
-            one.end = ends[number]
+        for number, partition in self._partitions.items():
+            self._require_same_topic(partition, ends.get(number, 0))
+            partition.end = ends[number]
         if reads_all:  # everything in a partition that was added meanwhile is new, wherever the others started
             start = None if self._options.start is None else "earliest"
             self._partitions |= {number: _Partition(number, start) for number in ends if number not in self._partitions}
@@ -315,7 +331,7 @@ class Reader(Follower, Generic[R]):
         return reply.headers["ayder-next-cursor"]
 
     def _next_of_all(self) -> Plan[None]:
-        """Wait for records of any partition."""
+        """Long-poll with the topic-wide cursor, and add the new records to the buffers of their partitions."""
         group = self._options.group or None  # so that the group does not expire as idle
         wait_s = self._following.wait_s()
         parameters = {"limit": PAGE, "max_bytes": MAX_BUFFERED_BYTES, "wait_ms": round(wait_s * 1000), "group": group}
@@ -329,11 +345,11 @@ class Reader(Follower, Generic[R]):
         if skipped := reply.headers.get("ayder-skipped"):
             logger.warning("%s: skipped %s of topic %s", _SKIPPED, skipped, self._topic)
         for record in self._records(reply):
-            one = self._partitions.setdefault(record.partition, _Partition(record.partition, next_offset=0))
-            if record.offset >= (one.next_offset or 0):
-                one.waiting.append(record)
-                one.newest, one.next_offset = record.offset, record.offset + 1
-                one.end = max(one.end, one.next_offset)
+            partition = self._partitions.setdefault(record.partition, _Partition(record.partition, next_offset=0))
+            if record.offset >= (partition.next_offset or 0):
+                partition.waiting.append(record)
+                partition.newest, partition.next_offset = record.offset, record.offset + 1
+                partition.end = max(partition.end, partition.next_offset)
 
     def _all_records(self, parameters: Mapping[str, object], wait_s: float = 0.0) -> Call[Reply]:
         headers = {**_BINARY, "last-event-id": self._cursor} if self._cursor else _BINARY
@@ -346,7 +362,7 @@ class Reader(Follower, Generic[R]):
 
     def _bounds(self, reply: Reply) -> dict[int, int]:
         fields = json_of(reply)
-        ends = {one["partition"]: one["high_watermark"] for one in fields["partitions"]}
+        ends = {partition["partition"]: partition["high_watermark"] for partition in fields["partitions"]}
         self._require_identity(fields.get("topic_id", ""), fields.get("epoch", ""))
         return ends
 

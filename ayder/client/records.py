@@ -26,7 +26,7 @@ MAX_DELAY_S = 10 * 366 * 86_400
 
 
 def _json_default(value: object) -> object:
-    """Convert an object that JSON lacks. A decimal becomes a string, because it would lose digits as a JSON number."""
+    """Convert a value that JSON has no type for. A decimal becomes a string, because it would lose digits as a JSON number."""
     from decimal import Decimal  # noqa: PLC0415 - most programs need neither, and the CLI's start-up time matters
     from uuid import UUID  # noqa: PLC0415
 
@@ -187,16 +187,17 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
 
 def records_of(topic: str, page: bytes, factory: Callable[..., R]) -> list[R]:
     """Decode a binary page. ``factory`` creates a record from the same arguments as ``Record``."""
-    found: list[R] = []
+    records: list[R] = []
     at = 0
     while at < len(page):
         end = at + 4 + int.from_bytes(page[at : at + 4], "little")
-        found += _frame(topic, page[at:end], factory)
+        records += _frame(topic, page[at:end], factory)
         at = end
-    return found
+    return records
 
 
 def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
+    """Decode one frame of a binary page: a header, arrays of end positions and timestamps, then the keys, headers and values."""
     _, partition, base, log_time, count, flags, gap, _, value_at, key_at, header_at = _FRAME.unpack_from(frame)
     at = _FRAME.size
 

@@ -25,5 +25,5 @@ class Renewal:
 
     @property
     def timeout(self) -> float:
-        """The time limit of a renewal that starts now. One that starts late, as after a suspension, still gets a chance."""
+        """The time limit of a renewal that starts now. It is at least a third of the duration, even if the renewal is late."""
         return max(self.renewed_at + self._duration * 2 / 3 - self._now(), self._duration / 3)

@@ -11,12 +11,11 @@ import logging
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field, replace
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any, Generic, TypeVar
 from urllib.parse import urlencode
 
 from ayder.client.errors import AyderError, OutcomeUnknown, Unavailable, error_class
-from ayder.client.exports import needs_end_marker, without_end_marker
 from ayder.client.liveness import Liveness
 from ayder.client.nodes import Nodes, address
 from ayder.client.plans import Broken, Exchange, Pause, Plan, Reply, Unreachable
@@ -29,12 +28,13 @@ SILENCE_S = 7.0
 A node that is gone is usually noticed sooner (``liveness.py``).
 """
 RETRY_INTERVAL_S = 1.0
-"""Pause, in seconds, before a request that has failed for good is sent anew by a loop that never gives up."""
+"""Pause, in seconds, before a loop that waits out outages sends a request again after the request's time limit has expired."""
 LOGGED_PAUSE_S = 0.5
 """Pauses of at least this many seconds are logged at INFO, and shorter ones at DEBUG."""
 _ERRNO = re.compile(r"^\[Errno -?\d+\] ")
 """The errno prefix of an ``OSError`` message, which adds nothing to the text after it."""
 _PLAIN_PARAMETER = re.compile(r"[\w.-]+=[\w.-]*", re.ASCII)
+_EXPORT = re.compile(r"/broker/topics/[^/?]+/export(?:\?|$)")
 _UNKNOWN_OUTCOME_STATUSES = (500, 502, 504)
 """Statuses after which a write may have taken effect. A proxy sends 502 if it loses its connection to the node."""
 _TIME_DEPENDENT_STATUSES = (401, 403, 404)
@@ -50,6 +50,20 @@ def json_of(reply: Reply) -> Any:
         return json.loads(reply.body)
     except ValueError:
         return None
+
+
+def json_with_warning(reply: Reply) -> Any:
+    """Return the JSON object in the response to a write, and log its ``warning`` field if it has one."""
+    fields = json_of(reply)
+    if "warning" in fields:
+        _log_once(fields["warning"])
+    return fields
+
+
+@lru_cache(256)
+def _log_once(warning: str) -> None:
+    """Log a warning unless it was logged recently, because a producer would get the same one for every record."""
+    logger.warning("%s", warning)
 
 
 @dataclass(slots=True)  # not frozen, which would triple the cost of creating one
@@ -152,22 +166,26 @@ class RetryPolicy:
                     raise self._final_error(call, problem, unknown=True)
 
     def _attempt(self, call: Call[Any], node: str, left: float) -> Plan[Reply]:
-        """Send a request once. Raises ``Unreachable`` or ``Broken``."""
-        is_export = needs_end_marker(call.method, call.path, call.parameters)
+        """Send a request once. Raises ``Unreachable`` or ``Broken``.
+
+        An export is requested with an end marker, because a proxy may end a broken transfer as if it were complete.
+        """
+        is_export = _needs_end_marker(call)
         if is_export:
             call = replace(call, parameters={**call.parameters, "end_marker": 1})
         reply: Reply = yield self._exchange(call, node, left)
-        return without_end_marker(reply) if is_export else reply
+        return _without_end_marker(reply) if is_export else reply
 
     def _exchange(self, call: Call[Any], node: str, left: float) -> Exchange:
         parameters = {name: value for name, value in call.parameters.items() if value is not None}
         if self._nodes.forwards(self.now()):
             parameters["forward"] = 1
-        query = ("&" if "?" in call.path else "?") + _query(parameters) if parameters else ""
+        url = f"{node}{call.path}"
+        if parameters:
+            url += ("&" if "?" in call.path else "?") + _query(parameters)
         headers = {"authorization": f"Bearer {self._token}", **call.headers} if self._token else call.headers
         # without a retry, an early timeout would only leave the outcome unknown
         silence_s = SILENCE_S + call.wait_s if call.repeatable else left
-        url = f"{node}{call.path}{query}"
         exchange = Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
         if len(self._nodes.known) > 1:
             exchange.is_gone, exchange.is_repeatable = partial(self._liveness.is_gone, node), call.repeatable
@@ -199,6 +217,23 @@ class RetryPolicy:
         if call.repeatable and (again := self._again) is not None:
             error.again = lambda: again(self.execute(call))
         return error
+
+
+def _needs_end_marker(call: Call[Any]) -> bool:
+    """Return whether a request is for an export, and the caller has not set ``end_marker`` itself."""
+    is_export = call.method == "GET" and _EXPORT.match(call.path) is not None
+    return is_export and "end_marker=" not in call.path and "end_marker" not in call.parameters
+
+
+def _without_end_marker(reply: Reply) -> Reply:
+    """Remove the marker that a response announces. Raises ``Broken`` if the body does not end with it."""
+    marker = reply.headers.get("ayder-end-marker")
+    if marker is None:  # nodes before release 0.4.0 ignore ``end_marker``
+        return reply
+    last_line = marker.encode("latin-1") + b"\n"
+    if not reply.body.endswith(last_line):
+        raise Broken("the export broke off before its end")
+    return Reply(reply.status, reply.headers, reply.body[: -len(last_line)])
 
 
 def _query(parameters: Mapping[str, object]) -> str:

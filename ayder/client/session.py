@@ -11,7 +11,7 @@ from weakref import WeakValueDictionary
 
 from ayder.client.errors import AyderError
 from ayder.client.plans import Backend, Plan, ResourceBase, W
-from ayder.client.retry_policy import RetryPolicy
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 
 _NAMES = ("topic", "name", "namespace", "group")
 """The attributes that identify a resource in its ``repr``, in the order of the constructor's arguments."""
@@ -61,6 +61,18 @@ class Resource(ResourceBase[W]):
     def __repr__(self) -> str:
         names = [getattr(self, part) for part in _NAMES if isinstance(getattr(self, part, None), str)]
         return f"{type(self).__name__}({', '.join(map(repr, names))})"
+
+
+def list_names(policy: RetryPolicy, path: str, kind: str) -> Plan[list[str]]:
+    """Return the names on all pages of the list endpoint at ``path``. ``kind`` is ``topic``, ``group`` or ``schedule``."""
+    names: list[str] = []
+    after = None
+    while True:
+        page = yield from policy.execute(Call("GET", path, json_of, {"limit": 1000, "after": after}, changes=False))
+        names += [item[kind] for item in page[f"{kind}s"]]
+        after = page["next_after"]
+        if after is None:
+            return names
 
 
 def path_segment(name: str) -> str:

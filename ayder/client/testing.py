@@ -101,10 +101,10 @@ class Node:
             time.sleep(0.02)
 
     def _ready(self) -> bool:
-        found = _LISTENS.search(self.log)
-        if found is None:
+        match = _LISTENS.search(self.log)
+        if match is None:
             return False
-        self.url = found[1]
+        self.url = match[1]
         self._port = int(self.url.rpartition(":")[2])
         return bool(self._status().get("ready"))
 
@@ -271,16 +271,16 @@ def _free_pairs(count: int) -> Iterator[list[int]]:
     The ports are below the ephemeral range, where an outgoing connection could take one before its node starts or while it is
     down. A UDP socket with the same number, which no node uses, marks a pair as reserved for other test runs.
     """
-    found: list[int] = []
+    ports: list[int] = []
     with contextlib.ExitStack() as claims:
-        while len(found) < count:
+        while len(ports) < count:
             port = random.randrange(*_PORTS, 2)  # noqa: S311 - no secret
             claim = claims.enter_context(socket.socket(type=socket.SOCK_DGRAM))
             try:
                 claim.bind(("127.0.0.1", port))
-                for one in (port, port + 1):
-                    socket.create_server(("127.0.0.1", one)).close()
+                for candidate in (port, port + 1):
+                    socket.create_server(("127.0.0.1", candidate)).close()
             except OSError:
                 continue
-            found.append(port)
-        yield found
+            ports.append(port)
+        yield ports

@@ -8,12 +8,11 @@ from typing import Any, TypeVar
 
 from ayder.client import tracing
 from ayder.client.batches import batch_call
-from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Pages, Plan, Reply, W, call, pages
 from ayder.client.producer import Producer
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
 from ayder.client.records import Data, Delay, Message, Record, as_bytes, key_bytes
-from ayder.client.retry_policy import Call, json_of
+from ayder.client.retry_policy import Call, json_of, json_with_warning
 from ayder.client.session import Resource, Session, path_segment
 
 T = TypeVar("T")
@@ -82,7 +81,8 @@ class Topic(Resource[W]):
         """
         request_key = idempotency_key or self._session.new_key()
         raw_key = None if key is None else key_bytes(key) or None
-        if headers or timestamp_ms is not None or delay is not None or (raw_key and not _fits_in_query(raw_key)):
+        has_metadata = headers or timestamp_ms is not None or delay is not None
+        if has_metadata or (raw_key and not _fits_in_query(raw_key)):  # only a typed batch can carry these
             message = Message(value, key, headers, partition, timestamp_ms, delay)
             return self._send(batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout), [message])
         parameters = {"partition": partition, "key": raw_key, "ack": ack}
@@ -230,5 +230,6 @@ def _receipt(reply: Reply) -> Receipt:
 def _receipts(reply: Reply) -> Sequence[Receipt]:
     fields = json_with_warning(reply)
     return [
-        Receipt(one["partition"], one["first_offset"], one["duplicate"], one["count"]) for one in fields.get("results", [fields])
+        Receipt(result["partition"], result["first_offset"], result["duplicate"], result["count"])
+        for result in fields.get("results", [fields])
     ]

@@ -26,7 +26,7 @@ _W3C_HEADERS = ("traceparent", "tracestate")
 _MAX_RECORD_HEADERS = 64
 """A node's default limit, which trace headers must not make a record exceed."""
 _MAX_BATCH_CONTEXT_BYTES = 1 << 20
-"""Size of all copies of a batch's context above which only ``traceparent`` is propagated."""
+"""Limit on the total size of the trace headers in a batch. Above it, the records get only ``traceparent``."""
 
 
 def is_enabled() -> bool:
@@ -75,7 +75,10 @@ def traced_transaction(policy: RetryPolicy, call: Call[T], topics: Sequence[str]
 
 
 def traced_message(topic: str, message: Message) -> Message:
-    """Return a producer's record with the context of a ``create`` span. Its batch is sent later, outside that context."""
+    """Start a ``create`` span for a ``Producer``'s record, and return the record with that span's context in its headers.
+
+    The context must be captured now, because the batch is sent later, by another thread or task.
+    """
     span = _start("create", topic, "PRODUCER", {})
     headers = _fitting(_carrier(span), [message])
     span.end()
@@ -91,8 +94,10 @@ class ProcessSpan:
     def __init__(self, record: Record, group: str) -> None:
         api = _api()
         parent = api.propagate.extract(record.headers, api.context.get_current())
-        related = [api.trace.get_current_span(context).get_span_context() for context in (parent, None)]
-        links = [api.trace.Link(context) for context in related if context.is_valid] if related[0] != related[1] else []
+        sender, current = (api.trace.get_current_span(context).get_span_context() for context in (parent, None))
+        links = []
+        if sender != current:
+            links = [api.trace.Link(context) for context in (sender, current) if context.is_valid]
         attributes = {"messaging.consumer.group.name": group, **_position(record.partition, record.offset)}
         self._span = _start("process", record.topic, "CONSUMER", attributes, context=parent, links=links)
         self._token = api.context.attach(_context_of(self._span, parent))
@@ -147,7 +152,7 @@ def _position(partition: int, offset: int) -> dict[str, str]:
 
 
 def _context_of(span: Any, parent: Any = None) -> Any:
-    """Return a context in which ``span`` is current. Without a tracer provider it may be invalid, and the parent's is kept."""
+    """Return a context in which ``span`` is current, or ``parent`` if the span is invalid, as without a tracer provider."""
     return _api().trace.set_span_in_context(span, parent) if span.get_span_context().is_valid else parent
 
 
@@ -159,7 +164,7 @@ def _carrier(span: Any) -> dict[str, str]:
 
 
 def _fitting(carrier: dict[str, str], messages: Sequence[Message]) -> dict[str, str]:
-    """Return the part of a trace context that all of these records can be given."""
+    """Return those trace headers in ``carrier`` that can be added to every one of these records without exceeding a limit."""
     own = [dict(message.headers or {}) for message in messages if message.headers]
     is_large = len(messages) * sum(map(len, carrier.values())) > _MAX_BATCH_CONTEXT_BYTES
     if is_large or any("traceparent" in headers for headers in own):  # the rest would not belong to a record's own context

@@ -9,11 +9,10 @@ from typing import Any
 
 from ayder.client import tracing
 from ayder.client.groups import commit_fields, execute_commits
-from ayder.client.node_warnings import json_with_warning
 from ayder.client.plans import Awaits, Blocks, Plan, Reply, W
 from ayder.client.queues import Job
 from ayder.client.records import Data, Delay, Message, Record, as_bytes, milliseconds_of, text_or_base64
-from ayder.client.retry_policy import Call
+from ayder.client.retry_policy import Call, json_with_warning
 from ayder.client.session import Resource, Session
 
 
@@ -54,7 +53,7 @@ class Transaction(Resource[W]):
     ) -> None:
         """Append a record to ``topic``.
 
-        ``expected_offset`` is the offset that the record must get, which ensures that nobody else has written to the
+        ``expected_offset`` is the offset that the record must get, which ensures that no other client has written to the
         partition meanwhile. The other arguments are those of ``Topic.send``.
         """
         record = Message(value, key, headers, partition, delay=delay).fields()
@@ -101,8 +100,8 @@ class Transaction(Resource[W]):
         for job in self._jobs:
             yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
-            commits = [one["commit"] for one in self._operations if "commit" in one]
-            self.results = yield from execute_commits(self._session.policy, self._request, commits, self._execute)
+            commits = [operation["commit"] for operation in self._operations if "commit" in operation]
+            self.results = yield from execute_commits(self._execute, self._request, commits)
             self._is_applied = True
         for job in self._jobs:
             job.is_settled = True
@@ -119,7 +118,7 @@ class Transaction(Resource[W]):
         self._operations, self._jobs = [], []
 
     def _stop_holding_jobs(self) -> None:
-        """Let the jobs' own blocks settle them, unless this transaction succeeds."""
+        """Make each job's ``with`` block responsible for its acknowledgement again, in case this transaction is not applied."""
         for job in self._jobs:
             job.awaits_transaction = False
 
@@ -149,9 +148,12 @@ class Transaction(Resource[W]):
     def __aexit__(
         self: Transaction[Awaits], kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> Awaitable[None]:
-        if error is not None:
+        ended: Awaitable[None]
+        if error is None:
+            ended = self.backend.run(self._submit())
+        else:
             self._discard()
-        ended: Awaitable[None] = self.backend.run(self._submit()) if error is None else self.backend.checkpoint()
+            ended = self.backend.checkpoint()
         return ended
 
 

@@ -15,7 +15,7 @@ T = TypeVar("T")
 
 
 def plain_value(value: Any) -> object:
-    """Return the form of an object that the JSON encoder continues with. Raises ``TypeError`` if there is none."""
+    """Convert an enum to its value, and a model, dataclass or attrs instance to a dict. Raises ``TypeError`` for other types."""
     kind = type(value)
     if isinstance(value, Enum):
         return value.value

@@ -90,6 +90,7 @@ MOVED_MODULES: Final = {
     "ayder.client.beside": "ayder.client.background",
     "ayder.client.blocking": "ayder.client.blocking_backend",
     "ayder.client.blocking_http": "ayder.client.blocking_transport",
+    "ayder.client.node_warnings": "ayder.client.retry_policy",
     "ayder.client.rules": "ayder.client.retry_policy",
     "ayder.cluster_members": "ayder.node.members",
     "ayder.commands": "ayder.model.commands",

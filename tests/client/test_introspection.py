@@ -27,7 +27,7 @@ def test_a_long_list_is_read_page_by_page(monkeypatch: pytest.MonkeyPatch) -> No
     nodes = FakeCluster(n=pages)
     client = Client("http://n:80")
     monkeypatch.setattr(client, "_session", type("Session", (), {"policy": nodes.policy(), "backend": nodes}))
-    assert nodes.run(client._names("topic")) == ["a", "b"]
+    assert client.topics() == ["a", "b"]
     assert [one.url.partition("?")[2] for one in nodes.asked] == ["limit=1000", "limit=1000&after=a"]
 
 

@@ -1,4 +1,4 @@
-"""Builds the SQL that converts a result's values, at any depth, to what an output format can hold exactly."""
+"""Builds SQL expressions that convert result values, including nested ones, to types that an output format can represent."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def spreadsheet_header(names: list[str]) -> str:
 
 
 def for_spreadsheets(column: str, kind: Any) -> str:
-    """Convert a column for a spreadsheet, which takes a cell that starts with an apostrophe for text."""
+    """Return the SQL that makes a column safe for a spreadsheet, by prefixing formula-like text with an apostrophe."""
     if kind.id in ("varchar", "enum", "blob", "union", "variant", "interval", "list", "array", "struct", "tuple", "map"):
         return rf"regexp_replace({column}::VARCHAR, '{_FORMULA}', '\1''\2', 'g')"
     return converted(column, kind, dict.fromkeys(("double", "float"), _FINITE))
@@ -45,7 +45,10 @@ def wide_integers_as(sql_type: str) -> Conversions:
 
 
 def converted(value: str, kind: Any, conversions: Conversions, depth: int = 0) -> str:
-    """Return the SQL for ``value``, of DuckDB type ``kind``, with its scalars converted. If none needs it, that is ``value``."""
+    """Return the SQL that applies ``conversions`` to every scalar in the expression ``value``, whose DuckDB type is ``kind``.
+
+    If no scalar needs a conversion, ``value`` is returned unchanged. ``depth`` keeps the names of nested lambdas distinct.
+    """
 
     def each(items: str, item_kind: Any) -> str:
         item = f'"item {depth}"'

@@ -1,4 +1,8 @@
-"""An in-memory DuckDB database in which topics are views, created when a statement first needs them."""
+"""An in-memory DuckDB database in which topics are views, created when a statement first needs them.
+
+A statement is simply run. If DuckDB reports a missing table, the topic of that name is downloaded (``TopicCopy``), its view is
+created, and the statement is run again. DuckDB blocks, so it is only used in the thread of a ``Worker``.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ import pyarrow as pa
 from ayder.client.errors import Forbidden, Invalid, NotFound, Refused
 from ayder.client.plans import Plan
 from ayder.client.retry_policy import Call, RetryPolicy, json_of
-from ayder.client.session import path_segment
+from ayder.client.session import list_names, path_segment
 from ayder.client.sql.conversions import FOR_JSON, converted, for_spreadsheets, spreadsheet_header, wide_integers_as, with_columns
 from ayder.client.sql.query_names import argument_names, field_names, metadata_names, natural_joins
 from ayder.client.sql.selection import EVERYTHING, Selection, selection_of
@@ -29,11 +33,14 @@ from ayder.client.sql.worker import Worker
 T = TypeVar("T")
 Relation = duckdb.DuckDBPyRelation
 
-_METADATA: Final = ("_key", "_partition", "_offset", "_timestamp")
+_STREAM_METADATA: Final = ("_key", "_partition", "_offset", "_timestamp")
 _MISSING_TABLE: Final = re.compile(
     r'Table with name (\S+) does not exist!|(?:No files found that match the pattern|Circular reference to CTE) "([\w.:-]+)"'
 )
-"""DuckDB names the table that it lacks. It takes ``events.json`` for a file, and a name that a CTE shadows for that CTE."""
+"""Matches DuckDB's errors for an unknown table, whose name is in group 1.
+
+The name is in group 2 if DuckDB mistook it for a file, as with ``events.json``, or for a CTE of the same name.
+"""
 _MISSING_COLUMN: Final = re.compile(
     r'(?:[Cc]olumn|column named|Referenced table) "(.+?)"(?: not found| does not exist| in EX|$)', re.MULTILINE
 )
@@ -94,7 +101,7 @@ class Database:
         """Run the statements. Return the last one's rows, which may not have been computed yet, or ``None`` if it has none."""
         last = yield from self.execute_all_but_last(query)
         if _SHOW_TABLES.fullmatch(last.query):
-            names = yield from self._topic_names()
+            names = yield from list_names(self._policy, "/broker/topics", "topic")
             listing = """FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' AND name <> 'query result'
                 UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"""
             return (yield from self.run(partial(self.connection.sql, listing, params=[names])))
@@ -116,22 +123,26 @@ class Database:
         return statements[-1]
 
     def _with_topics(self, query: str, work: Callable[[], T], parameters: object = None) -> Plan[T]:
-        """Run ``work``, supplying what DuckDB misses and trying again. It looks up names before a statement has any effect."""
+        """Run ``work``. Whenever DuckDB reports a missing table or column, load it and try again.
+
+        Retrying is safe, because DuckDB resolves all names before a statement has any effect.
+        """
         while True:
             try:
                 return (yield from self.run(work))
             except Invalid as error:
                 sql_error = error
             missing = _MISSING_TABLE.search(sql_error.message)
-            name = missing and (missing[1] or missing[2])
-            if name and name.lower() not in self._topics:
+            if missing and (name := missing[1] or missing[2]).lower() not in self._topics:
                 try:
-                    yield from self._load_for(query, (yield from self._topic_called(name, query)), parameters)
+                    topic = yield from self._topic_called(name, query)
+                    yield from self._load_for(query, topic, parameters)
                 except NotFound as error:
-                    raise (sql_error if missing and missing[2] and error.code == "topic_not_found" else error) from None
-            elif not (
-                isinstance(sql_error.__cause__, duckdb.BinderException) and (yield from self._add_columns(sql_error, query))
-            ):
+                    was_not_meant_as_topic = missing[2] and error.code == "topic_not_found"
+                    raise (sql_error if was_not_meant_as_topic else error) from None
+                continue
+            may_lack_columns = isinstance(sql_error.__cause__, duckdb.BinderException)
+            if not may_lack_columns or not (yield from self._add_columns(sql_error, query)):
                 raise sql_error
 
     def _load_for(self, query: str, name: str, parameters: object) -> Plan[None]:
@@ -153,10 +164,13 @@ class Database:
         return self.run(find)
 
     def _add_columns(self, error: Invalid, query: str) -> Plan[bool]:
-        """Respond to an error that may come from records that a copy lacks, and return whether anything has changed.
+        """Try to fix a DuckDB binder error by changing a topic's view, and return whether a view was changed.
 
-        A partial copy is completed. An empty topic has no fields, so it gets the missing column, whose values are unknown.
-        A field without values becomes a timestamp if it is passed to a function that needs one.
+        The first of these that applies is done:
+
+        * A partially downloaded topic is downloaded in full, because the column may occur in the other records.
+        * An empty topic, whose fields are unknown, gets the missing column.
+        * A field that has only nulls becomes a timestamp, if it is passed to a function that needs one.
         """
         missing = _MISSING_COLUMN.search(error.message)
         for copy in self._topics.values():
@@ -191,16 +205,17 @@ class Database:
     def _topic_called(self, name: str, query: str) -> Plan[str]:
         """Return the topic that a table name refers to. SQL ignores case but topic names do not, so an exact match wins."""
         spellings = {name, *(word for word in words(query) if word.lower() == name.lower())}
-        found = []
+        matches = []
         for spelling in sorted(spellings):
             if (yield from self._exists(spelling)):
-                found.append(spelling)  # noqa: PERF401 - a comprehension cannot yield
-        if not found:
+                matches.append(spelling)  # noqa: PERF401 - a comprehension cannot yield
+        if not matches:
             with suppress(Forbidden):
-                found = [one for one in (yield from self._topic_names()) if one.lower() == name.lower()]
-        if len(found) > 1:
-            raise Invalid(f"SQL cannot tell the topics {' and '.join(found)} apart: it ignores case", code="invalid_sql")
-        return found[0] if found else name
+                topics = yield from list_names(self._policy, "/broker/topics", "topic")
+                matches = [topic for topic in topics if topic.lower() == name.lower()]
+        if len(matches) > 1:
+            raise Invalid(f"SQL cannot tell the topics {' and '.join(matches)} apart: it ignores case", code="invalid_sql")
+        return matches[0] if matches else name
 
     def _exists(self, topic: str) -> Plan[bool]:
         try:
@@ -209,22 +224,12 @@ class Database:
             return False
         return True
 
-    def _topic_names(self) -> Plan[list[str]]:
-        found: list[str] = []
-        after = None
-        while True:
-            listing = Call("GET", "/broker/topics", json_of, {"limit": 1000, "after": after}, changes=False)
-            page = yield from self._policy.execute(listing)
-            found += [one["topic"] for one in page["topics"]]
-            if (after := page["next_after"]) is None:
-                return found
-
     def load(
         self, name: str, metadata: Collection[str], fields: Collection[str] | None = None, selection: Selection = EVERYTHING
     ) -> Plan[None]:
         """Copy a topic and create its view. The arguments are those of ``TopicCopy``.
 
-        If retention overtakes the download, it starts again, because the copy would otherwise have a gap.
+        If retention deletes records before they are downloaded, the download starts again, so that the copy has no gap.
         """
         for attempts_left in reversed(range(_DOWNLOAD_ATTEMPTS)):
             copy = TopicCopy(self._policy, self._worker, name, metadata, fields, selection)
@@ -237,7 +242,8 @@ class Database:
             except OSError as error:
                 text = f"cannot copy topic {name!r} to a temporary file ({error}); set TMPDIR to use another disk"
                 raise Refused(text) from error
-        if copy.is_partial and selection.rows is None and copy.has_field("_timestamp"):  # the condition meant that field
+        # If the values have a field named ``_timestamp``, the query's time range referred to it, and not to the record's time.
+        if copy.is_partial and selection.rows is None and copy.has_field("_timestamp"):
             return (yield from self.load(name, metadata, fields))
         for part, records in tables.items():
             yield from self.run(partial(self.connection.register, f"{part} of {name}", records))  # no topic's name has a space
@@ -295,7 +301,7 @@ class Database:
 
     def stream(self, topic: str, *, metadata: bool) -> Plan[pa.RecordBatchReader]:
         """Return a topic's rows as a stream, which keeps the database open until it is dropped."""
-        yield from self.load(topic, _METADATA if metadata else ())
+        yield from self.load(topic, _STREAM_METADATA if metadata else ())
         connection = self.connection
         reader = yield from self.run(lambda: pa.RecordBatchReader.from_stream(connection.sql(f"FROM {quoted(topic)}")))
 

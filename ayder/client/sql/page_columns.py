@@ -1,11 +1,15 @@
-"""Converts a binary page to columns, without a Python loop over its records."""
+"""Converts a binary page of records to Arrow columns, without a Python loop over its records.
+
+A page is a sequence of frames. Each frame has a header, arrays with the end position of each value, key and header block, and
+then those bytes. ``records.py`` decodes the same format record by record.
+"""
 
 from __future__ import annotations
 
 import struct
 from functools import cached_property
 from itertools import accumulate
-from typing import Final
+from typing import Final, NamedTuple
 
 import pyarrow as pa
 import pyarrow.compute as pc
@@ -22,7 +26,7 @@ def _integers(values: list[int]) -> pa.Array:
 
 
 def _is_redriven(headers: bytes) -> bool:
-    """Each header is encoded as ``u8 length | name | u16 length | value``."""
+    """Return whether a record's headers, each encoded as ``u8 length | name | u16 length | value``, mark a redriven copy."""
     at = 0 if _ONLY_FOR in headers else len(headers)
     while at < len(headers):
         value_at = at + 1 + headers[at] + 2
@@ -31,6 +35,15 @@ def _is_redriven(headers: bytes) -> bool:
             return True
         at = value_at + size
     return False
+
+
+class _Frame(NamedTuple):
+    records: int
+    base_offset: int
+    time_ms: int
+    """The timestamp of the records that have none of their own."""
+    gap: int
+    """1 if the values are separated by line feeds, and otherwise 0."""
 
 
 class _Blobs:
@@ -54,12 +67,11 @@ class PageColumns:
     def __init__(self, page: bytes) -> None:
         self._values, self._keys, self._headers = _Blobs(), _Blobs(), _Blobs()
         self._times: list[bytes] = []
-        self._frames: list[tuple[int, int, int, int]] = []
-        """The record count, base offset, default timestamp and gap of each frame."""
+        self._frames: list[_Frame] = []
         at = 0
         while at < len(page):
             at = self._add_frame(page, at)
-        self._first_rows = list(accumulate((frame[0] for frame in self._frames), initial=0))
+        self._first_rows = list(accumulate((frame.records for frame in self._frames), initial=0))
         self.count = self._first_rows[-1]
 
     def _add_frame(self, page: bytes, at: int) -> int:
@@ -78,7 +90,7 @@ class PageColumns:
         self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
         self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
         self._values.add(value_ends, page[at:end], values_start)
-        self._frames.append((count, base, time_ms, gap))
+        self._frames.append(_Frame(count, base, time_ms, gap))
         return int(end)
 
     def _per_record(self, per_frame: list[int]) -> pa.Array:
@@ -97,17 +109,16 @@ class PageColumns:
     @cached_property
     def lines(self) -> bytes | None:
         """The values separated by line feeds, if they were all stored in that form."""
-        return b"\n".join(self._values.data) if all(frame[3] for frame in self._frames) else None
+        return b"\n".join(self._values.data) if all(frame.gap for frame in self._frames) else None
 
     @cached_property
     def values(self) -> list[bytes]:
         """The stored values."""
         if self.lines is not None:
             return self.lines.split(b"\n")
-        gaps = [frame[3] for frame in self._frames]
         values: list[bytes] = self._binary(self._values).to_pylist()
-        for first, data, gap in zip(self._first_rows, self._values.data, gaps, strict=False):
-            if gap:  # the ends do not account for the line feeds between these values
+        for first, data, frame in zip(self._first_rows, self._values.data, self._frames, strict=False):
+            if frame.gap:  # the ends do not account for the line feeds between these values
                 lines = data.split(b"\n")
                 values[first : first + len(lines)] = lines
         return values
@@ -120,7 +131,7 @@ class PageColumns:
     def offsets(self) -> pa.Array:
         """Return the records' offsets."""
         row_numbers = pc.cumulative_sum(self._per_record([1] * len(self._frames)))
-        shifts = [frame[1] - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
+        shifts = [frame.base_offset - first - 1 for frame, first in zip(self._frames, self._first_rows, strict=False)]
         return pc.add(row_numbers, self._per_record(shifts))
 
     def keys(self) -> pa.Array:
@@ -130,7 +141,7 @@ class PageColumns:
     def timestamps_ms(self) -> pa.Array:
         """Return the producers' timestamps, or else the times at which the records were stored."""
         own = pa.Array.from_buffers(pa.int64(), self.count, [None, pa.py_buffer(b"".join(self._times))])
-        return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame[2] for frame in self._frames]), own)
+        return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame.time_ms for frame in self._frames]), own)
 
     def hidden(self) -> set[int]:
         """Return the indexes of the records that queries skip: erased records and redriven copies."""

@@ -77,8 +77,10 @@ class Pipeline:
         self._partitions = 0
         """The number of partitions of the output topic."""
         self._step_records = _FIRST_STEP_RECORDS
+        """The number of records to try in the next step."""
         self._types = ColumnTypes({}, statement.needed)
         self._is_bound = False
+        """Whether the statement has been compiled for the column types, which needs a schema or some records."""
         self._types_key = f"{options.group}/{statement.source}"
         self._stored: Fields = {}
         self._stored_version: int | None = 0
@@ -196,7 +198,8 @@ class Pipeline:
                         continue
                     yield from self._commit(part.records, [], [self._dead_letter(part.records[0], misfit)])
                     done = 1
-                self._step_records = min(_MAX_ROWS, max(2 * done, self._step_records if done == len(part.records) else 1))
+                at_least = self._step_records if done == len(part.records) else 1
+                self._step_records = min(_MAX_ROWS, max(2 * done, at_least))
                 batch = batch.part(done, None)
 
     @property
@@ -204,7 +207,7 @@ class Pipeline:
         return "_value" in self._statement.metadata
 
     def _step(self, batch: Batch) -> Plan[int]:
-        """Process some of the first records in one transaction, and return their number. Raises ``Misfit`` or ``AyderError``."""
+        """Process a prefix of the batch in one transaction, and return its length. Raises ``Misfit`` or ``AyderError``."""
         count, misfits = yield from self._check_types(batch)
         has_row = [
             bool(value or (error and self._reads_undecodable)) for value, error in zip(batch.values, batch.errors, strict=True)
@@ -228,7 +231,7 @@ class Pipeline:
         return count
 
     def _check_types(self, batch: Batch) -> Plan[tuple[int, dict[int, Misfit]]]:
-        """Return how many of the first records can be processed with the same types, and the misfits among them.
+        """Return the length of the prefix that can be processed with the same types, and by index, its records that do not fit.
 
         The types change only at the start of a step, so that a record's rows do not depend on the records after it.
         """

@@ -11,7 +11,7 @@ from ayder.client.session import path_segment
 
 
 class PipelineTotals(NamedTuple):
-    """What one run of a pipeline is known to have committed. A transaction whose response was lost is not counted."""
+    """The counts that one run of a pipeline has committed. A transaction whose response was lost is not counted."""
 
     records: int = 0
     """The number of source records, including those that gave no rows."""

@@ -30,6 +30,7 @@ _NO_CTES: Final[_Scope] = {}
 
 
 def _scope_in(node: Node, scope: _Scope) -> _Scope:
+    """Return ``scope`` with the common table expressions that ``node`` defines."""
     for entry in node.get("cte_map", {}).get("map", ()):
         query = entry["value"].get("query_node") or entry["value"]["query"]["node"]
         scope = {**scope, entry["key"].lower(): _Cte(query, scope)}
@@ -140,7 +141,10 @@ class Rules:
             raise self._rejection("a join of the source with itself")
         if join["ref_type"] == "POSITIONAL":
             raise self._rejection("a positional join")
-        is_symmetric = join["ref_type"] in ("REGULAR", "CROSS", "NATURAL")
-        if not (join["join_type"] in _KEEPS_LEFT if left_streams else is_symmetric and join["join_type"] in _KEEPS_RIGHT):
+        if left_streams:
+            is_per_record = join["join_type"] in _KEEPS_LEFT
+        else:
+            is_per_record = join["join_type"] in _KEEPS_RIGHT and join["ref_type"] in ("REGULAR", "CROSS", "NATURAL")
+        if not is_per_record:
             raise self._rejection("a join that keeps or selects the rows of the other table (put the source on the left)")
         self.check(join["left"] if left_streams else join["right"], scope)

@@ -67,10 +67,10 @@ class Source:
         """Batches that have been read for a sample, and are the next to be processed."""
         self._starts: dict[int, int] = {}
         """Where a new group starts in each partition, until its first transaction."""
-        self._unsettled: set[int] = set()
-        """The partitions whose start is their log start for now, and will be the first record that is read."""
-        self._waiting: set[int] = set()
-        """The partitions that a new group has found empty."""
+        self._provisional: set[int] = set()
+        """The partitions whose start is still their log start. It will be replaced by the offset of the first record read."""
+        self._initially_empty: set[int] = set()
+        """The partitions that were empty when a new group first looked at them."""
         self._info: dict[str, Any] = {}
         self._reader = self._new_reader(None, follow=False)
 
@@ -105,17 +105,22 @@ class Source:
         return self.committed[partition] + 1 if partition in self.committed else self._starts.get(partition, 0)
 
     def _choose_starts(self) -> None:
-        """Set a new group's starts. One that it has been waiting at, in an empty partition, does not move."""
-        self._unsettled = set()
+        """Start a new group at the log start of each partition.
+
+        A partition that was empty keeps its earlier start, so that the deletion of records that arrived later is noticed.
+        """
+        self._provisional = set()
         if self.committed:
-            self._starts, self._waiting = {}, set()
+            self._starts, self._initially_empty = {}, set()
             return
         for partition in self._info["partitions"]:
             number = partition["partition"]
-            if number not in self._waiting:
+            if number not in self._initially_empty:
                 self._starts[number] = partition["log_start_offset"]
-                is_empty = partition["log_start_offset"] == partition["high_watermark"]
-                (self._waiting if is_empty else self._unsettled).add(number)
+                if partition["log_start_offset"] == partition["high_watermark"]:
+                    self._initially_empty.add(number)
+                else:
+                    self._provisional.add(number)
 
     def _lost(self) -> dict[str, Any] | None:
         """Return the description of a partition in which records were deleted before the group had processed them."""
@@ -165,13 +170,13 @@ class Source:
         return batches
 
     def next_batch(self) -> Plan[Batch | None]:
-        """Return the next records, which may be none, or ``None`` at the end. Raises ``Overtaken`` or ``AyderError``.
+        """Return the next batch, which may be empty, or ``None`` at the end. Raises ``Overtaken`` or ``AyderError``.
 
         The earlier batches must have been committed.
         """
         batch = self._sampled.popleft() if self._sampled else (yield from self._read(self._reader))
         expected = {number: self._next_offset(number) for number in range(self.partitions)}
-        has_gap = False  # which redriven copies for other groups also leave
+        has_gap = False  # redriven copies for other groups also leave gaps, so a gap is only a reason to check
         for record in batch.records if batch else ():
             has_gap = has_gap or record.offset > expected[record.partition]
             expected[record.partition] = record.offset + 1
@@ -193,22 +198,21 @@ class Source:
             size += sum(len(record.value) for record in page)
         if records:
             yield from self._describe()
-        for record in records if self._unsettled and reader is self._reader else ():
-            if record.partition in self._unsettled:
-                self._unsettled.remove(record.partition)
-                self._starts[record.partition] = record.offset
+        if self._provisional and reader is self._reader:
+            for record in records:
+                if record.partition in self._provisional:
+                    self._provisional.remove(record.partition)
+                    self._starts[record.partition] = record.offset
         return (yield from self._decoded(records))
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
-        """Decode the values. The node exports those that need a schema or are not plain JSON, as it does for one-off queries."""
+        """Return the records with their values as JSON objects. The node's export endpoint decodes those that are not yet."""
         batch = Batch(records, [b""] * len(records), [""] * len(records))
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""
         has_schema = self.has_schema
         for index, record in enumerate(records):
-            if record.headers and (
-                record.headers.get("ayder-only-for") or ("ayder-erased" in record.headers and not record.value)
-            ):
+            if record.headers and _is_redriven_or_erased(record):
                 continue
             if not has_schema and _is_object(record.value):
                 batch.values[index] = record.value
@@ -231,30 +235,28 @@ class Source:
         return batch
 
     def commits(self, records: Sequence[Record]) -> list[dict[str, Any]]:
-        """Return the operations that move the group past these records, provided that nobody else has moved it."""
+        """Return the operations that move the group past these records, unless another client has moved it."""
         common = {"topic": self._topic, "group": self._group}
         if "topic_id" in self._info:
             common["topic_id"] = self._info["topic_id"]
-        return [
-            {
-                "commit": {
-                    **common,
-                    "partition": number,
-                    "offset": offset,
-                    "expected_offset": self.committed.get(number, _NO_COMMIT),
-                }
-            }
-            for number, offset in self._positions_after(records).items()
-        ]
+        operations = []
+        for number, offset in self._positions_after(records).items():
+            expected = self.committed.get(number, _NO_COMMIT)
+            operations.append({"commit": {**common, "partition": number, "offset": offset, "expected_offset": expected}})
+        return operations
 
     def advance(self, records: Sequence[Record]) -> None:
         """Note that these records have been committed."""
         self.committed |= self._positions_after(records)
-        self._starts, self._unsettled, self._waiting = {}, set(), set()
+        self._starts, self._provisional, self._initially_empty = {}, set(), set()
 
     def _positions_after(self, records: Sequence[Record]) -> dict[int, int]:
         starts = {number: start - 1 for number, start in self._starts.items() if start}
         return starts | {record.partition: record.offset for record in records}
+
+
+def _is_redriven_or_erased(record: Record) -> bool:
+    return bool(record.headers.get("ayder-only-for")) or ("ayder-erased" in record.headers and not record.value)
 
 
 def _is_object(value: bytes) -> bool:

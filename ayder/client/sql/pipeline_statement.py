@@ -44,7 +44,7 @@ _ATTRIBUTES: Final = {
 
 
 class Rows(NamedTuple):
-    """The rows that the first ``covered`` records of a batch give, as parallel lists."""
+    """The output rows of the first ``covered`` records of a batch. Each list has one item per row."""
 
     covered: int
     records: list[int]
@@ -73,6 +73,8 @@ class Statement:
         return self._database.run(partial(self._bind, types))
 
     def _bind(self, types: ColumnTypes) -> None:
+        """Build ``_query``, which returns one list of output rows for each record in the table ``_BATCH``."""
+
         def with_source(condition: str) -> str:
             record = select_from(f"(FROM {_BATCH} WHERE {condition})", types.fields, self.metadata)
             return f"WITH {quoted(self.source)} AS NOT MATERIALIZED ({record})"
@@ -94,7 +96,9 @@ class Statement:
         self._connection.register(_BATCH.strip('"'), pa.table(columns))
 
     def apply(self, records: Sequence[Record], values: list[bytes], max_rows: int) -> Plan[Rows]:
-        """Return the rows of as many records as give at most ``max_rows``, but at least of one.
+        """Run the statement, and return the rows of the longest prefix of ``records`` that has at most ``max_rows`` rows.
+
+        The first record is always included, however many rows it has.
 
         ``values`` are the records' JSON objects, or empty for undecodable ones. Raises ``Misfit`` if any record causes an error.
         """

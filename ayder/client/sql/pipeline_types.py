@@ -71,7 +71,7 @@ class ColumnTypes:
                 yield index
 
     def refined(self, value: bytes) -> ColumnTypes:
-        """Return the types that also fit a JSON object, which are ``self`` if it fits already. Raises ``Misfit``."""
+        """Return the types refined to fit the JSON object ``value``, or ``self`` if it fits already. Raises ``Misfit``."""
         fields = dict(self.fields)
         try:
             document = decode_any(value)
@@ -124,15 +124,17 @@ def _fitted(name: str, known: ValueType, value: object, *, may_widen: bool) -> V
 
 
 def _check_change(path: str, old: ValueType, new: ValueType, *, may_widen: bool) -> None:
+    """Raise ``Misfit`` unless the field at ``path`` may change from the type ``old`` to ``new``."""
     if old in ("null", new) or (old, new) == ("string", "mixed"):  # both are VARCHAR
         return
     if isinstance(old, dict) and isinstance(new, dict):
         if old.keys() == new.keys():
             ((container, inner),) = old.items()
-            if container != "struct":
+            if container == "struct":
+                for name, kind in inner.items():
+                    _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
+            else:
                 _check_change(path, inner, new[container], may_widen=may_widen)
-            for name, kind in inner.items() if container == "struct" else ():
-                _check_change(f"{path}.{name}", kind, new["struct"][name], may_widen=may_widen)
             return
         if may_widen and "map" in new:
             return
@@ -148,7 +150,8 @@ def with_declared(fields: Fields, declared: Mapping[str, str]) -> Fields:
     for path, name in declared.items():
         if name.upper() not in _DECLARABLE:
             raise ValueError(f"the type of {path!r} must be one of {', '.join(_DECLARABLE)}, not {name!r}")
-        parent, (*parents, last) = fields, [path] if path in fields else path.split(".")
+        *parents, last = [path] if path in fields else path.split(".")
+        parent = fields
         for part in parents:
             kind: Any = parent.get(part)
             while isinstance(kind, dict) and "list" in kind:

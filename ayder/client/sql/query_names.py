@@ -46,7 +46,10 @@ def _column_paths(node: Node) -> Iterator[list[str]]:
 
 
 def argument_names(tree: Node, function: str) -> set[str]:
-    """Return the lower-case names of the columns in a function's arguments. An operator counts only if it has an interval."""
+    """Return the lower-case names of the columns that are passed to ``function``.
+
+    If ``function`` is an operator such as ``+``, only the uses that involve an interval count.
+    """
     names = set[str]()
     for call in nodes(tree):
         if call.get("function_name", "").lower() == function and (function.isidentifier() or any(map(_is_interval, nodes(call)))):
@@ -91,4 +94,5 @@ def field_names(tree: Node) -> set[str] | None:
             names.update(qualifiers)
             last_names.update(qualifiers[-1:])
     # A table's name stands for its whole row, and a field whose name is empty or repeated gets a name with an underscore.
-    return None if tables & last_names or any(name == "_" or name.endswith("_1") for name in names) else names
+    may_read_any = tables & last_names or any(name == "_" or name.endswith("_1") for name in names)
+    return None if may_read_any else names

@@ -21,7 +21,7 @@ class Selection(NamedTuple):
     """The part of a topic to download. The default is all of it."""
 
     rows: int | None = None
-    """The number of rows that suffices, whichever they are."""
+    """Set if the query is satisfied by any this many records."""
     since_ms: int | None = None
     until_ms: int | None = None
     """The exclusive upper bound on ``_timestamp``."""
@@ -49,8 +49,12 @@ def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> 
             names.append(["_timestamp"])
         for is_lower, bound in _bounds(select["where_clause"], names):
             time_ms = parser.evaluate("epoch_ms({}::TIMESTAMPTZ)", bound, parameters)
-            if time_ms is not None and time_ms in _TIMES_MS:
-                (lower if is_lower else upper).append(time_ms if is_lower else time_ms + 1)
+            if time_ms is None or time_ms not in _TIMES_MS:
+                continue
+            if is_lower:
+                lower.append(time_ms)
+            else:
+                upper.append(time_ms + 1)
     return Selection(None, max(lower, default=None), min(upper, default=None))
 
 
@@ -61,10 +65,9 @@ def _plain_limit(parser: Parser, select: Node, parameters: object) -> int | None
     (modifier,) = select["modifiers"]
     if modifier.get("limit_type") == "PERCENTAGE" or not modifier["limit"] or select["aggregate_handling"] != "STANDARD_HANDLING":
         return None
-    has_subquery = any(node.get("type") == "SUBQUERY" for node in nodes(select["select_list"]))
-    if has_subquery or any(
-        kind != "scalar" or name in ("unnest", "unlist") for kind, name in parser.calls(select["select_list"])
-    ):
+    if any(node.get("type") == "SUBQUERY" for node in nodes(select["select_list"])):
+        return None
+    if any(kind != "scalar" or name in ("unnest", "unlist") for kind, name in parser.calls(select["select_list"])):
         return None
     counts = [parser.evaluate("{}::BIGINT", modifier[part], parameters) for part in ("limit", "offset") if modifier[part]]
     return None if None in counts else int(sum(counts))

@@ -55,7 +55,16 @@ class _Page(NamedTuple):
     records: int
     body: bytes
     is_first: bool = False
-    """Whether the page is the first of its partition. Retention may delete such records without leaving a gap in the copy."""
+    """Whether the page is the first of its partition. If retention deletes its records, the copy just starts later."""
+
+
+class _Unread(NamedTuple):
+    """The offsets of a partition that remain to be downloaded."""
+
+    partition: int
+    offset: int | None
+    """``None`` stands for the log start, which retention may move."""
+    end: int
 
 
 class _ExportLine(msgspec.Struct, gc=False):
@@ -157,7 +166,7 @@ class TopicCopy:
         return True
 
     def assume_times(self, names: Collection[str]) -> bool:
-        """Make timestamps of the fields that have these lower-case names and no values, and return whether there were any."""
+        """Give the type timestamp to those of the named fields that have only nulls, and return whether there were any."""
         untyped = [name for name, kind in self._known_fields.items() if kind == "null" and name.lower() in names]
         self._known_fields.update(dict.fromkeys(untyped, "timestamp"))
         return bool(untyped)
@@ -170,13 +179,14 @@ class TopicCopy:
             self.inference = TypeInference((yield from self._get_json("/value-type"))["type"], self.fields)
         self._log_starts = {partition["partition"]: partition["log_start_offset"] for partition in info["partitions"]}
         # Reading the partitions in turn fetches the oldest records first, before retention deletes them.
-        unread = deque((one["partition"], None, one["high_watermark"]) for one in info["partitions"])
+        unread = deque(_Unread(partition["partition"], None, partition["high_watermark"]) for partition in info["partitions"])
         try:
             yield from self._copy_pages(unread, progress)
             self.is_partial = self.is_partial or bool(unread)
-            for partition in info["partitions"] if self.is_partial and not self._has_schema else ():
-                newest = yield from self._get(f"/{partition['partition']}/records", _NEWEST, _BINARY)
-                yield from self._worker.run_brief(partial(self._add_types, PageColumns(newest.body).values))
+            if self.is_partial and not self._has_schema:
+                for partition in info["partitions"]:
+                    newest = yield from self._get(f"/{partition['partition']}/records", _NEWEST, _BINARY)
+                    yield from self._worker.run_brief(partial(self._add_types, PageColumns(newest.body).values))
             now = yield from self._get_json("")
             if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
                 raise self._recreated()
@@ -187,7 +197,7 @@ class TopicCopy:
         finally:
             self._worker.start(self._files.close)  # after any page that is still being written
 
-    def _copy_pages(self, unread: deque[tuple[int, Any, int]], progress: Progress | None) -> Plan[None]:
+    def _copy_pages(self, unread: deque[_Unread], progress: Progress | None) -> Plan[None]:
         """Copy each page in the worker's thread while the next is fetched."""
         wanted_rows = math.inf if self._selection.rows is None else self._selection.rows
         page = yield from self._next_page(unread)
@@ -259,8 +269,8 @@ class TopicCopy:
                 raise
             raise Refused(text, code=error.code, status=error.status, details=error.details) from None
 
-    def _next_page(self, unread: deque[tuple[int, Any, int]]) -> Plan[_Page | None]:
-        """Fetch a page of the partition that is next in turn. An offset of ``None`` stands for the log start."""
+    def _next_page(self, unread: deque[_Unread]) -> Plan[_Page | None]:
+        """Fetch a page of the first partition in ``unread``, and move that partition to the back if it has more."""
         while unread:
             partition, offset, end = unread.popleft()
             if not end:
@@ -279,10 +289,10 @@ class TopicCopy:
             next_offset = int(reply.headers["ayder-next-offset"])
             start = next_offset - int(reply.headers["ayder-count"])
             if offset is None and start > self._log_starts[partition]:
-                # Newer records have displaced the oldest. The old end would leave fewer than the partition ever had, or none.
+                # Retention has deleted the oldest records meanwhile. Read up to the new end, or the copy could be empty.
                 end = int(reply.headers["ayder-high-watermark"])
             if next_offset < end:
-                unread.append((partition, next_offset, end))
+                unread.append(_Unread(partition, next_offset, end))
             if start < min(end, next_offset):
                 return _Page(partition, start, min(end, next_offset) - start, reply.body, is_first=offset is None)
         return None
@@ -362,7 +372,7 @@ class TopicCopy:
     ) -> dict[str, pa.Array]:
         """Return the requested metadata of these rows of a page, or of all its records. ``stored`` is the column ``_value``."""
         builders = {"_key": columns.keys, "_offset": columns.offsets, "_timestamp": columns.timestamps_ms}
-        found, count = {}, page.records if rows is None else len(rows)
+        metadata, count = {}, page.records if rows is None else len(rows)
         for name in self.metadata:
             if name in builders:
                 whole = builders[name]()
@@ -373,8 +383,8 @@ class TopicCopy:
                 column = pa.repeat(pa.scalar(page.partition, pa.int32()), count)
             if column.type == pa.binary() and not is_text(column):
                 self.binary_columns.add(name)
-            found[name] = column
-        return found
+            metadata[name] = column
+        return metadata
 
     def _write(self, table: str, columns: dict[str, pa.Array]) -> None:
         batch = pa.RecordBatch.from_pydict(columns)

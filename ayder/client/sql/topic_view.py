@@ -35,7 +35,13 @@ def select_from(
 ) -> str:
     """Return a query with a column for each field and metadata column.
 
-    ``rows`` is the SQL for a table in the form of ``TopicCopy``, whose attributes the other arguments correspond to.
+    Args:
+        rows: The SQL for a table with the layout of one of a ``TopicCopy``'s tables.
+        fields: The type of each field of the values.
+        metadata: The metadata columns to include, such as ``_offset``.
+        binary_columns: The metadata columns that are not UTF-8 text.
+        copied: The lower-case names of the fields that may be read. Default: all.
+        parsed_fields: The column and type of each field, if ``rows`` has parsed columns instead of the column ``json``.
     """
     columns, structure, taken = [], {}, set[str]()
     for name, field in fields.items():

@@ -1,8 +1,11 @@
 """Infers one type that fits all the JSON values of a topic.
 
-Types have the form that ``GET /broker/topics/{topic}/value-type`` returns. Sampling would miss a field that appears late and
-round a late fraction in an integer column, so every value is checked. That is fast because the current type is compiled to a
-msgspec decoder, and only the values that it rejects are inspected in Python.
+Types have the form that ``GET /broker/topics/{topic}/value-type`` returns: the name of a scalar type such as ``"int64"``,
+``{"struct": {field: type}}``, ``{"list": type}`` or ``{"map": type}``. ``"null"`` means that no value has been seen yet,
+``"mixed"`` holds scalars of different types as text, and ``"json"`` fits anything.
+
+Sampling would miss a field that appears late and round a late fraction in an integer column, so every value is checked. That is
+fast because the current type is compiled to a msgspec decoder, and only the values that it rejects are inspected in Python.
 """
 
 from __future__ import annotations
@@ -116,13 +119,13 @@ class TypeInference:
             if not thorough and self._fits(value):
                 continue
             try:
-                found = decode_any(value)
+                document = decode_any(value)
             except REJECTED:
-                found = None
-            if type(found) is not dict:
+                document = None
+            if type(document) is not dict:
                 rejected.append(index)
                 continue
-            self.type = widened(self.type, found, 0)
+            self.type = widened(self.type, document, 0)
             inspected += 1
             if inspected.bit_count() == 1:  # compiling is slow, and some topics have new fields in every record
                 self._compile()
@@ -158,7 +161,7 @@ def without_repeated_fields(values: list[bytes]) -> list[bytes]:
 
 
 def widened(known: ValueType, value: Any, depth: int) -> ValueType:
-    """Return a type that fits ``value`` and all the values of ``known``, which may be modified."""
+    """Return the type ``known``, widened so that it also fits ``value``. A struct type may be modified in place."""
     if value is None or known == "json":
         return known
     if not isinstance(value, dict | list):
@@ -191,20 +194,30 @@ def _widened_scalar(known: str, value: Any) -> str:
     if isinstance(value, str):
         if known == "string" or (known == "double" and value in _NOT_FINITE):
             return known
-        found = _string_type(value)
-        return found if known in ("null", found) else "string" if known in _STRINGS else "mixed"
+        kind = _string_type(value)
+        if known in ("null", kind):
+            return kind
+        return "string" if known in _STRINGS else "mixed"
     if isinstance(value, bool):
         return "boolean" if known in ("null", "boolean") else "mixed"
     if known.startswith("decimal") or (known == "uint64" and isinstance(value, int) and 0 <= value < 1 << 64):
         return known
-    found = "double" if isinstance(value, float) or value not in _INT128 else "int64" if value in _INT64 else "int128"
-    if known in ("null", found):
-        return found
-    return "mixed" if known not in _NUMBERS else "double" if "double" in (known, found) else "int128"
+    if isinstance(value, float) or value not in _INT128:
+        kind = "double"
+    else:
+        kind = "int64" if value in _INT64 else "int128"
+    if known in ("null", kind):
+        return kind
+    if known not in _NUMBERS:
+        return "mixed"
+    return "double" if "double" in (known, kind) else "int128"
 
 
 def _string_type(text: str) -> str:
-    for name in _STRINGS[:-1] if _MAY_BE_TIME.fullmatch(text) else ():
+    """Return the date or time type that accepts ``text``, or else ``string``."""
+    if not _MAY_BE_TIME.fullmatch(text):
+        return "string"
+    for name in _STRINGS[:-1]:
         try:
             msgspec.convert(text, _SCALARS[name][1])
         except msgspec.ValidationError:
@@ -216,7 +229,9 @@ def _string_type(text: str) -> str:
 def _decoded_as(kind: ValueType) -> Any:
     """Return the msgspec type that accepts the values of ``kind`` other than null."""
     if isinstance(kind, str):
-        return float if kind.startswith("decimal") else _SCALARS[kind][1] if kind in _SCALARS else msgspec.Raw
+        if kind.startswith("decimal"):
+            return float
+        return _SCALARS[kind][1] if kind in _SCALARS else msgspec.Raw
     ((container, inner),) = kind.items()
     if container != "struct":
         item = _nullable(inner)
@@ -225,7 +240,7 @@ def _decoded_as(kind: ValueType) -> Any:
 
 
 def struct_type(fields: dict[str, tuple[str, ValueType]], *, is_complete: bool = True) -> Any:
-    """Define a struct from each field's attribute and type. A complete one rejects all other fields."""
+    """Define a msgspec struct, given each field's attribute name and type. With ``is_complete``, it rejects other fields."""
     fields = {name: field for name, field in fields.items() if is_supported(name)}
     names = {attribute: name for name, (attribute, _) in fields.items()}
     types = [(attribute, _nullable(kind), None) for attribute, kind in fields.values()]
@@ -238,8 +253,8 @@ def is_supported(name: str) -> bool:
 
 
 def _nullable(kind: ValueType) -> Any:
-    found = _decoded_as(kind)
-    return found if found in (None, msgspec.Raw) else found | None
+    decoded_as = _decoded_as(kind)
+    return decoded_as if decoded_as in (None, msgspec.Raw) else decoded_as | None
 
 
 def sql_type(kind: ValueType) -> str:
