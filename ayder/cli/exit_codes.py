@@ -37,15 +37,17 @@ def outcome_of(error: Exception) -> CommandExit | None:
         return error
     if isinstance(error, OSError):
         return CommandExit(REFUSED, f"{error.filename or 'input or output failed'}: {error.strerror or error}")
-    from ayder.client import AyderError, OutcomeUnknown, Unavailable  # noqa: PLC0415  (if it is one of these, they are loaded)
+    from ayder.client import AyderError, OutcomeUnknown, Unavailable  # noqa: PLC0415  (local commands never load the client)
 
     if not isinstance(error, AyderError):
         return None
     message = error.message
     if error.code == "cas_mismatch":
         current, expected = error.details["current"], error.details["expected"]
-        there = f"the key has version {current}" if current else "there is no such key"
-        message = f"{there}{f', not version {expected}' if expected else ''}; nothing was changed"
+        message = f"the key has version {current}" if current else "there is no such key"
+        if expected:
+            message += f", not version {expected}"
+        message += "; nothing was changed"
     elif error.code == "unauthorized":
         message += "; set AYDER_TOKEN or pass --token-file"
     elif error.code == "storage_full":

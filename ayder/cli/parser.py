@@ -48,7 +48,7 @@ class CommandParser(argparse.ArgumentParser):
             if self.takes_program:
                 return f"put the program after --, as in `-- {word}`"
             return f"unexpected argument {word!r}; quote values that contain spaces"
-        from difflib import get_close_matches  # noqa: PLC0415  (only mistakes need it)
+        from difflib import get_close_matches  # noqa: PLC0415  (needed only after a typo)
 
         flag = word.partition("=")[0]
         near = get_close_matches(flag, self._option_string_actions, n=1, cutoff=0.8)

@@ -38,13 +38,18 @@ class Call(NamedTuple):
     @property
     def target(self) -> str:
         """The request target: the path and the query string."""
-        given = {name: value for name, value in self.query.items() if value is not None}
+        given = without_none(self.query)
         return f"{self.path}?{urlencode(given, quote_via=quote)}" if given else self.path
 
 
 def path_of(*names: str | int | bytes) -> str:
     """Join segments into a URL path, percent-encoding each one, including any slashes in it."""
     return "".join(f"/{quote(name if isinstance(name, bytes) else str(name), safe='')}" for name in names)
+
+
+def without_none(fields: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the fields whose values are not ``None``, such as the options that the user gave."""
+    return {name: value for name, value in fields.items() if value is not None}
 
 
 def json_call(method: str, path: str, document: Any, query: dict[str, Any] | None = None) -> Call:

@@ -1,8 +1,8 @@
 """Runs a client command: parses its arguments, calls it, and maps the outcome to an exit code.
 
 A command's module defines either ``add_arguments(parser)`` and ``run(options)``, or ``ACTIONS``, which maps subcommand names
-(the ``ls`` in ``ayder topic ls``) to ``Action`` objects. It sets ``IS_LOCAL`` if it contacts no node. ``run`` returns the
-exit code or raises ``CommandExit``.
+(the ``ls`` in ``ayder topic ls``) to ``Action`` objects. It sets ``IS_LOCAL`` if it contacts no node. ``run`` returns ``None``
+on success. To exit with another code, it returns that code or raises ``CommandExit``.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final, NamedTuple
 
-from ayder.cli.exit_codes import DONE, INTERRUPTED, CommandExit, outcome_of
+from ayder.cli.exit_codes import DONE, INTERRUPTED, USAGE_ERROR, CommandExit, UsageError, outcome_of
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import discard_output, flush_or_discard, prepare_streams
 from ayder.cli.parser import CommandParser
@@ -32,7 +32,7 @@ class Action(NamedTuple):
     """A subcommand, such as ``ls`` in ``ayder topic ls``."""
 
     summary: str
-    run: Callable[[Options], int]
+    run: Callable[[Options], int | None]
     add_arguments: Callable[[argparse.ArgumentParser], None] = lambda parser: None
 
 
@@ -54,7 +54,7 @@ def run(name: str, arguments: list[str]) -> int:
     try:
         options = _parse(name, import_module(f"ayder.cli.{module_of(name)}"), arguments)
         with ExitStack() as options.closing:
-            code: int = options.run(options)
+            code: int = options.run(options) or DONE
         sys.stdout.flush()
         return code
     except KeyboardInterrupt:
@@ -82,17 +82,16 @@ def _parse(name: str, module: ModuleType, arguments: list[str]) -> Options:
     arguments = move_flags_after_command(arguments)
     if not arguments or arguments[0] in ("-h", "--help"):
         print(_overview(name, actions), file=sys.stdout if arguments else sys.stderr)
-        raise CommandExit(DONE if arguments else 2)
+        raise CommandExit(DONE if arguments else USAGE_ERROR)
     arguments = [_resolve_synonym(arguments[0], actions), *arguments[1:]]
     if arguments[0] not in actions:
-        raise CommandExit(2, f"`ayder {name}` has no subcommand {arguments[0]!r}; choose from {', '.join(actions)}")
+        raise UsageError(f"`ayder {name}` has no subcommand {arguments[0]!r}; choose from {', '.join(actions)}")
     return _parse_flags(f"{name} {arguments[0]}", actions[arguments[0]], "", arguments[1:], is_client=is_client)
 
 
 def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
     """Resolve an undocumented synonym, such as ``list``, to the subcommand's name, such as ``ls``."""
-    also = next((name for name in SYNONYMS.get(word, ()) if name in actions), word)
-    return word if word in actions else also
+    return next((name for name in (word, *SYNONYMS.get(word, ())) if name in actions), word)
 
 
 def _only_action(name: str, module: ModuleType) -> Action:
@@ -125,7 +124,7 @@ def _parse_flags(command: str, action: Action, document: str, arguments: Sequenc
         parser.takes_program = True
         parser.usage = f"{parser.format_usage().removeprefix('usage: ').strip()} -- PROGRAM [ARGUMENT ...]"
     options = parser.parse_flags(arguments)
-    options.program, options.parser, options.run = program, parser, action.run
+    options.program, options.run = program, action.run
     return options
 
 

@@ -159,10 +159,14 @@ class Supervisor:
 
     def _on_signal(self, number: int) -> None:
         is_repeated, self.stopped_by = bool(self.stopped_by), self.stopped_by or number
-        if number == signal.SIGHUP or (is_repeated if self._lets_finish else number == signal.SIGTERM):
+        terminates = is_repeated if self._lets_finish else number == signal.SIGTERM
+        if terminates or number == signal.SIGHUP:
             self.is_terminating = True
-        elif number != signal.SIGTERM and (not self._lets_finish or foreground_group() == os.getpgrp()):
-            self._signal_all(number)
+        elif number != signal.SIGTERM:
+            # With ``lets_finish``, the signal is forwarded only if it may have come from the keyboard.
+            may_forward = not self._lets_finish or foreground_group() == os.getpgrp()
+            if may_forward:
+                self._signal_all(number)
 
     def _suspend(self, number: int) -> None:
         """Suspend the programs along with this process, which cannot renew their lock or leases in the meantime."""
@@ -178,7 +182,11 @@ class Supervisor:
 
 
 class _Job:
-    """A running program, together with the rest of its process group if it leads one."""
+    """A running program, together with the rest of its process group if it leads one.
+
+    It is *running* until ``_terminate`` sends SIGTERM and sets ``_kill_at``. It is then *stopping*, and gets SIGKILL at that
+    time. Processes that outlive the program itself are stopped in the same way.
+    """
 
     def __init__(self, process: subprocess.Popen[bytes], grace_s: float = _GRACE_MS / 1000) -> None:
         self._process = process

@@ -6,20 +6,20 @@ Each run uses its own topic or namespace, compares the stored data with the ackn
 from __future__ import annotations
 
 import argparse
+import math
 import secrets
 from base64 import b64decode
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
-from ayder.cli.bench.jobs import ConsumeJob, KvJob, ProduceJob, check
+from ayder.cli.bench.jobs import APP, MINIMAL, STYLES, ConsumeJob, KvJob, ProduceJob, check
 from ayder.cli.bench.load import Job, Load
 from ayder.cli.bench.numbered_records import MAX_RECORDS, MIN_SIZE, NumberedRecords, RecordTally
 from ayder.cli.bench.plot import svg
 from ayder.cli.bench.queue_job import QueueJob
-from ayder.cli.bench.request_styles import APP, MINIMAL, STYLES
-from ayder.cli.bench.results import comparison, lines_of, read_result, result_of, save
-from ayder.cli.commands.admin.status import members
+from ayder.cli.bench.results import comparison, lines_of, read_result, result_of, save, write_file
+from ayder.cli.commands.admin.status import leader_url
 from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.parsing.values import duration_ms
@@ -30,7 +30,7 @@ from ayder.cli.runner import Action, Options, value_of
 
 _BINARY = "application/octet-stream"
 _FILL_BATCH = 1000
-_WRONG = (
+_FAILED_CHECKS = (
     "LOST",
     "twice or torn",
     "pages with too few or too many",
@@ -38,6 +38,7 @@ _WRONG = (
     "with another value than acknowledged",
     "wrong reads",
 )
+"""The verification counts that make a run fail unless they are 0."""
 
 
 def _node(options: Options) -> Node:
@@ -59,9 +60,8 @@ def _produce(options: Options) -> int:
     if job.unknown:
         checked["requests with unknown outcome"] = job.unknown
         checked["of them there"] = tally.unacknowledged(job.acknowledged)
-    return _report(
-        options, result_of("produce", _settings(options, "batch", "partitions", "ack", "request"), load, options.size, checked)
-    )
+    settings = _settings(options, "batch", "partitions", "ack", "request")
+    return _report(options, result_of("produce", settings, load, options.size, checked))
 
 
 def _consume(options: Options) -> int:
@@ -71,9 +71,8 @@ def _consume(options: Options) -> int:
         job = ConsumeJob(topic, _ends(node, topic), options.batch, records)
         load = _run(node, job, options, _BINARY)
     checked = {"records there": tally.records, "LOST": lost, "pages with too few or too many": job.wrong}
-    return _report(
-        options, result_of("consume", _settings(options, "batch", "partitions", "records"), load, options.size, checked)
-    )
+    settings = _settings(options, "batch", "partitions", "records")
+    return _report(options, result_of("consume", settings, load, options.size, checked))
 
 
 def _queue(options: Options) -> int:
@@ -82,8 +81,8 @@ def _queue(options: Options) -> int:
         tally, lost = _fill(node, topic, options, records)
         job = QueueJob(topic, topic, _ends(node, topic), options.batch, options.together)
         load = _run(node, job, options)
-        queue = node.json(Call("GET", path_of("broker", "queue", topic, topic), {"limit": 0}))
-        node.json(Call("DELETE", path_of("broker", "groups", topic)))
+        queue = node.get("broker", "queue", topic, topic, limit=0)
+        node.delete("broker", "groups", topic)
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
     missing = tally.records - job.acknowledged - left
     checked = {
@@ -94,9 +93,8 @@ def _queue(options: Options) -> int:
     }
     if job.refused or job.unknown:
         checked |= {"refused": job.refused, "of unknown outcome": job.unknown}
-    return _report(
-        options, result_of("queue", _settings(options, "batch", "partitions", "records", "together"), load, options.size, checked)
-    )
+    settings = _settings(options, "batch", "partitions", "records", "together")
+    return _report(options, result_of("queue", settings, load, options.size, checked))
 
 
 def _keys(options: Options) -> int:
@@ -109,7 +107,7 @@ def _keys(options: Options) -> int:
         }
     finally:
         for item in list(paginate(node, path_of("kv", namespace), "items")):
-            node.json(Call("DELETE", path_of("kv", namespace, item["key"])))
+            node.delete("kv", namespace, item["key"])
     wrong = sum(1 for key, value in job.values.items() if value is not None and stored.get(key) != value)
     checked = {"keys": len(stored), "with another value than acknowledged": wrong, "wrong reads": job.wrong}
     if job.unknown:
@@ -117,16 +115,16 @@ def _keys(options: Options) -> int:
     return _report(options, result_of("kv", _settings(options, "keys", "reads"), load, options.size, checked))
 
 
-def _compare(options: Options) -> int:
+def _compare(options: Options) -> None:
     results = [read_result(options.first), read_result(options.second)]
     print("\n".join(comparison(*results)))
     if options.plot:
-        _draw(options.plot, [options.first, options.second], results)
-    return DONE
+        write_file(options.plot, svg([options.first, options.second], results))
 
 
 def _records(options: Options, batch: int) -> NumberedRecords:
-    if not MIN_SIZE <= options.size <= 1 << 20 or not 1 <= options.batch <= MAX_RECORDS or options.size * batch > 8 << 20:
+    are_in_range = MIN_SIZE <= options.size <= 1 << 20 and 1 <= options.batch <= MAX_RECORDS
+    if not are_in_range or options.size * batch > 8 << 20:
         raise UsageError(
             f"--size must be from {MIN_SIZE} to 1048576 and --batch from 1 to {MAX_RECORDS}, and a batch may not exceed 8 MiB"
         )
@@ -140,7 +138,7 @@ def _topic(options: Options) -> Iterator[tuple[Node, str]]:
     try:
         yield node, topic
     finally:
-        node.json(Call("DELETE", path_of("broker", "topics", topic)))
+        node.delete("broker", "topics", topic)
 
 
 def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) -> tuple[RecordTally, int]:
@@ -148,19 +146,14 @@ def _fill(node: Node, topic: str, options: Options, records: NumberedRecords) ->
 
     Return the tally of the records read and the number of acknowledged records that are missing.
     """
-    filling = ProduceJob(topic, options.partitions, records, None, limit=-(-options.records // _FILL_BATCH))
-    Load(filling, lambda: _leader(node), node.target.token, max(4, options.partitions)).run(600.0, None)
+    filling = ProduceJob(topic, options.partitions, records, None, limit=math.ceil(options.records / _FILL_BATCH))
+    Load(filling, lambda: leader_url(node), node.target.token, max(4, options.partitions)).run(600.0, None)
     tally = _read_back(node, topic, records)
     return tally, tally.lost(filling.acknowledged)
 
 
-def _leader(node: Node) -> str:
-    known = members(node)
-    return next((member for member in known if member.is_leader), known[0]).url
-
-
 def _run(node: Node, job: Job, options: Options, accept: str = "*/*") -> Load:
-    load = Load(job, lambda: _leader(node), node.target.token, options.connections, accept)
+    load = Load(job, lambda: leader_url(node), node.target.token, options.connections, accept)
     if not options.quiet:
         say(f"{options.connections} connections for {options.duration / 1000:g} s")
     load.run(options.duration / 1000, options.rate)
@@ -168,7 +161,7 @@ def _run(node: Node, job: Job, options: Options, accept: str = "*/*") -> Load:
 
 
 def _ends(node: Node, topic: str) -> dict[int, int]:
-    shown = node.json(Call("GET", path_of("broker", "topics", topic)))
+    shown = node.get("broker", "topics", topic)
     return {partition["partition"]: partition["high_watermark"] for partition in shown["partitions"]}
 
 
@@ -206,16 +199,8 @@ def _report(options: Options, result: dict[str, Any]) -> int:
     if options.save:
         save(result, options.save)
     if options.plot:
-        _draw(options.plot, [options.save or "this run"], [result])
-    return REFUSED if any(result["checked"].get(name) for name in _WRONG) else DONE
-
-
-def _draw(path: str, names: list[str], results: list[dict[str, Any]]) -> None:
-    try:
-        with open(path, "w", encoding="utf-8") as file:
-            file.write(svg(names, results))
-    except OSError as error:
-        raise UsageError(f"{path}: {error.strerror}") from None
+        write_file(options.plot, svg([options.save or "this run"], [result]))
+    return REFUSED if any(result["checked"].get(name) for name in _FAILED_CHECKS) else DONE
 
 
 def _common_flags(parser: argparse.ArgumentParser) -> None:

@@ -11,9 +11,19 @@ from typing import Final
 
 from ayder.cli.bench.load import JobRequest
 from ayder.cli.bench.numbered_records import NumberedRecords, RecordTally
-from ayder.cli.bench.request_styles import APP, MINIMAL, app_headers, app_key
 from ayder.cli.requests import path_of
 
+MINIMAL: Final = "minimal"
+"""The style of produce request that has no optional headers and no record key. This is the best case."""
+APP: Final = "app"
+"""The style of a typical application's request: an HTTP library's headers, a request id, trace context and a record key."""
+STYLES: Final = (MINIMAL, APP)
+
+_APP_USERS: Final = 20_000
+_APP_HEADERS: Final = (
+    b"user-agent: python-requests/2.32.3\r\naccept-encoding: gzip, deflate\r\nconnection: keep-alive\r\n"
+    b"x-request-id: %032x\r\ntraceparent: 00-%032x-%016x-01\r\n"
+)
 _FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
 """The fields of a frame header in a binary page that locate the values: length, count, gap and values_start."""
 
@@ -53,7 +63,9 @@ class ProduceJob:
         self._in_flight[slot] = number
         body = self._records.body(number)
         if self._style == APP:
-            return b"%skey=%s" % (self._prefix, app_key(number)), app_headers(), body
+            bits = random.getrandbits
+            headers = _APP_HEADERS % (bits(128), bits(128) | 1, bits(64) | 1)  # an id of all zeros is invalid
+            return b"%skey=user%d%%40example.org" % (self._prefix, number % _APP_USERS), headers, body
         return self._lines[slot % len(self._lines)], b"", body
 
     def on_response(self, slot: int, status: int, response: bytes, body_at: int) -> int:
@@ -80,7 +92,7 @@ class ConsumeJob:
 
     def request(self, slot: int) -> JobRequest | None:
         partition, end = self._ends[slot % len(self._ends)]
-        at = self._offsets.get(slot, slot * 7919 * self._page % end)
+        at = self._offsets.get(slot, slot * 7919 * self._page % end)  # a prime scatters the connections' first offsets
         self._offsets[slot] = at = 0 if at >= end else at
         path = path_of("broker", "topics", self._topic, partition, "records")
         return f"GET {path}?offset={at}&limit={self._page}&max_bytes=16777216".encode(), b"", b""
@@ -115,7 +127,7 @@ class KvJob:
         self._filler = b"x" * max(0, size - 12)
         self._in_flight: dict[int, tuple[int, bytes | None]] = {}
         self._numbers = count()
-        self._random = random.Random(1)  # noqa: S311  (which key comes next)
+        self._random = random.Random(1)  # noqa: S311  (it only chooses keys)
 
     def request(self, slot: int) -> JobRequest | None:
         key = self._random.randrange(slot, self._keys, self._connections)
@@ -159,7 +171,7 @@ def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
 
 
 def check(page: bytes, records: NumberedRecords, tally: RecordTally) -> None:
-    """Add the page's records to ``found``. Raise ``ValueError`` if one of them was never sent."""
+    """Add the page's records to ``tally``. Raise ``ValueError`` if one of them was never sent."""
     for begin, end, gap in _value_columns(page, 0):
         for stretch in records.numbers(page[begin:end], gap):
             tally.add(*stretch)

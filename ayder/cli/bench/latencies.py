@@ -31,14 +31,15 @@ class Latencies:
     def at(self, share: float) -> float:
         """Return the latency, in seconds, at the quantile ``share`` (from 0 to 1)."""
         wanted, seen = share * self.count, 0
-        for seconds, count in self._each():
+        for seconds, count in self._buckets():
             seen += count
             if seen >= wanted:
                 return min(seconds, self.longest_s)
         return self.longest_s
 
-    def _each(self) -> Iterator[tuple[float, int]]:
+    def _buckets(self) -> Iterator[tuple[float, int]]:
+        """Yield the upper bound, in seconds, and the count of each bucket that is not empty."""
         for bucket, count in enumerate(self._counts):
             if count:
                 shift, rest = divmod(bucket, 1 << _PRECISION_BITS)
-                yield ((rest + 1 << shift) - 1 if shift else rest) / 1e6, count
+                yield (((rest + 1) << shift) - 1) / 1e6, count

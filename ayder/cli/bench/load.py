@@ -119,12 +119,13 @@ class Load:
         self._tls = ssl.create_default_context() if self._url.scheme == "https" else None
         self._selector = selectors.DefaultSelector()
         self._buffer = memoryview(bytearray(_READ_BYTES))
-        self._known = _Head(b"-", 0, 0)
+        self._last_head = _Head(b"-", 0, 0)
         self._connections = [_Connection(slot) for slot in range(connections)]
         self._idle = deque(self._connections)
         self._working = connections
-        self._head = b""
-        self._times = _Schedule(0.0, None)
+        """The number of connections for which the workload has not finished."""
+        self._common_headers = b""
+        self._schedule = _Schedule(0.0, None)
         self._build_headers()
 
     def run(self, seconds: float, rate: float | None) -> None:
@@ -135,22 +136,24 @@ class Load:
         except OSError as error:
             raise CommandExit(UNAVAILABLE, f"cannot connect to {self._url.geturl()}: {error}") from None
         cpu_s = time.process_time()
-        self._times = times = _Schedule(seconds, rate)
-        last = times.end + _DRAIN_S
+        self._schedule = schedule = _Schedule(seconds, rate)
+        last = schedule.end + _DRAIN_S
         while True:
             self._send_due()
-            due = times.next()
-            if (due is None and len(self._idle) == self._working) or not self._working:
+            due = schedule.next()
+            all_are_idle = len(self._idle) == self._working
+            if (due is None and all_are_idle) or not self._working:
                 break
             now = time.perf_counter()
             if now > last:
                 self._give_up()
                 break
-            for key, _ in self._selector.select(max(0.0, (due if due is not None and self._idle else last) - now)):
+            wake_at = due if due is not None and self._idle else last
+            for key, _ in self._selector.select(max(0.0, wake_at - now)):
                 self._ready(key.data)
                 if rate is None:
                     self._send_due()
-        self.seconds = time.perf_counter() - times.begin
+        self.seconds = time.perf_counter() - schedule.begin
         self.cpu_s = time.process_time() - cpu_s
         for connection in self._connections:
             self._close(connection)
@@ -158,10 +161,10 @@ class Load:
 
     def _send_due(self) -> None:
         """Send the requests that are due, as long as there are idle connections."""
-        times = self._times
-        while self._idle and (due := times.next()) is not None and due <= time.perf_counter():
+        schedule = self._schedule
+        while self._idle and (due := schedule.next()) is not None and due <= time.perf_counter():
             if self._send(self._idle.popleft(), due):
-                times.sent += 1
+                schedule.sent += 1
             else:
                 self._working -= 1
 
@@ -171,7 +174,7 @@ class Load:
             return False
         line, headers, body = request
         connection.due = due
-        data = b"%s HTTP/1.1\r\n%s%scontent-length: %d\r\n\r\n%s" % (line, self._head, headers, len(body), body)
+        data = b"%s HTTP/1.1\r\n%s%scontent-length: %d\r\n\r\n%s" % (line, self._common_headers, headers, len(body), body)
         try:
             if connection.url != self._url:
                 self._close(connection)
@@ -241,7 +244,7 @@ class Load:
         if status < 300:
             self.latencies.add(now - connection.due)
             self.records += records
-            second = int(now - self._times.begin)
+            second = int(now - self._schedule.begin)
             while len(self.per_second) <= second:
                 self.per_second.append(0)
             self.per_second[second] += records
@@ -258,7 +261,7 @@ class Load:
 
         A head identical to the previous one is not parsed again.
         """
-        if not data.startswith(self._known.text):
+        if not data.startswith(self._last_head.text):
             end = data.find(b"\r\n\r\n")
             if end < 0:
                 return None
@@ -269,8 +272,8 @@ class Load:
                     "a response has no Content-Length header; run the benchmark against the node itself, not through a proxy",
                 )
             ends = fields.get(b"connection", b"").strip() == b"close"
-            self._known = _Head(data[: end + 4], int(data[9:12]), end + 4 + int(fields[b"content-length"]), ends)
-        return self._known
+            self._last_head = _Head(data[: end + 4], int(data[9:12]), end + 4 + int(fields[b"content-length"]), ends)
+        return self._last_head
 
     def _lose(self, connection: _Connection) -> None:
         """Handle a failed connection. The next request reconnects to the current leader."""
@@ -302,7 +305,7 @@ class Load:
 
     def _build_headers(self) -> None:
         token = f"authorization: Bearer {self._token}\r\n" if self._token else ""
-        self._head = f"host: {self._url.netloc}\r\naccept: {self._accept}\r\n{token}".encode()
+        self._common_headers = f"host: {self._url.netloc}\r\naccept: {self._accept}\r\n{token}".encode()
 
     def _give_up(self) -> None:
         for connection in self._connections:

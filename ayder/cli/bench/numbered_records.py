@@ -30,6 +30,7 @@ class NumberedRecords:
         return self._of(request, 1)[:-1]
 
     def _of(self, request: int, gap: int) -> bytes:
+        """Return the records of a request, each followed by ``gap`` line feeds (0 or 1)."""
         return self._templates[gap].replace(_PLACEHOLDER, b"%011d" % request)
 
     def numbers(self, values: bytes, gap: int) -> list[tuple[int, int, int]]:

@@ -35,7 +35,7 @@ def _title(name: str, result: dict[str, Any]) -> str:
 
 
 def _whole_seconds(result: dict[str, Any]) -> list[int]:
-    """Plot throughput, omitting the final second, in which only the last responses arrived."""
+    """Return the records per second, omitting the final second, in which only the last responses arrived."""
     counts: list[int] = result["records_by_second"]
     return counts[: max(1, int(result["seconds"]))]
 
@@ -43,7 +43,8 @@ def _whole_seconds(result: dict[str, Any]) -> list[int]:
 def _latencies(curves: Sequence[Sequence[Point]]) -> str:
     lowest = min((ms for curve in curves for _, ms in curve if ms > 0), default=0.1)
     highest = max((ms for curve in curves for _, ms in curve), default=1.0)
-    low, high = math.floor(math.log10(lowest)), max(math.ceil(math.log10(max(highest, 1e-3))), math.floor(math.log10(lowest)) + 1)
+    low = math.floor(math.log10(lowest))  # the axis runs from 10**low to 10**high
+    high = max(math.ceil(math.log10(max(highest, 1e-3))), low + 1)
 
     def x(share: float) -> float:
         return _LEFT + _WIDTH * math.log10(1 / (1 - min(share, _LAST_SHARE))) / 5
@@ -52,15 +53,8 @@ def _latencies(curves: Sequence[Sequence[Point]]) -> str:
         return _TOP + _HEIGHT * (1 - (math.log10(max(ms, 10**low)) - low) / (high - low))
 
     marks = [(x(share), label) for share, label in _SHARES.items()]
-    return _panel(
-        0,
-        "milliseconds by percentile",
-        marks,
-        [(y(10**power), f"{10.0**power:g}") for power in range(low, high + 1)],
-        curves,
-        x,
-        y,
-    )
+    heights = [(y(10**power), f"{10.0**power:g}") for power in range(low, high + 1)]
+    return _panel(0, "milliseconds by percentile", marks, heights, curves, x, y)
 
 
 def _rates(rates: Sequence[Sequence[Point]]) -> str:
@@ -90,6 +84,7 @@ def _panel(
     x: Callable[[float], float],
     y: Callable[[float], float],
 ) -> str:
+    """Draw one chart. ``across`` and ``up`` are the position and label of each tick; ``x`` and ``y`` scale the points."""
     bottom = _TOP + _HEIGHT
     parts = [f'<g transform="translate({left})"><text x="{_LEFT}" y="{bottom + 40}">{title}</text>']
     for at, label in up:

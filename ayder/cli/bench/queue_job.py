@@ -59,10 +59,10 @@ class QueueJob:
             return counted
         return 0
 
-    def _settle(self, held: dict[str, tuple[int, int]], refused: list[dict[str, str]]) -> int:
-        for rejection in refused:
+    def _settle(self, held: dict[str, tuple[int, int]], rejections: list[dict[str, str]]) -> int:
+        for rejection in rejections:
             del held[rejection["receipt"]]
-        self.refused += len(refused)
+        self.refused += len(rejections)
         for partition, offset in held.values():
             self.again += self._done[partition][offset]
             self._done[partition][offset] = 1

@@ -70,9 +70,14 @@ def lines_of(result: dict[str, Any]) -> list[str]:
 def save(result: dict[str, Any], path: str) -> None:
     """Write the result as JSON, one field per line."""
     text = ",\n".join(f" {json.dumps(name)}: {json.dumps(value)}" for name, value in result.items())
+    write_file(path, f"{{\n{text}\n}}\n")
+
+
+def write_file(path: str, text: str) -> None:
+    """Write a text file, or raise ``UsageError``."""
     try:
         with open(path, "w", encoding="utf-8") as file:
-            file.write(f"{{\n{text}\n}}\n")
+            file.write(text)
     except OSError as error:
         raise UsageError(f"{path}: {error.strerror}") from None
 
@@ -90,11 +95,13 @@ def comparison(before: dict[str, Any], after: dict[str, Any]) -> list[str]:
     pairs = [("records/s", before["records_per_s"], after["records_per_s"])]
     pairs += [(f"{name} ms", value, after["latency_ms"][name]) for name, value in before["latency_ms"].items()]
     rows = [(name, f"{first:,g}", f"{second:,g}", f"{second / first:.2f} ×" if first else None) for name, first, second in pairs]
-    settings = {"kind": before["kind"], **before["settings"]}, {"kind": after["kind"], **after["settings"]}
-    different = [name for name in settings[0] | settings[1] if settings[0].get(name) != settings[1].get(name)]
-    notes = [f"{name}: {_setting(settings[0].get(name))} and {_setting(settings[1].get(name))}" for name in different]
+    old, new = ({"kind": result["kind"], **result["settings"]} for result in (before, after))
+    different = [name for name in old | new if old.get(name) != new.get(name)]
+    notes = [f"{name}: {_setting(old.get(name))} and {_setting(new.get(name))}" for name in different]
     return [*table(("", "first", "second", ""), rows), *notes]
 
 
 def _setting(value: Any) -> str:
-    return "none" if value is None else f"{value:g}" if isinstance(value, float) else str(value)
+    if value is None:
+        return "none"
+    return f"{value:g}" if isinstance(value, float) else str(value)

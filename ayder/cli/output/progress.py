@@ -65,8 +65,10 @@ class Progress:
         """Replace the progress line with a summary, adding the rate and size if the command ran for a second or more."""
         self.clear()
         if not self._quiet:
-            elapsed = time.monotonic() - self._began
-            print(" · ".join([summary, *self._stats(time.monotonic())[1:]]) if elapsed >= _SILENT_S else summary, file=sys.stderr)
+            now = time.monotonic()
+            if now - self._began >= _SILENT_S:
+                summary = " · ".join([summary, *self._stats(now)[1:]])
+            print(summary, file=sys.stderr)
 
     def clear(self) -> None:
         """Erase the progress line."""

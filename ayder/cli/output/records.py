@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import json
 import re
-from base64 import b64encode
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
 from ayder.cli.parsing.values import rfc3339
 from ayder.client import Record
+from ayder.client.records import text_or_base64
 
 PLACEHOLDERS: Final = "%v value, %k key, %p partition, %o offset, %t time, %h headers; \\n, \\t, \\0"
 _PARTS: Final = re.compile(r"%(.)|\\(.)|([^%\\]+)|(.)", re.DOTALL)
@@ -45,31 +45,24 @@ def formatter(output: str, format: str | None) -> Printer:
 
 
 def _part(letter: str | None, escaped: str | None, text: str | None, alone: str | None) -> bytes | Callable[[Record], bytes]:
+    """Convert the groups of one match of ``_PARTS`` to literal bytes, or to a function that formats a field of a record."""
     if letter is not None and letter in _FIELDS:
         return _FIELDS[letter]
     if escaped is not None and escaped in _ESCAPES:
         return _ESCAPES[escaped]
     if text is None:
-        raise ValueError(
-            f"--format: unknown placeholder {'%' if letter else chr(92)}{letter or escaped or ''}; use {PLACEHOLDERS}"
-        )
+        unknown = f"%{letter}" if letter else f"\\{escaped or ''}"
+        raise ValueError(f"--format: unknown placeholder {unknown}; use {PLACEHOLDERS}")
     return text.encode()
 
 
 def as_message(record: Record) -> dict[str, Any]:
     """Return a record as the API represents it in a JSON page."""
     message: dict[str, Any] = {"offset": record.offset, "partition": record.partition}
-    message |= _text_or_base64("key", record.key) | {"timestamp_ms": record.timestamp_ms} | _text_or_base64("value", record.value)
+    message |= text_or_base64("key", record.key) | {"timestamp_ms": record.timestamp_ms} | text_or_base64("value", record.value)
     if record.headers:
         message["headers"] = dict(record.headers)
     return message
-
-
-def _text_or_base64(name: str, data: bytes) -> dict[str, str]:
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_b64": b64encode(data).decode()}
 
 
 def _json(document: object) -> bytes:

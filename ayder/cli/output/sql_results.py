@@ -66,6 +66,7 @@ def print_file(path: Path, *, is_plain_csv: bool) -> None:
 
 
 def _first_formula(file: IO[bytes]) -> str | None:
+    """Return the start of the first CSV cell that a spreadsheet would evaluate, if there is one."""
     quotes = 0
     while lines := file.readlines(1 << 20):
         text, counted = b"".join([b"\n", *lines]), 0

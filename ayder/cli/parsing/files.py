@@ -43,10 +43,10 @@ def read_request(path: str) -> Any:
 def read_json(path: str, *, fraction: Callable[[str], object] = float) -> Any:
     """Parse a file that contains one JSON value."""
     try:
-        return json.loads(read_text(path), parse_float=fraction, parse_constant=_refuse)
+        return json.loads(read_text(path), parse_float=fraction, parse_constant=_reject_constant)
     except ValueError as error:
         raise UsageError(f"{path}: invalid JSON: {error}") from None
 
 
-def _refuse(constant: str) -> None:
+def _reject_constant(constant: str) -> None:
     raise ValueError(f"JSON does not allow {constant}; use null")

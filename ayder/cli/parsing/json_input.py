@@ -41,7 +41,8 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
     while deadline is None or (len(data) < limit and has_input(descriptor, deadline - time.monotonic())):
         if not (chunk := _read_into(data, descriptor)):
             return bytes(data), True
-        if deadline is None and b"\n" in chunk and not data.isspace() and not _may_be_utf16(bytes(data[:256])):
+        ends_first_line = deadline is None and b"\n" in chunk and not data.isspace()
+        if ends_first_line and not _may_be_utf16(bytes(data[:256])):
             deadline, limit = time.monotonic() + _READ_AHEAD_S, len(data) + _READ_AHEAD_BYTES
             if _ARRAY_LINE.fullmatch(data):  # it is one record if another line follows, and otherwise a file of records
                 has_input(descriptor, _ARRAY_WAIT_S)
@@ -61,7 +62,10 @@ def begins_document(beginning: bytes) -> bool:
 
 
 def read_document(descriptor: int, beginning: bytes) -> tuple[bytes, bool]:
-    """Wait for more input and read for a while. Return all the data and whether the input ended."""
+    """Wait for more of a multi-line JSON document, and read for about ``_DOCUMENT_WAIT_S`` seconds once it arrives.
+
+    Return ``beginning`` with the new data appended, and whether the input ended.
+    """
     data, deadline = bytearray(beginning), None
     while _read_into(data, descriptor):
         deadline = deadline or time.monotonic() + _DOCUMENT_WAIT_S + len(beginning) / _BYTES_PER_EXTRA_S

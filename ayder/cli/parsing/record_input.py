@@ -11,13 +11,13 @@ import os
 import re
 import sys
 import time
-from base64 import b64encode
 from codecs import BOM_UTF8
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping
 from typing import TYPE_CHECKING, Final, NamedTuple
 
 from ayder.cli.parsing.json_input import begins_document, has_input, read_ahead, read_document, records_of
 from ayder.cli.requests import RECORDS
+from ayder.client.records import text_or_base64
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import COMPRESSED_MAGIC, InvalidFile, check_utf8, lines_start_with_objects, normalised
 from ayder.formats.record_keys import key_from_field
@@ -99,12 +99,15 @@ def _input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads
         if reads_json and (records := records_of(text)) is not None:
             yield from _cut(records, limit)
             return
-        yield from _ending_like(text, _cut(_without_marks(line.removesuffix(b"\r") for line in text.split(b"\n")), limit))
+        stripped = _without_marks(line.removesuffix(b"\r") for line in text.split(b"\n"))
+        yield from _ending_like(text, _cut(stripped, limit))
         return
     for batch in batches(descriptor, limit, linger_s, data):
-        lines = batch.lines if all(map(bytes.isascii, batch.lines)) else list(_without_marks(batch.lines))
-        if reads_json and lines is not batch.lines:
-            check_utf8(b"\n".join(lines), is_json=False, first_line=batch.first)
+        lines = batch.lines
+        if not all(map(bytes.isascii, lines)):
+            lines = list(_without_marks(lines))
+            if reads_json:
+                check_utf8(b"\n".join(lines), is_json=False, first_line=batch.first)
         if lines:
             yield batch._replace(lines=lines)
 
@@ -274,16 +277,9 @@ def _typed(line: bytes, form: RecordForm, number: int) -> bytes:
             key = key_from_field(line, form.key_field)
         except ValueError as error:
             raise MissingKey(number, str(error)) from None
-    fields: dict[str, object] = {**_text_or_base64("value", line)}
+    fields = text_or_base64("value", line)
     if key:
-        fields |= _text_or_base64("key", key)
+        fields |= text_or_base64("key", key)
     if form.headers:
         fields["headers"] = form.headers
     return json.dumps(fields, ensure_ascii=False, separators=(",", ":")).encode()
-
-
-def _text_or_base64(name: str, data: bytes) -> dict[str, str]:
-    try:
-        return {name: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{name}_b64": b64encode(data).decode()}

@@ -1,4 +1,4 @@
-"""Parses and formats flag values: durations, sizes, and positions in a topic.
+"""Parses and formats durations, sizes, times, and positions in a topic.
 
 Each parser raises ``ValueError`` with a message that is shown to the user.
 """
@@ -6,12 +6,13 @@ Each parser raises ``ValueError`` with a message that is shown to the user.
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from ayder.formats.durations import UNIT_MS, duration_ms
 
-__all__ = ["Position", "age_ms", "duration_ms", "duration_text", "position", "rfc3339", "size_bytes"]
+__all__ = ["Position", "age_ms", "age_text", "duration_ms", "duration_text", "lag_text", "position", "rfc3339", "size_bytes"]
 
 _CLEARLY_SECONDS: Final = 3600
 _POWERS: Final = " KMGT"
@@ -80,7 +81,17 @@ def rfc3339(moment_s: float) -> str:
 
 def duration_text(ms: float) -> str:
     """Format a duration in the largest unit that needs no fraction, such as ``7d``, ``90m`` or ``1500ms``."""
-    unit = max(
-        (size, name) for name, size in UNIT_MS.items() if name != "w" and (ms % size == 0 or name == "ms") and size <= max(ms, 1)
-    )
-    return f"{ms / unit[0]:.0f}{unit[1]}"
+    exact = [(size, name) for name, size in UNIT_MS.items() if name != "w" and size <= ms and ms % size == 0]
+    size, name = max(exact, default=(1, "ms"))
+    return f"{ms / size:.0f}{name}"
+
+
+def age_text(ms: int) -> str:
+    """Format a duration, rounded down to its largest unit."""
+    unit_ms = next((unit for unit in (86_400_000, 3_600_000, 60_000) if ms >= unit), 1000)
+    return duration_text(ms // unit_ms * unit_ms) if ms >= unit_ms else "0s"
+
+
+def lag_text(fields: Mapping[str, Any]) -> str | None:
+    """Format the ``lag_seconds`` of a group or queue. Nodes before release 0.4.0 do not report it."""
+    return age_text(fields["lag_seconds"] * 1000) if "lag_seconds" in fields else None

@@ -15,7 +15,7 @@ from ayder.client import Conflict, NotFound
 class Checkpoint:
     """A JSON object that describes what has been written to a topic.
 
-    It is void once the topic has been deleted or recreated. Saving is conditional on the key's version, so that only one of
+    It is ignored once the topic has been deleted or recreated. Saving is conditional on the key's version, so that only one of
     two concurrent runs continues.
     """
 
@@ -28,7 +28,7 @@ class Checkpoint:
         self.loaded: dict[str, Any] = {}
         """The state that an earlier run saved, or an empty dictionary."""
         try:
-            item = node.json(Call("GET", self._path, {"raw_key": 1}))
+            item = node.get("kv", namespace, name, raw_key=1)
             self._version, self.loaded = item["cas"], json.loads(b64decode(item["value"]))
         except NotFound:
             pass
@@ -53,7 +53,7 @@ class Checkpoint:
     def _topic_identity(self) -> list[str] | None:
         """Return a value that changes whenever the topic loses its records, or ``None`` if the topic does not exist."""
         try:
-            topic = self._node.json(Call("GET", path_of("broker", "topics", self._topic)))
+            topic = self._node.get("broker", "topics", self._topic)
         except NotFound:
             return None
         return [topic.get("topic_id", ""), topic.get("epoch", "")]

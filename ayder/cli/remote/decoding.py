@@ -1,4 +1,4 @@
-"""Has the node decode the values of records by their topic's schema, for ``ayder consume --decode``."""
+"""Implements ``ayder consume --decode``: sends values to the node, which decodes them with their topic's schema."""
 
 from __future__ import annotations
 

@@ -48,9 +48,8 @@ def _request(url: str, target: str, token: str, timeout_s: float) -> http.client
     parts = urlsplit(url)
     kind = http.client.HTTPConnection if parts.scheme == "http" else http.client.HTTPSConnection
     connection = kind(parts.hostname or "", parts.port, timeout=timeout_s)
-    connection.request(
-        "GET", target, headers={"Authorization": f"Bearer {token}", "Connection": "close"} if token else {"Connection": "close"}
-    )
+    authorization = {"Authorization": f"Bearer {token}"} if token else {}
+    connection.request("GET", target, headers={**authorization, "Connection": "close"})
     return connection.getresponse()
 
 

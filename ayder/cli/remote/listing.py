@@ -32,6 +32,11 @@ def print_json(documents: Iterable[Any]) -> None:
         print(json.dumps(document, ensure_ascii=False, separators=(",", ":")))
 
 
+def print_lines(names: Iterable[str]) -> None:
+    """Print one name per line. If fetching any of them fails, nothing is printed."""
+    print("".join(f"{name}\n" for name in names), end="")
+
+
 def report_result(options: Options, response: Any, sentence: str) -> None:
     """Report the result of a command that changed something.
 
@@ -53,12 +58,13 @@ def table(heads: Sequence[str], rows: Iterable[Sequence[object]]) -> list[str]:
     heads = [printable(head) for head in heads]
     texts = [["-" if cell is None else printable(str(cell)) for cell in row] for row in rows]
     widths = [max(map(len, column)) for column in zip(heads, *texts, strict=True)]
-    numeric = [
-        bool(column) and all(cell == "-" or cell.lstrip("+-")[:1].isdigit() for cell in column)
-        for column in zip(*texts, strict=True)
-    ]
-    is_right = numeric or [False] * len(heads)
+    is_right = [bool(texts) and all(_is_numeric(row[column]) for row in texts) for column in range(len(heads))]
     return ["  ".join(_aligned(*cell) for cell in zip(row, widths, is_right, strict=True)).rstrip() for row in (heads, *texts)]
+
+
+def _is_numeric(cell: str) -> bool:
+    """Return whether a cell may be part of a right-aligned column: it starts with a number, or is a dash for no value."""
+    return cell == "-" or cell.lstrip("+-")[:1].isdigit()
 
 
 def _aligned(text: str, width: int, is_right: bool) -> str:

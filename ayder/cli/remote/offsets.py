@@ -2,18 +2,23 @@
 
 from __future__ import annotations
 
+import time
+
 from ayder.cli.exit_codes import REFUSED, CommandExit
-from ayder.cli.parsing.values import Position
+from ayder.cli.parsing.values import Position, position
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, path_of
+from ayder.cli.runner import value_of
 
 Offsets = dict[int, int]
 """Maps each partition to an offset."""
+position_argument = value_of(lambda text: position(text, time.time()))
+"""The argparse ``type`` of a position."""
 
 
 def offsets_at(node: Node, topic: str, partitions: list[int] | None, place: Position) -> Offsets:
     """Return the offset of the first record at or after ``place`` in each given partition (default: all)."""
-    shown = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
+    shown = node.get("broker", "topics", topic)["partitions"]
     bounds = {part["partition"]: (part["log_start_offset"], part["high_watermark"]) for part in shown}
     absent = set(partitions or ()) - bounds.keys()
     if absent:

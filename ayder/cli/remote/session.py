@@ -17,7 +17,7 @@ from ayder.cli.exit_codes import DONE, CommandExit, UsageError
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.targets import DEV_TOKEN, find_target
 from ayder.cli.remote.waiting import report_retries
-from ayder.cli.requests import Call, as_curl
+from ayder.cli.requests import Call, as_curl, path_of
 from ayder.cli.runner import Options
 from ayder.client import Client, Reply
 
@@ -67,6 +67,14 @@ class Node:
     def json(self, call: Call, timeout_s: float | None = None) -> Any:
         """Send a request and return the parsed JSON response."""
         return json.loads(self.ask(call, timeout_s).body)
+
+    def get(self, *segments: str | int, **query: Any) -> Any:
+        """Send a GET request to the path that consists of ``segments``, and return the parsed JSON response."""
+        return self.json(Call("GET", path_of(*segments), query))
+
+    def delete(self, *segments: str) -> Any:
+        """Send a DELETE request to the path that consists of ``segments``, and return the parsed JSON response."""
+        return self.json(Call("DELETE", path_of(*segments)))
 
     def print_call(self, call: Call) -> None:
         """Print a request as a curl command."""

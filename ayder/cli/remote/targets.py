@@ -42,9 +42,9 @@ class Contexts:
         self.path = settings_path("contexts.json")
         try:
             with open(self.path, encoding="utf-8") as file:
-                kept: dict[str, Any] = json.load(file)
-            self.current = str(kept["current"])
-            self.all = {str(name): Context(**fields) for name, fields in kept["contexts"].items()}
+                saved: dict[str, Any] = json.load(file)
+            self.current = str(saved["current"])
+            self.all = {str(name): Context(**fields) for name, fields in saved["contexts"].items()}
         except FileNotFoundError:
             self.current, self.all = "", {}
         except (OSError, ValueError, TypeError, KeyError, AttributeError) as error:
@@ -77,11 +77,14 @@ def find_target(server: str | None, context_name: str | None, token_file: str | 
         contexts = Contexts()
         name = context_name or contexts.current
         if name:
-            kept = contexts.named(name)
-            address = kept.url
-            token = token or kept.token or (read_token(kept.token_file) if kept.token_file else "")
+            context = contexts.named(name)
+            address = context.url
+            token = token or context.token
+            if not token and context.token_file:
+                token = read_token(context.token_file)
     urls = server_urls(address or DEFAULT_URL)
-    return Target(urls, token or variable("AYDER_TOKEN") or (DEV_TOKEN if all(map(_is_loopback, urls)) else ""))
+    default_token = DEV_TOKEN if all(map(_is_loopback, urls)) else ""
+    return Target(urls, token or variable("AYDER_TOKEN") or default_token)
 
 
 def server_urls(text: str) -> tuple[str, ...]:
@@ -89,22 +92,22 @@ def server_urls(text: str) -> tuple[str, ...]:
     urls = []
     for part in filter(None, map(str.strip, text.split(","))):
         url = (part if "://" in part else f"http://{part}").rstrip("/")
-        try:
-            parts = urlsplit(url)
-            wrong = (
-                parts.scheme not in ("http", "https") or not parts.hostname or parts.port == 0 or parts.query or parts.fragment
-            )
-        except ValueError:
-            wrong = True
-        if wrong or parts.username is not None:
-            raise UsageError(
-                f"{part if '@' not in part else 'a URL that contains a user name or password'} is not a valid node "
-                f"URL; use the form http[s]://HOST[:PORT], such as {DEFAULT_URL}"
-            )
+        if not _is_node_url(url):
+            shown = "a URL that contains a user name or password" if "@" in part else part
+            raise UsageError(f"{shown} is not a valid node URL; use the form http[s]://HOST[:PORT], such as {DEFAULT_URL}")
         urls.append(url)
     if not urls:
         raise UsageError(f"the list of node URLs is empty; give at least one, such as {DEFAULT_URL}")
     return tuple(urls)
+
+
+def _is_node_url(url: str) -> bool:
+    try:
+        parts = urlsplit(url)
+        has_address = parts.scheme in ("http", "https") and bool(parts.hostname) and parts.port != 0
+    except ValueError:
+        return False
+    return has_address and not parts.query and not parts.fragment and parts.username is None
 
 
 def read_token(path: str) -> str:

@@ -45,6 +45,8 @@ def report_retries(limit: str) -> Iterator[None]:
 
 
 class _RetryReporter(logging.Handler):
+    """Prints the client's warnings, and one notice once the pauses that ``RetryPolicy.execute`` logs add up to ``_SILENT_S``."""
+
     def __init__(self, limit: str) -> None:
         super().__init__()
         self._limit = limit

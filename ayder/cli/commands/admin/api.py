@@ -12,7 +12,7 @@ import argparse
 import os
 import sys
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import UsageError
 from ayder.cli.parsing.files import read_bytes
 from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.session import Node
@@ -22,7 +22,6 @@ from ayder.client import AyderError
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder api``."""
     parser.add_argument("method", metavar="METHOD", help="GET, POST, PUT or DELETE (default: GET)")
     parser.add_argument("path", metavar="PATH", nargs="?", help="path and query string, such as '/broker/groups?limit=5'")
     parser.add_argument("-d", "--data", metavar="BODY", help="request body; @FILE reads it from a file, @- from standard input")
@@ -31,7 +30,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print the response body, or the error as JSON if the request was rejected."""
     method, path = (options.method.upper(), options.path) if options.path else ("GET", options.method)
     if not path.startswith("/"):
@@ -52,10 +51,7 @@ def run(options: Options) -> int:
         if error.code:
             print_json([{"ok": False, "error": error.code, "message": error.message, **error.details}])
         raise
-    _print(response)
-    return DONE
-
-
-def _print(body: bytes) -> None:
-    sys.stdout.buffer.write(body + (b"\n" if body.startswith((b"{", b"[")) and not body.endswith(b"\n") else b""))
+    if response.startswith((b"{", b"[")) and not response.endswith(b"\n"):
+        response += b"\n"
+    sys.stdout.buffer.write(response)
     sys.stdout.buffer.flush()

@@ -7,7 +7,7 @@ import os
 import sys
 from typing import IO, Final
 
-from ayder.cli.exit_codes import DONE, REFUSED, UNAVAILABLE, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, UNAVAILABLE, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, bytes_text
 from ayder.cli.remote.direct import NoResponse, iter_chunks
 from ayder.cli.remote.session import Node
@@ -20,29 +20,27 @@ _READ_TIMEOUT_S: Final = 60.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder backup``."""
     parser.add_argument(
         "file", metavar="FILE", help="file to write, or - for standard output; see also `ayder verify` and `ayder restore`"
     )
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Download the backup to the given file or to standard output."""
     node = Node(options)
     call = Call("GET", path_of("admin", "backup"))
     if options.curl:
         node.print_call(call)
-        return DONE
+        return
     progress = Progress("pieces", quiet=options.quiet)
     try:
         if options.file == "-":
             _copy(node, call, sys.stdout.buffer, progress)
-            return DONE
+            return
         _write(node, call, options.file, progress)
     finally:
         progress.clear()
     progress.end(f"{bytes_text(progress.size)} in {options.file}")
-    return DONE
 
 
 def _write(node: Node, call: Call, path: str, progress: Progress) -> None:

@@ -21,8 +21,10 @@ PROBLEM: Final = "problem"
 Inputs = Mapping[str, Any]
 Requirement = Mapping[str, Any]
 """A resource's ``limit`` (``None`` if unlimited) and the amount that the settings may need, ``wanted``."""
+Results = Iterator[tuple[str, ...]]
+"""The output of a check: tuples of a state, a description and, unless the state is ``OK``, a suggested fix."""
 
-_REFUSAL_FIX: Final = "check that both nodes run compatible releases and belong to the same cluster"
+_REJECTION_FIX: Final = "check that both nodes run compatible releases and belong to the same cluster"
 _SLOW_SYNC_S: Final = 0.01
 _STALLED_SYNC_S: Final = 0.5
 _CLOCK_MS: Final = 500
@@ -65,20 +67,14 @@ def findings(inputs: Inputs) -> Iterator[Finding]:
                 yield Finding(result[0], subject, *result[1:])
 
 
-Results = Iterator[tuple[str, ...]]
-
-
 def _sync(times: list[float]) -> Results:
     """Check the disk sync time, which every write waits for before it is acknowledged."""
     # A node that has just started reports only one median and one p99, and the p99 must not count as the median.
     median, worst = sorted(times)[(len(times) - 1) // 2], max(times)
     text = f"a disk sync takes {_ms(median)} (median), at worst {_ms(worst)}"
     if worst >= _STALLED_SYNC_S:
-        yield (
-            WARNING,
-            text,
-            "disk stalls cause leader elections; check what else writes to the disk, or raise raft.election_timeout_ms",
-        )
+        fix = "disk stalls cause leader elections; check what else writes to the disk, or raise raft.election_timeout_ms"
+        yield WARNING, text, fix
     elif median >= _SLOW_SYNC_S:
         yield WARNING, text, "every write waits for a sync; use an SSD with power-loss protection"
     else:
@@ -112,21 +108,16 @@ def _growth(disk: dict[str, int] | None, history: dict[str, Any]) -> Results:
     left_s = disk["free_bytes"] / per_second
     text = f"the log grows by {bytes_text(round(per_second * 3600))} per hour"
     if left_s < _SOON_S:
-        yield (
-            WARNING,
-            f"{text}; the disk will be full in {duration_text(left_s * 1000 // 3_600_000 * 3_600_000 or 3_600_000)}",
-            _LIMIT_RETENTION,
-        )
+        whole_hours = max(1, left_s // 3600)
+        text += f"; the disk will be full in {duration_text(whole_hours * UNIT_MS['h'])}"
+        yield WARNING, text, "limit retention, for example with `ayder topic set '*' --keep 7d`"
     else:
         yield OK, text
 
 
-_LIMIT_RETENTION: Final = "limit retention, for example with `ayder topic set '*' --keep 7d`"
-
-
 def _cpu(cpu: dict[str, Any]) -> Results:
-    """Suggest frontends if requests have kept a node without them busy. A local check has no ``busiest_share``."""
-    share = cpu.get("busiest_share", 0)
+    """Suggest frontend processes if the node has none and its event loop has been CPU-bound."""
+    share = cpu.get("busiest_share", 0)  # only a running node reports it
     if share < _CPU_BOUND_SHARE or cpu["workers"]:
         return
     text = f"requests have used {share:.0%} of the one CPU that the node's event loop can use, within the last hour"
@@ -175,24 +166,22 @@ def _certificates(certificates: list[dict[str, Any]], now_s: float) -> Results:
 
 def _clients(reached_by: str) -> Results:
     if reached_by == "http":
-        yield (
-            WARNING,
-            "clients send their tokens unencrypted",
-            "set http.tls_certificate, or use a reverse proxy that terminates TLS",
-        )
+        fix = "set http.tls_certificate, or use a reverse proxy that terminates TLS"
+        yield WARNING, "clients send their tokens unencrypted", fix
+    elif reached_by == "loopback":
+        yield OK, "only clients on this machine can connect"
     else:
-        yield OK, "only clients on this machine can connect" if reached_by == "loopback" else "clients use TLS"
+        yield OK, "clients use TLS"
 
 
 def _tokens(may_use_dev: str) -> Results:
     if may_use_dev == "everybody":
-        yield (
-            PROBLEM,
-            "anyone can use the token 'dev', which has full access",
-            "configure auth.tokens, and remove auth.insecure_dev",
-        )
+        fix = "configure auth.tokens, and remove auth.insecure_dev"
+        yield PROBLEM, "anyone can use the token 'dev', which has full access", fix
+    elif may_use_dev == "this machine":
+        yield OK, "the token 'dev' works on this machine only"
     else:
-        yield OK, "the token 'dev' works on this machine only" if may_use_dev == "this machine" else "the token 'dev' is disabled"
+        yield OK, "the token 'dev' is disabled"
 
 
 def _access(anonymous_scopes: list[str], prefix_warnings: list[str]) -> Results:
@@ -221,7 +210,7 @@ def _node(ready: dict[str, Any]) -> Results:
 
 
 def _streams(listing: dict[str, Any]) -> Results:
-    """Name the continuous queries that the node's warnings only count."""
+    """Report each continuous query that has failed or has a problem. The node's own warnings give only their number."""
     for stream in listing["streams"]:
         name = stream["stream"]
         if stream["state"] == "failed":
@@ -239,7 +228,7 @@ def _release(release: str) -> Results:
 
 
 def below_level_3(level: int) -> str:
-    """Say what a cluster lacks at this feature level, and how to raise it."""
+    """Return a message that explains what a cluster below feature level 3 lacks, and how to raise the level."""
     return (
         f"the feature level is {level}, so the upgrade can still be rolled back, but old records are not compressed and "
         "idempotent writes are slower. Once every node runs 0.4.0 or later, `ayder api POST /admin/feature-level/raise` raises "
@@ -257,7 +246,7 @@ def _feature_level(level: dict[str, Any]) -> Results:
 
 
 def _rough_duration(ms: int) -> str:
-    """Format a duration, rounded down to the largest of days, hours and minutes that it contains twice."""
+    """Format a duration, rounded down: in days from two days on, in hours from two hours on, and otherwise in minutes."""
     for unit in ("d", "h"):
         if ms >= 2 * UNIT_MS[unit]:
             return f"{ms // UNIT_MS[unit]}{unit}"
@@ -269,18 +258,15 @@ def _members(members: list[dict[str, Any]]) -> Results:
     for member in members:
         name, ahead_ms = member["node_id"], member["clock_ahead_ms"]
         if member["refusal"]:
-            yield PROBLEM, f"{name} rejects connections from this node: {member['refusal']}", _REFUSAL_FIX
+            yield PROBLEM, f"{name} rejects connections from this node: {member['refusal']}", _REJECTION_FIX
         elif not member["connected"]:
             yield PROBLEM, f"this node cannot reach {name}", f"start {name}, or check the network between the nodes"
         elif member["older_release"]:
             yield WARNING, f"{name} runs an older release", "upgrade it; new features stay disabled until then"
         elif ahead_ms is not None and abs(ahead_ms) > _CLOCK_MS:
             side = "ahead of" if ahead_ms > 0 else "behind"
-            yield (
-                WARNING,
-                f"the clock of {name} is {duration_text(abs(ahead_ms))} {side} this node's",
-                "run chrony on all machines",
-            )
+            text = f"the clock of {name} is {duration_text(abs(ahead_ms))} {side} this node's"
+            yield WARNING, text, "run chrony on all machines"
         else:
             yield OK, f"{name} is connected, uses the same protocol, and its clock agrees"
 
@@ -290,15 +276,12 @@ def _replicas(nodes: list[dict[str, Any]]) -> Results:
     for node in nodes:
         lag = f" by {node['lag_entries']:,} log entries" if node["lag_entries"] else ""
         if node["state"] == "unreachable" and node.get("reason"):
-            yield PROBLEM, f"{node['node_id']} rejects connections from the leader: {node['reason']}", _REFUSAL_FIX
+            yield PROBLEM, f"{node['node_id']} rejects connections from the leader: {node['reason']}", _REJECTION_FIX
         elif node["state"] == "unreachable":
             yield PROBLEM, f"the leader cannot reach {node['node_id']}", f"start {node['node_id']}, or check its machine"
         elif node["state"] != "ready":
-            yield (
-                WARNING,
-                f"{node['node_id']} is {node['state']}{lag}",
-                "wait for it to catch up; if it does not, its disk or network is too slow",
-            )
+            fix = "wait for it to catch up; if it does not, its disk or network is too slow"
+            yield WARNING, f"{node['node_id']} is {node['state']}{lag}", fix
 
 
 _CHECKS: Final[dict[str, tuple[Callable[..., Results], tuple[str, ...]]]] = {

@@ -33,7 +33,6 @@ _ENDPOINTS: Final = {
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder doctor``."""
     parser.add_argument("--data", metavar="DIR", help="check this machine, and measure the disk that holds this data directory")
     parser.add_argument("--config", metavar="FILE.toml", help="check this machine against the settings in this file")
     parser.add_argument("--json", action="store_true", help="print one JSON object per finding (same as -o json)")
@@ -44,10 +43,11 @@ def run(options: Options) -> int:
     if options.curl:
         raise UsageError("--curl is not supported, because `ayder doctor` sends several requests")
     is_local = options.data is not None or options.config is not None
-    measured = _inspect_machine(options) if is_local else {}
-    data = measured
-    if not is_local or options.server or options.context:  # Prefer the node's resource limits: this process has the shell's.
-        data = measured | _inspect_node(options) | {name: measured[name] for name in ("sync_s",) if name in measured}
+    data = measured = _inspect_machine(options) if is_local else {}
+    if not is_local or options.server or options.context:
+        data = measured | _inspect_node(options)  # Prefer the node's resource limits: this process has the shell's.
+        if "sync_s" in measured:
+            data["sync_s"] = measured["sync_s"]
     results = list(findings({**data, "now_s": time.time()}))
     if options.json or options.output == "json":
         print_json(finding._asdict() for finding in results)
@@ -57,7 +57,8 @@ def run(options: Options) -> int:
 
 
 def _line(finding: Finding) -> str:
-    return f"{finding.state:<7}  {finding.subject:<12}  {finding.text}{f'. Fix: {finding.mend}' if finding.mend else ''}"
+    fix = f". Fix: {finding.mend}" if finding.mend else ""
+    return f"{finding.state:<7}  {finding.subject:<12}  {finding.text}{fix}"
 
 
 def _inspect_machine(options: Options) -> dict[str, Any]:

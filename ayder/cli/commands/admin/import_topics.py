@@ -19,6 +19,7 @@ import json
 import sys
 from collections.abc import Iterator
 from contextlib import closing
+from itertools import takewhile
 from typing import Final
 
 from ayder.cli.commands.admin.legacy_reader import MAX_PARTITIONS, LegacyReader, Message, Unreadable
@@ -41,7 +42,6 @@ _PARTITIONS: Final = 8
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder import``."""
     parser.add_argument("url", metavar="URL", help="URL of the old server")
     parser.add_argument(
         "topics", metavar="TOPIC", nargs="+", help="topics to copy (the old server cannot list them); OLD=NEW renames one"
@@ -61,7 +61,8 @@ def run(options: Options) -> int:
         raise UsageError("--curl is not supported, because an import is a series of dependent requests")
     token = read_token(options.old_token_file) if options.old_token_file else DEV_TOKEN
     url = server_urls(options.url)[0]
-    old, node, unread = options.closing.enter_context(closing(LegacyReader(url, token))), Node(options), 0
+    old = options.closing.enter_context(closing(LegacyReader(url, token)))
+    node, unread = Node(options), 0
     for text in options.topics:
         name, _, new_name = text.partition("=")
         unread += _Import(old, node, url, name, new_name or name, options).run()
@@ -87,9 +88,7 @@ class _Import:
         partitions = self._partitions()
         count = max(self._options.partitions or _PARTITIONS, *(partition + 1 for partition in partitions), 1)
         self._create(count)
-        unread = 0
-        for partition in partitions:
-            unread += self._move(partition)
+        unread = sum(self._copy_partition(partition) for partition in partitions)
         self._progress.end(f"{records_text(self._progress.count)} to {self._name}")
         return unread
 
@@ -100,23 +99,24 @@ class _Import:
 
     def _create(self, count: int) -> None:
         try:
-            there = self._node.json(Call("GET", path_of("broker", "topics", self._name)))["partition_count"]
+            existing = self._node.get("broker", "topics", self._name)["partition_count"]
         except NotFound:
             self._node.json(json_call("POST", path_of("broker", "topics"), {"name": self._name, "partitions": count}))
             return
-        if there < count:
+        if existing < count:
             raise UsageError(
-                f"topic {self._name} already exists with {there} partitions, but the import needs {count}; import it under "
+                f"topic {self._name} already exists with {existing} partitions, but the import needs {count}; import it under "
                 "another name with OLD=NEW"
             )
 
-    def _move(self, partition: int) -> int:
+    def _copy_partition(self, partition: int) -> int:
+        """Copy the records that are not imported yet, and the groups' offsets. Return the number of unreadable records."""
         checkpoint = _Checkpoint(self._node, f"{self._source} {self._old_name} {self._name} {partition}", self._name)
         self._require_same_source(partition, checkpoint)
         unread = 0
         if checkpoint.is_open:  # The last run was interrupted, so this batch may or may not be stored.
             messages = (item for item in self._old.read(self._old_name, partition, checkpoint.first) if isinstance(item, Message))
-            self._send(partition, checkpoint, list(_up_to(messages, checkpoint.end)))
+            self._send(partition, checkpoint, list(takewhile(lambda message: message.offset < checkpoint.end, messages)))
         for batch in _batches(self._old.read(self._old_name, partition, checkpoint.end)):
             if isinstance(batch, Unreadable):
                 unread += batch.last - batch.first + 1
@@ -158,26 +158,21 @@ class _Import:
         path = path_of("broker", "topics", self._name, "produce-ndjson")
         try:
             response = self._node.json(Call("POST", path, {"partition": partition}, body, headers))
-        except Invalid as refused:
-            if refused.code != "idempotency_key_reused":
+        except Invalid as rejection:
+            if rejection.code != "idempotency_key_reused":
                 raise
             # The batch was already stored, and the source has since deleted part of it.
-            response = {"first_offset": refused.details["offset"]}
+            response = {"first_offset": rejection.details["offset"]}
         checkpoint.close(int(response["first_offset"]))
         self._progress.add(len(batch), len(body))
 
     def _report(self, partition: int, unreadable: Unreadable) -> None:
         self._progress.clear()
-        details = {
-            "topic": self._old_name,
-            "partition": partition,
-            "first_offset": unreadable.first,
-            "last_offset": unreadable.last,
-        }
         which = f"offset {unreadable.first}" + (f" to {unreadable.last}" if unreadable.last > unreadable.first else "")
         try:
             if self._options.output == "json":
-                print_json([{**details, "reason": unreadable.reason}])
+                offsets = {"first_offset": unreadable.first, "last_offset": unreadable.last}
+                print_json([{"topic": self._old_name, "partition": partition, **offsets, "reason": unreadable.reason}])
             else:
                 print(f"{self._old_name} partition {partition} {which}: not moved, {unreadable.reason}")
             sys.stdout.flush()
@@ -193,7 +188,11 @@ class _Import:
 
 
 class _Checkpoint:
-    """The import progress of one partition, persisted in the destination's KV store."""
+    """The import progress of one partition, persisted in the destination's KV store.
+
+    The source offsets from ``first`` to ``end`` (exclusive) are the latest batch, and all earlier records are imported. While
+    ``is_open`` is true, that batch may or may not be stored.
+    """
 
     def __init__(self, node: Node, name: str, topic: str) -> None:
         self.name = name
@@ -240,13 +239,6 @@ class _Checkpoint:
 
 def _digest(message: Message) -> str:
     return hashlib.sha256(message.value.encode()).hexdigest()[:32]
-
-
-def _up_to(messages: Iterator[Message], end: int) -> Iterator[Message]:
-    for message in messages:
-        if message.offset >= end:
-            return
-        yield message
 
 
 def _batches(items: Iterator[Message | Unreadable]) -> Iterator[list[Message] | Unreadable]:

@@ -101,9 +101,8 @@ class LegacyReader:
     def _after_gap(self, topic: str, partition: int, end: int) -> int | None:
         """Return the first readable offset after ``end``, or ``None`` if ``end`` appears to be the real end."""
         low = end
-        for distance in (
-            _PROBE_DISTANCES if end else _PROBE_DISTANCES[:1]
-        ):  # Probe only once at offset 0: the partition is probably empty.
+        distances = _PROBE_DISTANCES if end else _PROBE_DISTANCES[:1]  # At offset 0, the partition is probably just empty.
+        for distance in distances:
             if self._page(topic, partition, end + distance, 1) != []:
                 return next(at for at in range(low + 1, end + distance + 1) if self._page(topic, partition, at, 1) != [])
             low = end + distance
@@ -126,11 +125,13 @@ class LegacyReader:
                 return response
             if status in (401, 403, 404):
                 raise CommandExit(REFUSED, f"{self._url} responded with status {status}: {body[:200].decode(errors='replace')}")
-            problem = problem if status == 0 else f"{self._url} responded with status {status}"
+            if status:
+                problem = f"{self._url} responded with status {status}"
             time.sleep(pause_s)  # The old server allows 50 requests per second by default.
         raise CommandExit(UNAVAILABLE, problem)
 
     def _get(self, target: str) -> tuple[int, float, bytes]:
+        """Send one request, and return the status, the seconds to wait before a retry, and the body."""
         if self._connection is None:
             parts = urlsplit(self._url)
             self._connection = http.client.HTTPConnection(parts.hostname or "", parts.port, timeout=_TIMEOUT_S)

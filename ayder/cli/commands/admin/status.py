@@ -13,7 +13,6 @@ from ayder.cli.parsing.metrics_text import samples
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.listing import print_json, print_table
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.client import Refused
 
@@ -22,7 +21,6 @@ _NEWEST_LEVEL: Final = 3
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder status``."""
     parser.add_argument("--ready", action="store_true", help="exit with 0 if all nodes are ready, even if they have warnings")
 
 
@@ -37,7 +35,7 @@ class Member(NamedTuple):
 def members(node: Node) -> list[Member]:
     """Return the cluster's members, or the configured URLs if the token may not list the members."""
     try:
-        known = node.json(Call("GET", path_of("ha", "membership")))["membership"]["nodes"]
+        known = node.get("ha", "membership")["membership"]["nodes"]
     except Refused:
         return [Member("", url) for url in node.target.urls]
     shown = [
@@ -46,6 +44,12 @@ def members(node: Node) -> list[Member]:
     if len(shown) == 1:  # A standalone node may not know the address that reaches it.
         return [Member(shown[0]["node_id"], node.target.urls[0], is_leader=True)]
     return [Member(member["node_id"], member["http_url"], member["is_leader"]) for member in shown]
+
+
+def leader_url(node: Node) -> str:
+    """Return the URL of the leader, or of the first member if the leader is unknown."""
+    known = members(node)
+    return next((member for member in known if member.is_leader), known[0]).url
 
 
 def run(options: Options) -> int:
@@ -59,11 +63,7 @@ def run(options: Options) -> int:
         newest = max(status.get("commit_index", 0) for status in statuses)
         print_table(("NODE", "ADDRESS", "ROLE", "STATE", "BEHIND", "LOG", "PAYLOAD"), [_row(s, newest) for s in statuses])
         for status in statuses:
-            for text in (
-                *status.get("reasons", ()),
-                *(text for text in status.get("warnings", ()) if not text.startswith(f"leader {status['leader']}: ")),
-                *([status["error"]] if "error" in status else ()),
-            ):
+            for text in _problems(status):
                 print(f"{status['node']}: {text}")
         levels = [status["feature_level"] for status in statuses if status.get("feature_level") is not None]
         if levels and max(levels) < _NEWEST_LEVEL:
@@ -90,6 +90,14 @@ def _node_status(member: Member) -> dict[str, Any]:
         "payload_bytes": None if payload_bytes is None else int(payload_bytes),
         "feature_level": None if level is None else int(level),
     }
+
+
+def _problems(status: dict[str, Any]) -> list[str]:
+    """Return why a node is unreachable or not ready, and its warnings, except those that it relays from the leader."""
+    if "error" in status:
+        return [status["error"]]
+    warnings = [text for text in status.get("warnings", ()) if not text.startswith(f"leader {status['leader']}: ")]
+    return [*status.get("reasons", ()), *warnings]
 
 
 def _row(status: dict[str, Any], newest: int) -> tuple[object, ...]:

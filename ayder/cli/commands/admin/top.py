@@ -7,29 +7,32 @@ from __future__ import annotations
 
 import argparse
 import time
-from typing import Any, Final
+from typing import Any, Final, NamedTuple
 
-from ayder.cli.commands.admin.status import members
+from ayder.cli.commands.admin.status import leader_url
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import DONE, UNAVAILABLE, CommandExit
+from ayder.cli.exit_codes import UNAVAILABLE, CommandExit
 from ayder.cli.output.progress import amount, bytes_text
 from ayder.cli.parsing.metrics_text import labels_of, samples
 from ayder.cli.parsing.values import duration_ms
 from ayder.cli.remote.direct import NoResponse, get
 from ayder.cli.remote.listing import print_json, table
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options, value_of
 from ayder.client import AyderError
 
 _CLEAR_SCREEN: Final = "\x1b[H\x1b[J"
 _RATES: Final = {"records_in": "in", "records_out": "out", "bytes_in": "bytes_in", "bytes_out": "bytes_out"}
 _TIMEOUT_S: Final = 5.0
-Sample = tuple[float, dict[tuple[str, str], float]]
+
+
+class Sample(NamedTuple):
+    taken_at: float
+    values: dict[tuple[str, str], float]
+    """The value of each metric, by name and labels."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder top``."""
     parser.add_argument(
         "-i", "--interval", metavar="TIME", type=value_of(duration_ms), default=2000, help="refresh interval (default: 2s)"
     )
@@ -39,7 +42,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Refresh the display until Ctrl-C or until ``--count`` is reached."""
     node = Node(options)
     before, shown = _sample(node), 0
@@ -52,25 +55,23 @@ def run(options: Options) -> int:
         else:
             _draw(topics, groups)
         before, shown = now, shown + 1
-    return DONE
 
 
 def _sample(node: Node) -> Sample:
     """Sample the metrics of the leader, which handles all records."""
-    known = members(node)
-    leader = next((member for member in known if member.is_leader), known[0])
+    url = leader_url(node)
     try:
-        return time.monotonic(), samples(get(leader.url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode())
+        return Sample(time.monotonic(), samples(get(url, "/metrics", timeout_s=_TIMEOUT_S)[1].decode()))
     except NoResponse as error:
         raise CommandExit(UNAVAILABLE, str(error)) from None
 
 
 def _topics(node: Node, before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     rates: dict[str, dict[str, Any]] = {}
-    for (name, labels), value in now[1].items():
+    for (name, labels), value in now.values.items():
         kind = name.removeprefix("ayder_topic_").removesuffix("_total")
         if kind in _RATES and name.startswith("ayder_topic_"):
-            rate = max(0.0, value - before[1].get((name, labels), 0.0)) / (now[0] - before[0])
+            rate = max(0.0, value - before.values.get((name, labels), 0.0)) / (now.taken_at - before.taken_at)
             rates.setdefault(labels_of(labels)["topic"], {})[_RATES[kind]] = rate
     busiest = sorted(rates, key=lambda topic: (-rates[topic]["in"] - rates[topic]["out"], topic))[:limit]
     return [{"topic": topic, **rates[topic], **_size(node, topic)} for topic in busiest]
@@ -78,7 +79,7 @@ def _topics(node: Node, before: Sample, now: Sample, limit: int) -> list[dict[st
 
 def _size(node: Node, topic: str) -> dict[str, int]:
     try:
-        parts = node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]
+        parts = node.get("broker", "topics", topic)["partitions"]
     except AyderError:  # The topic was deleted, or this label aggregates all remaining topics.
         return {}
     return {
@@ -89,9 +90,9 @@ def _size(node: Node, topic: str) -> dict[str, int]:
 
 def _groups(before: Sample, now: Sample, limit: int) -> list[dict[str, Any]]:
     groups: list[dict[str, Any]] = []
-    for (name, labels), lag in now[1].items():
+    for (name, labels), lag in now.values.items():
         if name == "ayder_group_lag_records":
-            change = (lag - before[1].get((name, labels), lag)) / (now[0] - before[0])
+            change = (lag - before.values.get((name, labels), lag)) / (now.taken_at - before.taken_at)
             groups.append({**labels_of(labels), "lag": int(lag), "change": change})
     return sorted(groups, key=lambda group: (-group["lag"], group["group"]))[:limit]
 

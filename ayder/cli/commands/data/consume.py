@@ -16,36 +16,34 @@ import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
 
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import Progress, say
 from ayder.cli.output.records import PLACEHOLDERS, Printer, formatter
 from ayder.cli.output.standard_streams import write_bytes
-from ayder.cli.parsing.values import Position, position
+from ayder.cli.parsing.values import Position
 from ayder.cli.remote.decoding import RecordDecoder
-from ayder.cli.remote.offsets import Offsets, offsets_at
+from ayder.cli.remote.offsets import Offsets, offsets_at, position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
-from ayder.cli.runner import Options, value_of
+from ayder.cli.runner import Options
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import OutcomeUnknown, Record, Refused, Unavailable
+from ayder.client import Group, OutcomeUnknown, Record, Refused, Topic, Unavailable
 
 _COMMIT_S: Final = 1.0
 """Interval, in seconds, between offset commits while reading without ``--follow``."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder consume``."""
     add_reading_arguments(parser)
-    place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
         "--from",
         dest="start",
         metavar="POSITION",
-        type=place,
+        type=position_argument,
         help="where to start: an offset (in each partition), earliest, latest, -10 (the last 10 records in total), "
         "@2h (two hours ago) or @2026-12-01T08:00Z (default: earliest)",
     )
@@ -53,7 +51,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "--to",
         dest="end",
         metavar="POSITION",
-        type=place,
+        type=position_argument,
         help="stop before this position; an offset or -N applies to each partition",
     )
     parser.add_argument("-n", "--count", metavar="N", type=int, help="exit after N records in total")
@@ -76,7 +74,7 @@ def add_reading_arguments(parser: argparse.ArgumentParser) -> None:
     add_idle_timeout_argument(parser, "record")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print the requested records."""
     try:
         text_of = formatter(options.output, options.format)
@@ -92,14 +90,13 @@ def run(options: Options) -> int:
         if options.decode:
             raise UsageError("--decode takes two requests; with curl, use GET /broker/topics/TOPIC/export, which decodes")
         _print_call(node, options)
-        return DONE
+        return
     stop_signals = [number for number in (signal.SIGTERM, signal.SIGHUP) if signal.getsignal(number) == signal.SIG_DFL]
     try:
         with handle_signals(_raise_stopped, *(stop_signals if options.group else ())):
             _print_records(node, options, text_of)
     except _Stopped as stopped:
         signal.raise_signal(stopped.args[0])
-    return DONE
 
 
 class _Stopped(BaseException):
@@ -124,7 +121,7 @@ def _print_records(node: Node, options: Options, text_of: Printer) -> None:
             progress.add(len(records), len(text))
     finally:
         progress.clear()
-        commits.now()
+        commits.flush()
     if decoder.failures:
         raise CommandExit(REFUSED, f"{decoder.failures} of the values could not be decoded; their lines have the field _error")
 
@@ -132,16 +129,21 @@ def _print_records(node: Node, options: Options, text_of: Printer) -> None:
 def _pages(node: Node, options: Options) -> Iterator[Sequence[Record]]:
     """Yield records page by page, so that the caller knows when to flush its output. A page may be empty."""
     client = node.client
-    about: dict[str, Any] = {"follow": options.follow, "limit": options.count, "partition": options.partition}
-    if options.idle_timeout is not None:
-        about["idle_timeout"] = options.idle_timeout
-    elif options.follow:  # The reader would retry a wrong address indefinitely, instead of for --timeout.
-        with suppress(Refused):
+    if options.follow and options.idle_timeout is None:
+        with suppress(Refused):  # The reader would retry a wrong address indefinitely, instead of for --timeout.
             client.topic(options.topic).info()
-    start = None if options.start is None else _start(options.start)
-    source: Any = client.group(options.group) if options.group else client.topic(options.topic)
-    where = (options.topic, start) if options.group else ("earliest" if start is None else start,)
-    reader = inspect.unwrap(type(source).read)(source, *where, **about)  # Without its decorator, `read` returns the page reader.
+    arguments = {
+        "start": None if options.start is None else _start(options.start),
+        "follow": options.follow,
+        "limit": options.count,
+        "partition": options.partition,
+        "idle_timeout": options.idle_timeout,
+    }
+    # Without its decorator, `read` returns a reader of pages instead of an iterator over records.
+    if options.group:
+        reader = inspect.unwrap(Group.read)(client.group(options.group), options.topic, **arguments)
+    else:
+        reader = inspect.unwrap(Topic.read)(client.topic(options.topic), **arguments)
     while (page := client.backend.run(reader.next_page())) is not None:
         yield page
 
@@ -182,11 +184,11 @@ class _Commits:
             self._last |= {record.partition: record for record in records}
             if self._follows:  # The next page may be a long time coming.
                 with suppress(Unavailable, OutcomeUnknown):  # Outlast an outage; the next call tries again.
-                    self.now()
+                    self.flush()
             elif time.monotonic() >= self._due:
-                self.now()
+                self.flush()
 
-    def now(self) -> None:
+    def flush(self) -> None:
         self._due = time.monotonic() + _COMMIT_S
         if self._last:
             group = self._node.client.group(self._group)
@@ -207,7 +209,9 @@ def _print_call(node: Node, options: Options) -> None:
     if options.group:
         path = path_of("broker", "consume", options.topic, options.group, partition)
     start: Position | None = options.start
-    query = {} if start is None else {"offset": start.value} if start.kind == "offset" else {"from": start.word}
+    query: dict[str, object] = {}
+    if start is not None:
+        query = {"offset": start.value} if start.kind == "offset" else {"from": start.word}
     kind = "text/event-stream" if options.follow else "application/x-ndjson"
     node.print_call(Call("GET", path, {**query, "limit": options.count}, headers={"Accept": kind}))
     if not options.partition:

@@ -14,7 +14,7 @@ import time
 from base64 import b64encode
 from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import UsageError
 from ayder.cli.parsing.keys import split_key
 from ayder.cli.remote.listing import report_result
 from ayder.cli.remote.session import Node
@@ -22,11 +22,9 @@ from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Options
 
 _POLL_S: Final = 0.5
-_ERASE: Final = path_of("broker", "erase")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder erase``."""
     parser.add_argument("keys", metavar="KEY", nargs="*", default=[], help="record key to erase")
     where = parser.add_mutually_exclusive_group()
     where.add_argument("-t", "--topic", metavar="TOPIC", action="append", default=[], help="erase from this topic (repeatable)")
@@ -38,15 +36,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--id", metavar="ID", type=int, help="show the progress of an earlier erasure instead of starting one")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Start an erasure or look one up, and wait for it to finish if ``--wait`` is given."""
     node = Node(options)
     response = node.json(_request(options))
     while options.wait and not response["done"]:
         time.sleep(_POLL_S)
-        response = node.json(_status_request(response["id"]))
+        response = node.get("broker", "erase", response["id"])
     report_result(options, response, _summary(response))
-    return DONE
 
 
 def _request(options: Options) -> Call:
@@ -54,7 +51,7 @@ def _request(options: Options) -> Call:
     if options.id is not None:
         if names_any:
             raise UsageError("--id shows an earlier erasure and cannot be combined with keys or topics")
-        return _status_request(options.id)
+        return Call("GET", path_of("broker", "erase", options.id))
     if not names_any:
         raise UsageError("nothing to erase; give a record key with --topic or --all-topics, or --stored NAMESPACE/KEY")
     if bool(options.keys) != bool(options.topic or options.all_topics):
@@ -67,15 +64,11 @@ def _request(options: Options) -> Call:
         "topics": "*" if options.all_topics else options.topic,
         "stored": [{"namespace": namespace, "key": _encoded(key)} for namespace, key in stored],
     }
-    return json_call("POST", _ERASE, body, {"encoding": "b64"})
+    return json_call("POST", path_of("broker", "erase"), body, {"encoding": "b64"})
 
 
 def _encoded(key: str) -> str:
     return b64encode(os.fsencode(key)).decode()
-
-
-def _status_request(number: int) -> Call:
-    return Call("GET", f"{_ERASE}{path_of(number)}")
 
 
 def _summary(response: dict[str, Any]) -> str:

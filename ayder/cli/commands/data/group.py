@@ -3,36 +3,34 @@
 from __future__ import annotations
 
 import argparse
-import time
 from typing import Any
 
 from ayder.cli.exit_codes import DONE, REFUSED, UsageError
-from ayder.cli.output.ages import lag_text
 from ayder.cli.output.progress import amount, records_text
-from ayder.cli.parsing.values import position
-from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.parsing.values import lag_text
+from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
+from ayder.cli.remote.offsets import position_argument
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
-from ayder.cli.runner import Action, Options, value_of
+from ayder.cli.requests import json_call, path_of, without_none
+from ayder.cli.runner import Action, Options
 
 _GROUPS = path_of("broker", "groups")
 _BEHIND_S = 60
-"""The lag from which a list shows the time by which groups are behind."""
+"""``ls --long`` shows the column BEHIND only if some group is at least this many seconds behind."""
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     node = Node(options)
     groups = [group for group in paginate(node, _GROUPS, "groups") if group["group"].startswith(options.prefix)]
     if options.output == "json":
         print_json(groups)
     elif not options.long:
-        print("".join(f"{group['group']}\n" for group in groups), end="")
+        print_lines(group["group"] for group in groups)
     else:
-        shown = [node.json(Call("GET", path_of("broker", "groups", group["group"]))) for group in groups]
+        shown = [node.get("broker", "groups", group["group"]) for group in groups]
         rows = [(group["group"], _topics(group), amount(group["lag"]), lag_text(group)) for group in shown]
         columns = 4 if any(group.get("lag_seconds", 0) >= _BEHIND_S for group in shown) else 3
         print_table(("GROUP", "TOPICS", "LAG", "BEHIND")[:columns], [row[:columns] for row in rows])
-    return DONE
 
 
 def _topics(group: dict[str, Any]) -> str:
@@ -40,11 +38,11 @@ def _topics(group: dict[str, Any]) -> str:
     return ",".join(sorted({part["topic"] for part in group.get("topics", group["partitions"])}))
 
 
-def _show(options: Options) -> int:
-    response = Node(options).json(Call("GET", path_of("broker", "groups", options.group)))
+def _show(options: Options) -> None:
+    response = Node(options).get("broker", "groups", options.group)
     if options.output == "json":
         print_json([response])
-        return DONE
+        return
     behind = f", {lag_text(response)} behind" if response["lag"] and "lag_seconds" in response else ""
     print(f"{options.group}: {records_text(response['lag'])} to process{behind}")
     if response.get("removed"):
@@ -54,19 +52,16 @@ def _show(options: Options) -> int:
         for part in response["partitions"]
     ]
     print_table(("TOPIC", "PARTITION", "NEXT", "END", "LAG"), rows)
-    return DONE
 
 
 def _next(committed: int | None) -> int | None:
     return None if committed is None else committed + 1
 
 
-def _seek(options: Options) -> int:
+def _seek(options: Options) -> None:
     node, place = Node(options), options.place
     if place.kind != "offset":
-        body = {"topic": options.topic, "to": place.word} | (
-            {} if options.partition is None else {"partition": options.partition}
-        )
+        body = without_none({"topic": options.topic, "to": place.word, "partition": options.partition})
         response = node.json(json_call("POST", path_of("broker", "groups", options.group, "reset"), body))
     elif options.partition is None:
         raise UsageError("an offset is valid in only one partition, so --partition is required when seeking to an offset")
@@ -76,11 +71,10 @@ def _seek(options: Options) -> int:
         response = {"partitions": [{"partition": options.partition, "next_offset": place.value}], **response}
     places = ", ".join(f"{part['partition']}: {part['next_offset']}" for part in response["partitions"])
     report_result(options, response, f"{options.group} will resume {options.topic} at (partition: offset) {places}")
-    return DONE
 
 
 def _remove(options: Options) -> int:
-    response = Node(options).json(Call("DELETE", path_of("broker", "groups", options.group)))
+    response = Node(options).delete("broker", "groups", options.group)
     sentence = f"{options.group} deleted" if response["deleted"] else f"group {options.group} does not exist"
     if queues := response.get("queues"):  # release 0.2.0 does not report them
         sentence += f", with {amount(queues)} {'queue' if queues == 1 else 'queues'}"
@@ -102,11 +96,10 @@ def _group(parser: argparse.ArgumentParser) -> None:
 def _seek_flags(parser: argparse.ArgumentParser) -> None:
     _group(parser)
     parser.add_argument("topic", metavar="TOPIC")
-    place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
         "place",
         metavar="POSITION",
-        type=place,
+        type=position_argument,
         help="new position: an offset, earliest, latest, -10 (the last 10 records of each partition), @2h (two hours ago) or "
         "@2026-12-01T08:00Z",
     )

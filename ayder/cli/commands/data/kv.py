@@ -10,30 +10,29 @@ from typing import Any
 
 from ayder.cli.commands.data import kv_lock, kv_watch
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
+from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import write_bytes, write_row
 from ayder.cli.parsing.keys import key_path, key_text, split_key
 from ayder.cli.parsing.values import duration_ms, rfc3339
-from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import STANDARD_INPUT, Call, path_of
 from ayder.cli.runner import Action, Options, value_of
 
 
-def _get(options: Options) -> int:
+def _get(options: Options) -> None:
     node = Node(options)
     if options.output == "json":
         print_json([node.json(Call("GET", key_path(options.key), {"raw_key": 1}))])
-        return DONE
+        return
     value = node.ask(Call("GET", key_path(options.key), {"raw_key": 1}, headers={"Accept": "application/octet-stream"})).body
     write_bytes(value)
     if is_terminal(error=False) and not value.endswith(b"\n"):
         print(file=sys.stderr)  # Put the prompt on a new line without altering the value.
-    return DONE
 
 
-def _put(options: Options) -> int:
+def _put(options: Options) -> None:
     node = Node(options)
     if options.value is not None:
         value = os.fsencode(options.value)
@@ -46,26 +45,25 @@ def _put(options: Options) -> int:
         Call("PUT", key_path(options.key), {"cas": options.cas, "ttl_ms": options.ttl}, value, headers, needs_key=True)
     )
     report_result(options, response, f"{options.key} has version {response['cas']}")
-    return DONE
 
 
-def _remove(options: Options) -> int:
+def _remove(options: Options) -> None:
     response = Node(options).json(Call("DELETE", key_path(options.key), {"cas": options.cas}, needs_key=True))
     if options.output == "json":
         print_json([response])
     if not response["deleted"]:
         raise CommandExit(REFUSED, f"key {options.key} does not exist")
-    return DONE
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     node = Node(options)
     if not options.prefix:
         names = list(paginate(node, path_of("kv"), "namespaces"))
-        print_json({"namespace": name} for name in names) if options.output == "json" else print(
-            "".join(f"{name}\n" for name in names), end=""
-        )
-        return DONE
+        if options.output == "json":
+            print_json({"namespace": name} for name in names)
+        else:
+            print_lines(names)
+        return
     namespace, prefix = split_key(options.prefix)
     query = {"prefix": prefix or None, "values": 1 if options.long or options.output == "json" else None}
     items = paginate(node, path_of("kv", namespace), "items", **query)
@@ -77,14 +75,10 @@ def _list(options: Options) -> int:
     else:
         for item in items:
             write_row(key_text(namespace, item))
-    return DONE
 
 
 def _expiry(item: dict[str, Any]) -> str | None:
     return rfc3339(item["expires_at_ms"] / 1000) if "expires_at_ms" in item else None
-
-
-# ---- flags ----
 
 
 def _key(parser: argparse.ArgumentParser) -> None:

@@ -20,7 +20,6 @@ from ayder.client.locks import LockLost
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder kv lock``."""
     parser.add_argument("key", metavar="NAMESPACE/KEY")
     time = value_of(duration_ms)
     parser.add_argument(

@@ -11,24 +11,22 @@ from base64 import b64decode
 from collections.abc import Iterator
 from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit
+from ayder.cli.exit_codes import REFUSED, CommandExit
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import write_row
 from ayder.cli.parsing.keys import key_text, split_key
 from ayder.cli.remote.listing import print_json
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.waiting import add_idle_timeout_argument
-from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import start, wait
 from ayder.client import Unavailable
+from ayder.client.retry_policy import RETRY_INTERVAL_S
 
 _LONG_POLL_S: Final = 8.0
-_RETRY_INTERVAL_S: Final = 1.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder kv watch``."""
     parser.add_argument("prefix", metavar="NAMESPACE[/PREFIX]")
     parser.add_argument(
         "--since",
@@ -40,7 +38,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     add_idle_timeout_argument(parser, "change")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print ``VERSION TYPE KEY VALUE`` for each change, or run the program with the value on its standard input."""
     namespace, prefix = split_key(options.prefix)
     for seen, change in enumerate(changes(Node(options), namespace, prefix, options.since, options.idle_timeout), 1):
@@ -53,7 +51,6 @@ def run(options: Options) -> int:
         sys.stdout.flush()
         if seen == options.count:
             break
-    return DONE
 
 
 def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: float | None = None) -> Iterator[dict[str, Any]]:
@@ -65,14 +62,13 @@ def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: 
     idle_until, has_connected = time.monotonic() + limit_s, False
     while True:
         wait_s = 0.0 if since is None else max(0.0, min(_LONG_POLL_S, idle_until - time.monotonic()))
-        query = {"watch": 1, "prefix": prefix or None, "since": since, "wait_ms": round(wait_s * 1000)}
         try:
-            page = node.json(Call("GET", path_of("kv", namespace), query))
+            page = node.get("kv", namespace, watch=1, prefix=prefix or None, since=since, wait_ms=round(wait_s * 1000))
         except Unavailable as error:
             if not has_connected or idle_s is not None:
                 raise
             say(f"{error.message} (retrying until a node is available)")
-            time.sleep(_RETRY_INTERVAL_S)
+            time.sleep(RETRY_INTERVAL_S)
             continue
         yield from page["changes"]
         since, has_connected = page["next_since"], True

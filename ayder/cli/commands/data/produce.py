@@ -22,7 +22,7 @@ from typing import Any, Final
 
 from ayder.cli.commands.data.produce_copy import KeyCheck, without_redriven
 from ayder.cli.commands.data.produce_once import NAMESPACE, Journal, RequestId, changed_input, complete_records
-from ayder.cli.exit_codes import DONE, CommandExit, UsageError
+from ayder.cli.exit_codes import CommandExit, UsageError
 from ayder.cli.output.progress import Progress, amount, records_text, say
 from ayder.cli.output.standard_streams import discard_output
 from ayder.cli.parsing.files import read_bytes
@@ -48,10 +48,10 @@ _MAX_BODY_BYTES: Final = 8 << 20
 """The default of ``http.max_produce_body_bytes``."""
 _LINGER_MS: Final = 5
 _SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
+"""The error codes after which a batch is split in half and sent again; see ``_Sender._send_batch``."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder produce``."""
     parser.add_argument("topic", metavar="TOPIC", help="topic to write to; by default it is created if it does not exist")
     parser.add_argument(
         "values", metavar="VALUE", nargs="*", default=[], help="record values (default: one record per line of standard input)"
@@ -109,7 +109,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Send all records and print a summary to standard error."""
     if not 1 <= options.batch <= 10_000:
         raise UsageError("--batch must be between 1 and 10000")
@@ -117,7 +117,7 @@ def run(options: Options) -> int:
     sender = _Sender(options, form)
     if options.curl and not options.values and not options.file:
         sender.send(_whole_input(options, form))
-        return DONE
+        return
     try:
         if options.file:
             for call in _files(options, form):
@@ -132,7 +132,8 @@ def run(options: Options) -> int:
     except (AyderError, CommandExit, OSError) as error:
         sender.stop()
         if sender.has_stored:
-            hint = "; run the command again to resume" if options.once and not isinstance(error, Refused | CommandExit) else ""
+            can_resume = options.once and not isinstance(error, Refused | CommandExit)
+            hint = "; run the command again to resume" if can_resume else ""
             say(f"{sender.stored()}{hint}")
         raise
     except KeyboardInterrupt:
@@ -141,7 +142,6 @@ def run(options: Options) -> int:
             say(f"{sender.stored()}; run the command again to resume")
         raise
     sender.end()
-    return DONE
 
 
 class _Sender:
@@ -163,19 +163,19 @@ class _Sender:
         self._calls += 1
         try:
             self._send(call, 1, RequestId(self._calls))
-        except Refused as refused:
-            raise self._explained(refused, RequestId(self._calls)) from None
+        except Refused as rejection:
+            raise self._explained(rejection, RequestId(self._calls)) from None
         if self._options.once and self._last.get("duplicate") and self._has_another_key(self._last):
             raise changed_input("in the record's key")
 
     def _has_another_key(self, response: dict[str, Any]) -> bool:
         """Return whether a single record was first stored with a different key. The node compares only its value."""
-        path = path_of("broker", "topics", self._options.topic, response["partition"], "records")
+        topic, partition, offset = self._options.topic, response["partition"], response["offset"]
         try:
-            page = self._node.json(Call("GET", path, {"offset": response["offset"], "limit": 1, "encoding": "b64"}))
+            page = self._node.get("broker", "topics", topic, partition, "records", offset=offset, limit=1, encoding="b64")
         except Refused:  # The token may not read the topic, or retention has deleted the record.
             return False
-        keys = [b64decode(message.get("key_b64", "")) for message in page["messages"] if message["offset"] == response["offset"]]
+        keys = [b64decode(message.get("key_b64", "")) for message in page["messages"] if message["offset"] == offset]
         return any(key and key != os.fsencode(self._form.key) for key in keys)  # an erased record has no key
 
     def send_input(self) -> None:
@@ -237,12 +237,12 @@ class _Sender:
                 try:
                     self._send_part(_batch_call(self._options, body, content_type), part, request, may_be_stored=may_be_stored)
                     continue
-                except Refused as refused:
-                    if refused.code == "partition_not_found" and self._fit_partitions(part):
+                except Refused as rejection:
+                    if rejection.code == "partition_not_found" and self._fit_partitions(part):
                         parts.append(part)
                         continue
-                    if not can_split or refused.code not in _SPLIT_AFTER:
-                        raise self._explained(refused, request) from None
+                    if not can_split or rejection.code not in _SPLIT_AFTER:
+                        raise self._explained(rejection, request) from None
             parts += reversed(part.halves())
 
     def _send_part(self, call: Call, part: Batch, request: RequestId, *, may_be_stored: bool) -> None:
@@ -250,8 +250,8 @@ class _Sender:
             self._journal.begin(part, request)
         try:
             self._send(call, len(part.lines), request)
-        except Refused as refused:
-            is_inconclusive = may_be_stored and (isinstance(refused, Forbidden) or refused.code in _SPLIT_AFTER)
+        except Refused as rejection:
+            is_inconclusive = may_be_stored and (isinstance(rejection, Forbidden) or rejection.code in _SPLIT_AFTER)
             if self._journal is not None and not is_inconclusive:
                 self._journal.rejected(request)
             raise
@@ -261,12 +261,16 @@ class _Sender:
             self._key_check.check(part, self._form)
 
     def _fit_partitions(self, batch: Batch) -> bool:
-        """Wrap around the partitions of records copied from a topic with more of them. Return whether to send them again."""
+        """Handle ``partition_not_found`` for records that are copied from a topic with more partitions than this one.
+
+        From now on, their partition is taken modulo this topic's count. Return whether that applies to the batch, which should
+        then be sent again.
+        """
         form, topic = self._form, self._options.topic
         if not form.is_typed or form.partition is not None or form.partition_count or not has_consumed_records(batch):
             return False
         try:
-            count = self._node.json(Call("GET", path_of("broker", "topics", topic)))["partition_count"]
+            count = self._node.get("broker", "topics", topic)["partition_count"]
         except NotFound:
             count = self._node.json(json_call("POST", path_of("broker", "topics"), {"name": topic}))["partitions"]
         self._form = form._replace(partition_count=count)
@@ -274,9 +278,9 @@ class _Sender:
             say(f"{topic} has fewer partitions than the source, so records go to their partition modulo {count}")
         return True
 
-    def _explained(self, refused: Refused, request: RequestId) -> Exception:
-        if refused.code != "idempotency_key_reused" or not self._options.once:
-            return refused
+    def _explained(self, rejection: Refused, request: RequestId) -> Exception:
+        if rejection.code != "idempotency_key_reused" or not self._options.once:
+            return rejection
         return changed_input(f"in request {request.batch}", is_csv=self._options.csv)
 
     def _send(self, call: Call, count: int, request: RequestId) -> None:
@@ -292,7 +296,7 @@ class _Sender:
         if self._options.output == "json":
             try:
                 print(json.dumps(response, separators=(",", ":")), flush=True)
-            except BrokenPipeError:  # Nobody reads the responses, but the rest of the input must still be stored.
+            except BrokenPipeError:  # The reader of the responses has exited, but the rest of the input must still be stored.
                 discard_output(sys.stdout)
 
     @property
@@ -358,14 +362,8 @@ def _single(options: Options, form: RecordForm, value: bytes) -> Call:
     """Build the request for a single record, whose value is sent unchanged."""
     headers = {"Content-Type": "application/octet-stream"}
     headers |= {f"Ayder-Header-{name}": text for name, text in form.headers.items()}
-    return Call(
-        "POST",
-        path_of("broker", "topics", options.topic, "produce"),
-        _parameters(options) | {"key": form.key or None},
-        value,
-        headers,
-        needs_key=True,
-    )
+    path = path_of("broker", "topics", options.topic, "produce")
+    return Call("POST", path, _parameters(options) | {"key": form.key or None}, value, headers, needs_key=True)
 
 
 def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
@@ -422,5 +420,9 @@ def _whole_input(options: Options, form: RecordForm) -> Call:
             "--curl cannot be combined with --key, --key-separator or --header when records come from standard input, "
             "because curl sends the lines unchanged; pass the record's value as an argument instead"
         )
-    call = _batch_call(options, STANDARD_INPUT, RECORDS if form.is_typed else "application/x-ndjson" if options.lines else JSON)
+    if form.is_typed:
+        content_type = RECORDS
+    else:
+        content_type = "application/x-ndjson" if options.lines else JSON
+    call = _batch_call(options, STANDARD_INPUT, content_type)
     return call._replace(query={**call.query, "key_field": form.key_field or None})

@@ -11,7 +11,6 @@ from typing import Any, Final
 from ayder.cli.output.progress import records_text, say
 from ayder.cli.parsing.record_input import CONSUMED, Batch, RecordForm
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, path_of
 from ayder.client import AyderError
 
 _ONLY_FOR: Final = b"ayder-only-for"
@@ -52,17 +51,20 @@ class KeyCheck:
         self._is_done = False
 
     def check(self, batch: Batch, form: RecordForm) -> None:
-        """Examine a batch that has been stored, so that the topic exists and the keys are valid."""
+        """Check the keys of a batch. It must already be stored, which ensures that the topic exists and the keys are valid."""
         if self._is_done or not form.is_typed or form.repartition or form.partition is not None:
             return
         for line in batch.lines:
             consumed = CONSUMED.match(line)
-            key_match = consumed and _KEY.match(line, consumed.end())
-            if not consumed or not key_match or (consumed[1], key_match[0]) in self._checked:
+            if consumed is None:
                 continue
-            self._checked.add((consumed[1], key_match[0]))
-            key = json.loads(key_match[1]).encode() if key_match[1] else b64decode(key_match[2])
-            if self._warn_if_misplaced(key, int(consumed[1])) or len(self._checked) >= _MAX_KEYS:
+            partition, key_match = consumed[1], _KEY.match(line, consumed.end())
+            if key_match is None or (partition, key_match[0]) in self._checked:
+                continue
+            self._checked.add((partition, key_match[0]))
+            text, base64 = key_match.groups()
+            key = json.loads(text).encode() if text else b64decode(base64)
+            if self._warn_if_misplaced(key, int(partition)) or len(self._checked) >= _MAX_KEYS:
                 self._is_done = True
                 return
 
@@ -71,7 +73,7 @@ class KeyCheck:
 
         if not self._partition_count:
             try:
-                self._partition_count = self._node.json(Call("GET", path_of("broker", "topics", self._topic)))["partition_count"]
+                self._partition_count = self._node.get("broker", "topics", self._topic)["partition_count"]
             except AyderError as error:
                 say(f"warning: cannot check that the copied keys are in the right partitions of {self._topic}: {error}")
                 return True

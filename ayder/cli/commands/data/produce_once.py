@@ -2,6 +2,10 @@
 
 A rerun checks that its input starts with those records, and skips them. Each request is saved as pending before it is sent.
 A rerun repeats the pending request with the same records and idempotency key, so it is stored once whatever its outcome was.
+
+``Journal.begin`` makes a request *pending*. It then becomes *stored* or *rejected*, which is saved with the next request or at
+the end of the run. If an earlier run's input ended in the middle of a line, that fragment has been stored as a record. A rerun
+recognises it as a prefix of the complete line, and sends that line as a new record.
 """
 
 from __future__ import annotations
@@ -37,12 +41,15 @@ class RequestId(NamedTuple):
 
 
 class _State(NamedTuple):
+    """The journal's entry in the KV store. The field names are stored."""
+
     records: int = 0
     digest: str = ""
     """The digest of the options and of the first ``records`` records."""
     pending: int = 0
     """How many of these records, counted from the end, belong to a request whose outcome is unknown."""
     batch: int = 0
+    """Together with ``skipped``, the ``RequestId`` of the last request."""
     skipped: int = 0
     fragment: int = 0
     """The size of the last record, without ``ending``, if its line was unterminated, and otherwise 0."""
@@ -86,7 +93,8 @@ class Journal:
             if sent != tail:
                 say(f"record {amount(state.records)} was cut off in an earlier run; that fragment stays in the topic")
                 self._hash, self._count = before_last, state.records - 1
-                self.skipped -= not state.pending
+                if not state.pending:
+                    self.skipped -= 1
                 rest = next(batches, None)
                 again = Batch(tail[-1:], state.records, is_unterminated=rest is None)
                 batches = chain([again], [] if rest is None else [rest], batches)
@@ -135,7 +143,8 @@ class Journal:
 
     def rejected(self, request: RequestId) -> None:
         """Note that the pending request stored nothing, so that its records may be corrected before a rerun."""
-        self._state = _State(self._count, self._hash.hexdigest(), batch=request.batch - (request.skipped == 0))
+        last_batch = request.batch if request.skipped else request.batch - 1  # earlier parts of a split batch are stored
+        self._state = _State(self._count, self._hash.hexdigest(), batch=last_batch)
 
     def save(self) -> None:
         """Write the progress to the KV store."""

@@ -43,7 +43,6 @@ _encode = msgspec.json.Encoder(decimal_format="number").encode
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder query``."""
     parser.add_argument(
         "query",
         metavar="QUERY",
@@ -55,7 +54,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("-n", "--count", metavar="N", type=int, help="print at most N rows or groups")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Run the query. Print rows as JSON lines and groups as a table."""
     if bool(options.query) == bool(options.file):
         raise UsageError("give either a query or --file, as in: ayder query 'orders where n > 3'")
@@ -64,7 +63,7 @@ def run(options: Options) -> int:
     node = Node(options)
     if options.file:
         _from_file(node, read_request(options.file), options)
-        return DONE
+        return
     text = " ".join(options.query)
     parsed = translate(node, text, options)
     if options.count is not None:
@@ -75,7 +74,6 @@ def run(options: Options) -> int:
         _aggregate(node, parsed, options)
     else:
         _all_rows(node, parsed, options)
-    return DONE
 
 
 def translate(node: Node, text: str, options: Options) -> ParsedQuery:
@@ -129,16 +127,17 @@ def _aggregate_on_older_node(node: Node, parsed: ParsedQuery, options: Options) 
     """Aggregate on a node of release 0.2.0 or earlier, which reads at most 100,000 records and does not sort groups."""
     source = {**parsed.body["source"], "limit": MAX_RECORDS}
     response = _ask(node, options, {**parsed.body, "source": source, "max_bytes": MAX_RESPONSE_BYTES, "max_ms": MAX_PAGE_MS})
-    rows = [
-        ({**group, "window": group.get("window", {}).get("start_ms"), **group["group"]}, group)
-        for group in response["aggregates"]
-    ]
+    groups = response["aggregates"]
     order = parsed.order or [("window", False)]
+
+    def columns(group: dict[str, Any]) -> dict[str, Any]:
+        return {**group, "window": group.get("window", {}).get("start_ms"), **group["group"]}
+
     for name, _ in order:
-        if rows and name not in rows[0][0]:
+        if groups and name not in columns(groups[0]):
             raise UsageError(f"cannot order by {name}: there is no such column in the result")
-    rows.sort(key=lambda row: [sort_key(row[0][name], descending=is_descending) for name, is_descending in order])
-    return {**response, "aggregates": [group for _, group in rows[: parsed.limit]]}
+    groups.sort(key=lambda group: [sort_key(columns(group)[name], descending=is_descending) for name, is_descending in order])
+    return {**response, "aggregates": groups[: parsed.limit]}
 
 
 def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
@@ -281,8 +280,5 @@ def _zone(name: str | None) -> tzinfo:
 
 def _row(group: dict[str, Any], zone: tzinfo) -> list[object]:
     window = [_format_time(group["window"]["start_ms"], zone)] if "window" in group else []
-    return [
-        *window,
-        *group["group"].values(),
-        *(value for name, value in group.items() if name not in ("key", "group", "window")),
-    ]
+    measures = [value for name, value in group.items() if name not in ("key", "group", "window")]
+    return [*window, *group["group"].values(), *measures]

@@ -9,13 +9,12 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
-from ayder.cli.output.ages import age_text, lag_text
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, records_text, say
-from ayder.cli.parsing.values import duration_ms, duration_text
+from ayder.cli.parsing.values import age_text, duration_ms, duration_text, lag_text
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import Call, json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, value_of
 from ayder.model.job_refusals import explain_refusal
 
@@ -25,13 +24,13 @@ _SHOWN_WORKERS: Final = 10
 _SHOWN_CHARACTERS: Final = 60
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     queues = list(
         paginate(Node(options), "/broker/queues", "queues", topic=options.topic, problems=1 if options.problems else None)
     )
     if options.output == "json":
         print_json(queues)
-        return DONE
+        return
     rows = [
         (
             queue["topic"], queue["group"], *[amount(queue[name]) for name in ("ready", "in_flight", "delayed")],
@@ -41,10 +40,10 @@ def _list(options: Options) -> int:
         for queue in queues
     ]  # fmt: skip
     print_table(("TOPIC", "GROUP", "READY", "IN FLIGHT", "DELAYED", "DEAD", "OLDEST", "LAG", "STATE"), rows)
-    for queue in queues if options.problems else ():
-        for problem in queue.get("problems", ()):
-            print(f"{queue['topic']}, {queue['group']}: {problem['message']}")
-    return DONE
+    if options.problems:
+        for queue in queues:
+            for problem in queue.get("problems", ()):
+                print(f"{queue['topic']}, {queue['group']}: {problem['message']}")
 
 
 def _dead_letters(queue: dict[str, Any]) -> str:
@@ -59,11 +58,11 @@ def _state(queue: dict[str, Any]) -> str:
     return ", ".join(states) or "ok"
 
 
-def _show(options: Options) -> int:
+def _show(options: Options) -> None:
     response = Node(options).json(Call("GET", _path(options), {"limit": options.count}))
     if options.output == "json":
         print_json([response])
-        return DONE
+        return
     due = f" ({amount(response['due'])} now due)" if response.get("due") else ""
     print(
         f"{options.topic}, {options.group}: ready {amount(response['ready'])}, in flight {amount(response['in_flight'])},"
@@ -93,7 +92,6 @@ def _show(options: Options) -> int:
         print(f"lag: a due record has waited {lag_text(response)} for a worker")
     if "recent_workers" in response:
         print(_workers(response["recent_workers"]))
-    return DONE
 
 
 def _remaining(job: dict[str, Any]) -> str:
@@ -113,7 +111,7 @@ def _workers(polls: list[dict[str, Any]]) -> str:
     return f"workers that polled in the last 5 minutes: {', '.join(names) or 'none'}"
 
 
-def _jobs(options: Options) -> int:
+def _jobs(options: Options) -> None:
     if options.count < 1:
         raise UsageError("--count must be at least 1")
     jobs = list(islice(_listed_jobs(options), options.count + 1))
@@ -131,7 +129,6 @@ def _jobs(options: Options) -> int:
         print_table(("JOB", "STATE", "ATTEMPT", "FOR", "KEY", "VALUE", "REASON"), rows)
     if len(jobs) > options.count and not options.quiet:
         say("there are more jobs; raise --count to see them")
-    return DONE
 
 
 def _listed_jobs(options: Options) -> Iterator[dict[str, Any]]:
@@ -144,47 +141,45 @@ def _listed_jobs(options: Options) -> Iterator[dict[str, Any]]:
         query = {**query, "cursor": page["next_cursor"]}
 
 
-def _pause(options: Options) -> int:
+def _pause(options: Options) -> None:
     response = Node(options).json(json_call("POST", f"{_path(options)}/pause", {}))
     leased = f", with {records_text(response['in_flight'])} still in flight" if response["in_flight"] else ""
     report_result(options, response, f"the queue of {options.group} is paused{leased}")
-    return DONE
 
 
-def _resume(options: Options) -> int:
+def _resume(options: Options) -> None:
     response = Node(options).json(json_call("POST", f"{_path(options)}/resume", {}))
     report_result(options, response, f"the queue of {options.group} is running")
-    return DONE
 
 
-def _cancel(options: Options) -> int:
-    return _change_jobs(options, "cancel", "cancelled", "cancelled")
+def _cancel(options: Options) -> None:
+    _change_jobs(options, "cancel", "cancelled", "cancelled")
 
 
-def _run_now(options: Options) -> int:
-    return _change_jobs(options, "run-now", "due", "due now")
+def _run_now(options: Options) -> None:
+    _change_jobs(options, "run-now", "due", "due now")
 
 
-def _dead_letter(options: Options) -> int:
-    return _change_jobs(options, "dead-letter", "dead", "dead-lettered", reason=options.reason)
+def _dead_letter(options: Options) -> None:
+    _change_jobs(options, "dead-letter", "dead", "dead-lettered", reason=options.reason)
 
 
-def _change_jobs(options: Options, action: str, count_field: str, outcome: str, **fields: str) -> int:
+def _change_jobs(options: Options, action: str, count_field: str, outcome: str, **fields: str) -> None:
     call = json_call("POST", f"{_path(options)}/{action}", {"jobs": options.jobs, **fields})
-    # If a response is lost, a retry would be refused, and would report that nothing was changed.
+    # If a response is lost, a retry would be rejected, and would report that nothing was changed.
     response = Node(options).json(call._replace(is_repeatable=False))
     report_result(options, response, f"{records_text(response[count_field])} {outcome}")
-    _exit_if_refused(response["refused"])
-    return DONE
+    _exit_if_rejected(response["refused"])
 
 
-def _exit_if_refused(refused: list[dict[str, Any]]) -> None:
-    if refused:
-        reasons = [f"{job['partition']}:{job['offset']}, because {explain_refusal(job['reason'])}" for job in refused]
+def _exit_if_rejected(rejected: list[dict[str, Any]]) -> None:
+    if rejected:
+        reasons = [f"{job['partition']}:{job['offset']}, because {explain_refusal(job['reason'])}" for job in rejected]
         raise CommandExit(REFUSED, f"not changed: {'; '.join(reasons)}")
 
 
 def _settings(response: dict[str, Any]) -> str:
+    """Describe a queue's retry, dead-letter and ordering settings in one sentence."""
     attempts = response["max_attempts"]
     pauses = response["backoff_ms"][: attempts - 1] if attempts else response["backoff_ms"]
     again = f"retried after {', '.join(map(duration_text, pauses))}" if any(pauses) else "retried immediately"
@@ -203,19 +198,19 @@ def _given_settings(options: Options) -> dict[str, Any]:
         "max_attempts": options.attempts,
         "backoff_ms": options.backoff,
     }
-    return {name: value for name, value in settings.items() if value is not None}
+    return without_none(settings)
 
 
-def _set(options: Options) -> int:
+def _set(options: Options) -> None:
     if options.attempts is not None and options.dead_letter is None:
         raise UsageError(
             "--attempts requires --dead-letter, the topic that receives a record after its last attempt; "
             "to change only this setting, use `ayder queue update`"
         )
-    return _configure(options, "PUT", _given_settings(options))
+    _configure(options, "PUT", _given_settings(options))
 
 
-def _update(options: Options) -> int:
+def _update(options: Options) -> None:
     changes = _given_settings(options)
     if options.no_dead_letter:
         if changes.keys() & {"dead_letter", "max_attempts"}:
@@ -223,42 +218,41 @@ def _update(options: Options) -> int:
         changes["dead_letter"] = None
     if not changes:
         raise UsageError("give at least one setting to change: --order, --dead-letter, --no-dead-letter, --attempts or --backoff")
-    return _configure(options, "PATCH", changes)
+    _configure(options, "PATCH", changes)
 
 
-def _configure(options: Options, method: str, settings: dict[str, Any]) -> int:
+def _configure(options: Options, method: str, settings: dict[str, Any]) -> None:
     response = Node(options).json(json_call(method, _path(options), settings))
     report_result(options, response, _settings(response))
     if "warning" in response:
         say(f"warning: {response['warning']}")
-    return DONE
 
 
-def _redrive(options: Options) -> int:
+def _redrive(options: Options) -> None:
     flags = {"include_acknowledged": True} if options.include_acknowledged else {}
-    return _handle_dead_letters(options, "redrive", "redriven", "returned to the queue", flags)
+    _handle_dead_letters(options, "redrive", "redriven", "returned to the queue", flags)
 
 
-def _discard(options: Options) -> int:
+def _discard(options: Options) -> None:
     if options.all == bool(options.jobs or options.reason):
         raise UsageError("choose the dead letters by JOB or with --reason, or discard all of them with only --all")
-    return _handle_dead_letters(options, "discard", "discarded", "discarded", {"all": options.all})
+    _handle_dead_letters(options, "discard", "discarded", "discarded", {"all": options.all})
 
 
-def _handle_dead_letters(options: Options, action: str, count_field: str, outcome: str, flags: dict[str, bool]) -> int:
+def _handle_dead_letters(options: Options, action: str, count_field: str, outcome: str, flags: dict[str, bool]) -> None:
     body: dict[str, Any] = {"filter": {"field": "reason", "op": "contains", "value": options.reason}} if options.reason else {}
     body |= flags
     if options.jobs:
         body["jobs"] = options.jobs
     # After a lost response, a retry would exceed --count, or report that the chosen jobs were not changed.
     is_repeatable = options.count is None and not options.jobs
-    node, handled, failed, refused = Node(options), 0, 0, []
+    node, handled, failed, rejected = Node(options), 0, 0, []
     while options.count is None or handled < options.count:
         if options.count is not None:
             body["limit"] = min(options.count - handled, _MAX_REDRIVE_LIMIT)
         response = node.json(json_call("POST", f"{_path(options)}/{action}", body)._replace(is_repeatable=is_repeatable))
         handled += response[count_field]
-        refused += response.get("refused", [])
+        rejected += response.get("refused", [])
         failed += response.get("failed", 0)
         if "next_cursor" in response:
             body["cursor"] = response["next_cursor"]
@@ -267,14 +261,12 @@ def _handle_dead_letters(options: Options, action: str, count_field: str, outcom
     report_result(options, {count_field: handled}, f"{records_text(handled)} {outcome}")
     if failed:
         raise CommandExit(REFUSED, f"{records_text(failed)} could not be moved; {action} again, and check the node's log")
-    _exit_if_refused(refused)
-    return DONE
+    _exit_if_rejected(rejected)
 
 
-def _purge(options: Options) -> int:
+def _purge(options: Options) -> None:
     response = Node(options).json(json_call("POST", f"{_path(options)}/purge", {}))
     report_result(options, response, f"{records_text(response['purged'])} purged from the queue of {options.group}")
-    return DONE
 
 
 def _path(options: Options) -> str:

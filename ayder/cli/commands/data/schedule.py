@@ -4,24 +4,23 @@ from __future__ import annotations
 
 import argparse
 import os
-from base64 import b64encode
 from typing import Any
 
-from ayder.cli.exit_codes import DONE
 from ayder.cli.output.progress import amount
 from ayder.cli.parsing.values import duration_ms, duration_text, rfc3339
 from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, value_of
+from ayder.client.records import text_or_base64
 from ayder.formats.printable import printable
 
 
-def _put(options: Options) -> int:
+def _put(options: Options) -> None:
     fields = {
         "topic": options.topic,
-        **_text_or_base64("value", options.value),
-        **_text_or_base64("key", options.key),
+        **text_or_base64("value", os.fsencode(options.value)),
+        **({} if options.key is None else text_or_base64("key", os.fsencode(options.key))),
         "headers": dict(options.header) or None,
         "partition": options.partition,
         "every_ms": options.every,
@@ -29,35 +28,22 @@ def _put(options: Options) -> int:
         "time_zone": options.time_zone,
         "catch_up_ms": options.catch_up,
     }
-    body = {field: value for field, value in fields.items() if value is not None}
-    response = Node(options).json(json_call("PUT", path_of("schedules", options.name), body))
+    response = Node(options).json(json_call("PUT", path_of("schedules", options.name), without_none(fields)))
     outcome = "is unchanged"
     if response["changed"]:
         outcome = "was created" if response["created"] else "was replaced"
     report_result(options, response, f"schedule {options.name} {outcome}; it next fires at {_time(response['next_at_ms'])}")
-    return DONE
 
 
-def _text_or_base64(field: str, argument: str | None) -> dict[str, str]:
-    if argument is None:
-        return {}
-    data = os.fsencode(argument)
-    try:
-        return {field: data.decode()}
-    except UnicodeDecodeError:
-        return {f"{field}_b64": b64encode(data).decode()}
-
-
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     schedules = list(paginate(Node(options), path_of("schedules"), "schedules"))
     if options.output == "json":
         print_json(schedules)
-        return DONE
+        return
     print_table(("SCHEDULE", "TOPIC", "WHEN", "NEXT", "OCCURRENCES", "MISSED"), map(_row, schedules))
     for schedule in schedules:
         if schedule["problem"]:
             print(printable(f"{schedule['schedule']} cannot fire: {schedule['problem']}"))
-    return DONE
 
 
 def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
@@ -65,11 +51,11 @@ def _row(schedule: dict[str, Any]) -> tuple[object, ...]:
     return schedule["schedule"], schedule["topic"], _timing(schedule), _time(schedule["next_at_ms"]), *counts
 
 
-def _show(options: Options) -> int:
-    schedule = Node(options).json(Call("GET", path_of("schedules", options.name)))
+def _show(options: Options) -> None:
+    schedule = Node(options).get("schedules", options.name)
     if options.output == "json":
         print_json([schedule])
-        return DONE
+        return
     lines = {
         **{field: schedule.get(field) for field in ("schedule", "topic", "partition", "key", "key_b64", "value", "value_b64")},
         "headers": ", ".join(f"{name}={text}" for name, text in schedule["headers"].items()) or None,
@@ -84,13 +70,11 @@ def _show(options: Options) -> int:
     for label, value in lines.items():
         if value is not None:
             print(f"{label:12} {printable(str(value))}")
-    return DONE
 
 
-def _remove(options: Options) -> int:
-    response = Node(options).json(Call("DELETE", path_of("schedules", options.name)))
+def _remove(options: Options) -> None:
+    response = Node(options).delete("schedules", options.name)
     report_result(options, response, f"schedule {options.name} was deleted")
-    return DONE
 
 
 def _timing(schedule: dict[str, Any]) -> str:
@@ -101,9 +85,6 @@ def _timing(schedule: dict[str, Any]) -> str:
 
 def _time(time_ms: int | None) -> str | None:
     return None if time_ms is None else rfc3339(time_ms / 1000)
-
-
-# ---- flags ----
 
 
 def _header(text: str) -> tuple[str, str]:

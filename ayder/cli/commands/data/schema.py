@@ -6,36 +6,35 @@ import argparse
 from pathlib import PurePath
 from typing import Any, Final
 
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.parsing.files import read_text
-from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
+from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import json_call, path_of, without_none
 from ayder.cli.runner import Action, Options
 
 _TYPES: Final = {".avsc": "avro", ".avro": "avro", ".json": "avro", ".proto": "proto"}
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     schemas = paginate(Node(options), path_of("schemas"), "schemas")
     if options.output == "json":
         print_json(schemas)
     elif options.long:
-        print_table(
-            ("SCHEMA", "VERSION", "ID", "COMPATIBILITY"),
-            [(s["name"], s["version"], s["id"], s["compatibility"]) for s in schemas],
-        )
+        rows = [(schema["name"], schema["version"], schema["id"], schema["compatibility"]) for schema in schemas]
+        print_table(("SCHEMA", "VERSION", "ID", "COMPATIBILITY"), rows)
     else:
-        print("".join(f"{schema['name']}\n" for schema in schemas), end="")
-    return DONE
+        print_lines(schema["name"] for schema in schemas)
 
 
-def _show(options: Options) -> int:
+def _show(options: Options) -> None:
     version = [] if options.version is None else ["versions", options.version]
-    response = Node(options).json(Call("GET", path_of("schemas", options.name, *version)))
-    print_json([response]) if options.output == "json" else print(response["schema"])
-    return DONE
+    response = Node(options).get("schemas", options.name, *version)
+    if options.output == "json":
+        print_json([response])
+    else:
+        print(response["schema"])
 
 
 def _body(options: Options) -> dict[str, Any]:
@@ -45,21 +44,17 @@ def _body(options: Options) -> dict[str, Any]:
     if kind is None:
         raise UsageError(f"cannot tell the schema type from the name {options.file}; pass --type avro or --type proto")
     body = {"type": kind, "schema": read_text(options.file), "message": options.message, "compatibility": options.compatibility}
-    return {name: value for name, value in body.items() if value is not None}
+    return without_none(body)
 
 
-def _put(options: Options) -> int:
+def _put(options: Options) -> None:
     response = Node(options).json(json_call("PUT", path_of("schemas", options.name), _body(options)))
     known = "now" if response["created"] else "already"
-    report_result(
-        options,
-        response,
-        f"the schema is {known} registered as {options.name} version {response['version']}, id {response['id']}",
-    )
-    return DONE
+    sentence = f"the schema is {known} registered as {options.name} version {response['version']}, id {response['id']}"
+    report_result(options, response, sentence)
 
 
-def _check(options: Options) -> int:
+def _check(options: Options) -> None:
     response = Node(options).json(json_call("POST", path_of("schemas", options.name, "check"), _body(options)))
     if options.output == "json":
         print_json([response])
@@ -67,13 +62,11 @@ def _check(options: Options) -> int:
         raise CommandExit(REFUSED, f"the schema is not compatible with {options.name}: {'; '.join(response['reasons'])}")
     if not options.quiet:
         say(f"the schema is compatible with {options.name}")
-    return DONE
 
 
-def _remove(options: Options) -> int:
-    response = Node(options).json(Call("DELETE", path_of("schemas", options.name)))
+def _remove(options: Options) -> None:
+    response = Node(options).delete("schemas", options.name)
     report_result(options, response, f"{options.name} deleted")
-    return DONE
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:

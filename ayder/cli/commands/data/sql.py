@@ -43,11 +43,10 @@ if TYPE_CHECKING:
 
 
 class _Terminated(BaseException):
-    """Unwinds a pipeline after SIGTERM. A transaction that is under way takes effect entirely or not at all."""
+    """Unwinds a pipeline after SIGTERM. A transaction that is in flight takes effect entirely or not at all."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder sql``."""
     parser.add_argument("query", metavar="QUERY", nargs="?", help="a DuckDB query in which topics are tables")
     parser.add_argument("-F", "--file", metavar="FILE", help="read the query from this file (- for standard input)")
     parser.add_argument("--skip-undecodable", action="store_true", help="exit with 0 even if records could not be decoded")
@@ -86,7 +85,7 @@ def run(options: Options) -> int:
         if error.code != "invalid_sql":
             raise
         progress.clear()
-        first, *others = error.message.split("\n")  # DuckDB adds suggestions, and points at the mistake
+        first, *others = error.message.split("\n")  # DuckDB adds suggestions, and points at the error
         say(first)
         sys.stderr.writelines(f"{printable(line.expandtabs(2))}\n" for line in others)
         return REFUSED

@@ -7,10 +7,10 @@ import os
 from typing import Any
 
 from ayder.cli.commands.data.query import translate
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import amount, records_text, say
 from ayder.cli.parsing.files import read_request
-from ayder.cli.remote.listing import print_json, print_table, report_result
+from ayder.cli.remote.listing import print_json, print_lines, print_table, report_result
 from ayder.cli.remote.session import Node
 from ayder.cli.requests import Call, json_call, path_of
 from ayder.cli.runner import Action, Options
@@ -20,8 +20,8 @@ from ayder.streams.one_line.join import ANY_TIME_MS, is_join
 _DROPPED = {"late": "late", "undecodable": "undecodable", "without_time": "without a time", "without_key": "without a key"}
 
 
-def _list(options: Options) -> int:
-    streams = Node(options).json(Call("GET", path_of("streams")))["streams"]
+def _list(options: Options) -> None:
+    streams = Node(options).get("streams")["streams"]
     if options.output == "json":
         print_json(streams)
     elif options.long:
@@ -31,16 +31,16 @@ def _list(options: Options) -> int:
         ]
         print_table(("STREAM", "STATE", "LAG", "PROBLEM")[:columns], rows)
     else:
-        print("".join(f"{stream['stream']}\n" for stream in streams), end="")
-    return DONE
+        print_lines(stream["stream"] for stream in streams)
 
 
-def _show(options: Options) -> int:
-    response = Node(options).json(Call("GET", path_of("streams", options.name)))
+def _show(options: Options) -> None:
+    response = Node(options).get("streams", options.name)
     if options.output == "json":
         print_json([response])
-        return DONE
-    because = f" ({response['reason'] or response['waits_for']})" if response["reason"] or response.get("waits_for") else ""
+        return
+    reason = response["reason"] or response.get("waits_for")
+    because = f" ({reason})" if reason else ""
     print(f"{options.name}: {response['state']}{printable(because)}, {records_text(response['lag'])} to process")
     dropped = [f"{amount(response[name])} {text}" for name, text in _DROPPED.items() if response[name] or name == "late"]
     if "without_number" in response:
@@ -48,14 +48,12 @@ def _show(options: Options) -> int:
     print(f"{records_text(response['records_in'])} in, {amount(response['rows_out'])} rows out, {', '.join(dropped)}")
     print_table(("TOPIC", "PARTITION", "NEXT", "LAG"), [tuple(source.values()) for source in response["inputs"]])
     _warn(response)
-    return DONE
 
 
-def _put(options: Options) -> int:
+def _put(options: Options) -> None:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options)))
     report_result(options, response, f"{options.name} {'is running' if response['created'] else 'already exists'}")
     _warn(response)
-    return DONE
 
 
 def _warn(response: Any) -> None:
@@ -63,7 +61,7 @@ def _warn(response: Any) -> None:
         say(warning)
 
 
-def _try(options: Options) -> int:
+def _try(options: Options) -> None:
     response = Node(options).json(json_call("PUT", path_of("streams", options.name), _definition(options), {"dry_run": 1}))
     rows = response["rows"] or response.get("table", [])
     print_json([response] if options.output == "json" else [row["value"] for row in rows])
@@ -72,13 +70,13 @@ def _try(options: Options) -> int:
         say(f"{records_text(response['records_in'])} read, but no rows produced; a window emits its rows only when it closes")
     if response["truncated"]:
         say("the result is incomplete: a dry run reads up to 10,000 records and shows up to 1,000 rows")
-    return DONE
 
 
 def _definition(options: Options) -> Any:
     """Return the query's definition for the API. By default, a one-line query writes to a topic with the query's name."""
     text = " ".join(options.query)
-    if text == "-" or os.path.exists(text) or not text.strip().count(" "):
+    is_file = os.path.exists(text) or " " not in text.strip()  # a query has several words
+    if is_file:
         if options.into or options.table:
             raise UsageError("--into and --table apply only to a one-line query; in a JSON file, set `into` instead")
         return read_request(text)
@@ -93,16 +91,17 @@ def _definition(options: Options) -> Any:
     return {**body, "into": {name: value for name, value in into.items() if value}}
 
 
-def _control(verb: str, method: str, *names: str) -> Action:
-    def run(options: Options) -> int:
+def _control(summary: str, method: str, *names: str) -> Action:
+    """Return a subcommand that sends one request to ``/streams/STREAM``, followed by the path segments ``names``."""
+
+    def run(options: Options) -> None:
         query = {"skip_lost": 1} if getattr(options, "skip_lost", False) else {}
         response = Node(options).json(Call(method, path_of("streams", options.name, *names), query))
         if "warnings" in response:
             raise CommandExit(REFUSED, f"{options.name}: {response['warnings'][0]}")
         report_result(options, response, f"{options.name}: {response.get('state', 'deleted')}")
-        return DONE
 
-    return Action(verb, run, _resume_flags if "resume" in names else _name)
+    return Action(summary, run, _resume_flags if "resume" in names else _name)
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:

@@ -10,7 +10,6 @@ from ayder.cli.runner import Options
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder tail``."""
     consume.add_reading_arguments(parser)
     parser.add_argument(
         "-n",
@@ -22,9 +21,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print records until Ctrl-C."""
     options.start = Position("tail", options.lines) if options.lines > 0 else Position("latest")
     options.end = options.count = options.group = None
     options.follow = True
-    return consume.run(options)
+    consume.run(options)

@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import argparse
-import time
 from contextlib import suppress
 from typing import Any
 
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.output.progress import bytes_text, records_text, say
-from ayder.cli.parsing.values import age_ms, duration_text, position, size_bytes
-from ayder.cli.remote.listing import paginate, print_json, print_table, report_result
-from ayder.cli.remote.offsets import offsets_at
+from ayder.cli.parsing.values import age_ms, duration_text, size_bytes
+from ayder.cli.remote.listing import paginate, print_json, print_lines, print_table, report_result
+from ayder.cli.remote.offsets import offsets_at, position_argument
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, json_call, path_of
+from ayder.cli.requests import Call, json_call, path_of, without_none
 from ayder.cli.runner import Action, Options, value_of
 from ayder.client import Forbidden
 
@@ -21,28 +20,21 @@ _TOPICS = path_of("broker", "topics")
 _ACK = {"leader": "async", "majority": "sync-majority", "all": "sync-all"}
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     node = Node(options)
     topics = [topic for topic in paginate(node, _TOPICS, "topics") if topic["topic"].startswith(options.prefix)]
     if options.output == "json":
         print_json(topics)
     elif not options.long:
-        print("".join(f"{topic['topic']}\n" for topic in topics), end="")
+        print_lines(topic["topic"] for topic in topics)
     else:
-        shown = [node.json(Call("GET", path_of("broker", "topics", topic["topic"]))) for topic in topics]
-        rows = [
-            (
-                topic["topic"],
-                topic["partition_count"],
-                f"{_sums(topic)[0]:,}",
-                _sums(topic)[1],
-                _kept(topic["retention"]),
-                topic["storage"],
-            )
-            for topic in shown
-        ]
-        print_table(("TOPIC", "PARTITIONS", "RECORDS", "SIZE", "KEPT", "STORAGE"), rows)
-    return DONE
+        shown = [node.get("broker", "topics", topic["topic"]) for topic in topics]
+        print_table(("TOPIC", "PARTITIONS", "RECORDS", "SIZE", "KEPT", "STORAGE"), map(_row, shown))
+
+
+def _row(topic: dict[str, Any]) -> tuple[object, ...]:
+    count, size = _sums(topic)
+    return topic["topic"], topic["partition_count"], f"{count:,}", size, _kept(topic["retention"]), topic["storage"]
 
 
 def _sums(topic: dict[str, Any]) -> tuple[int, str]:
@@ -58,7 +50,7 @@ def _kept(retention: dict[str, int | None]) -> str:
     return " or ".join(limits) or ("default" if None in retention.values() else "for ever")
 
 
-def _create(options: Options) -> int:
+def _create(options: Options) -> None:
     retention = _retention(options)
     body = {
         "name": options.topic,
@@ -68,10 +60,9 @@ def _create(options: Options) -> int:
         "write_mode": _ACK.get(options.ack),
         "schema": {"name": options.schema} if options.schema else None,
     }
-    response = Node(options).json(json_call("POST", _TOPICS, {name: value for name, value in body.items() if value is not None}))
+    response = Node(options).json(json_call("POST", _TOPICS, without_none(body)))
     made = "created" if response["created"] else "already exists"
     report_result(options, response, f"{options.topic} {made}, with {_partitions_text(response['partitions'])}")
-    return DONE
 
 
 def _partitions_text(number: int) -> str:
@@ -79,15 +70,14 @@ def _partitions_text(number: int) -> str:
 
 
 def _retention(options: Options) -> dict[str, int]:
-    limits = {"ttl_ms": options.keep, "max_bytes": options.max_size}
-    return {name: value for name, value in limits.items() if value is not None}
+    return without_none({"ttl_ms": options.keep, "max_bytes": options.max_size})
 
 
-def _show(options: Options) -> int:
-    response = Node(options).json(Call("GET", path_of("broker", "topics", options.topic)))
+def _show(options: Options) -> None:
+    response = Node(options).get("broker", "topics", options.topic)
     if options.output == "json":
         print_json([response])
-        return DONE
+        return
     count, size = _sums(response)
     parts = [f"{options.topic}: {records_text(count)}, {size}", f"kept {_kept(response['retention'])}", response["storage"]]
     parts += [f"acknowledged {response['write_mode']}"] if response["write_mode"] else []
@@ -98,23 +88,22 @@ def _show(options: Options) -> int:
         for part in response["partitions"]
     ]
     print_table(("PARTITION", "FIRST", "END", "SIZE"), rows)
-    return DONE
 
 
-def _set(options: Options) -> int:
+def _set(options: Options) -> None:
     retention, node = _retention(options), Node(options)
-    if not retention and not options.schema and not options.no_schema and options.partitions is None:
+    requests = sum([bool(retention), bool(options.schema or options.no_schema), options.partitions is not None])
+    if not requests:
         raise UsageError("nothing to change; pass --keep, --max-size, --partitions, --schema or --no-schema")
-    changes_schema = bool(options.schema or options.no_schema)
-    if bool(retention) + changes_schema + (options.partitions is not None) > 1 and not options.curl:
+    if requests > 1 and not options.curl:
         _check_changes(node, options)
     if options.partitions is not None:
         response = node.json(json_call("PUT", path_of("broker", "topics", options.topic), {"partitions": options.partitions}))
         if response["changed"] and not options.quiet:
             say(response["warning"])
     if retention:
-        partition = {} if options.partition is None else {"partition": options.partition}
-        node.json(json_call("POST", path_of("broker", "retention"), {"topic": options.topic, **partition, **retention}))
+        body = without_none({"topic": options.topic, "partition": options.partition, **retention})
+        node.json(json_call("POST", path_of("broker", "retention"), body))
     path = path_of("broker", "topics", options.topic, "schema")
     if options.schema:
         node.json(json_call("PUT", path, {"name": options.schema, "encoding": options.encoding}))
@@ -122,19 +111,18 @@ def _set(options: Options) -> int:
         node.json(Call("DELETE", path))
     if not options.quiet:
         say(f"{options.topic}: {', '.join(_changes(options))}")
-    return DONE
 
 
 def _check_changes(node: Node, options: Options) -> None:
     """Fail now if a later request would be rejected, because each kind of setting is changed by a request of its own."""
     if options.topic == "*":
         raise CommandExit(REFUSED, "only --keep and --max-size can be set for '*', so nothing was changed")
-    count = options.partitions or node.json(Call("GET", path_of("broker", "topics", options.topic)))["partition_count"]
+    count = options.partitions or node.get("broker", "topics", options.topic)["partition_count"]
     if options.partition is not None and not 0 <= options.partition < count:
         raise CommandExit(REFUSED, f"{options.topic} has no partition {options.partition}, so nothing was changed")
     if options.schema:
         with suppress(Forbidden):  # a token may set a topic's schema without being allowed to read it
-            node.json(Call("GET", path_of("schemas", options.schema)))
+            node.get("schemas", options.schema)
 
 
 def _changes(options: Options) -> list[str]:
@@ -149,17 +137,14 @@ def _changes(options: Options) -> list[str]:
     return changes
 
 
-def _trim(options: Options) -> int:
+def _trim(options: Options) -> None:
     node = Node(options)
     path = path_of("broker", "delete-before")
     if options.curl:
         if options.before.kind != "offset" or options.partition is None:
             raise UsageError("--curl requires --partition and an offset, because any other trim takes several requests")
-        node.json(
-            json_call(
-                "POST", path, {"topic": options.topic, "partition": options.partition, "before_offset": options.before.value}
-            )
-        )
+        body = {"topic": options.topic, "partition": options.partition, "before_offset": options.before.value}
+        node.json(json_call("POST", path, body))  # prints the request and ends the command
     only = None if options.partition is None else [options.partition]
     offsets = offsets_at(node, options.topic, only, options.before)
     if options.before.kind == "offset" and len(offsets) > 1:
@@ -178,12 +163,11 @@ def _trim(options: Options) -> int:
             print_json([{"partition": partition, **response}])
     if not options.quiet:
         say(f"{records_text(count)} deleted from {options.topic}, {bytes_text(size)}")
-    return DONE
 
 
 def _require_offset_in_all_partitions(node: Node, topic: str, offset: int) -> None:
     """Check every partition before any is trimmed, because each is trimmed by a request of its own."""
-    for part in node.json(Call("GET", path_of("broker", "topics", topic)))["partitions"]:
+    for part in node.get("broker", "topics", topic)["partitions"]:
         if offset > part["high_watermark"]:
             raise CommandExit(
                 REFUSED,
@@ -192,15 +176,11 @@ def _require_offset_in_all_partitions(node: Node, topic: str, offset: int) -> No
             )
 
 
-def _remove(options: Options) -> int:
+def _remove(options: Options) -> None:
     node = Node(options)
     for topic in options.topics:
-        response = node.json(Call("DELETE", path_of("broker", "topics", topic)))
+        response = node.delete("broker", "topics", topic)
         report_result(options, response, f"{topic} deleted")
-    return DONE
-
-
-# ---- flags ----
 
 
 def _list_flags(parser: argparse.ArgumentParser) -> None:
@@ -250,15 +230,13 @@ def _set_flags(parser: argparse.ArgumentParser) -> None:
 def _trim_flags(parser: argparse.ArgumentParser) -> None:
     _topic(parser)
     parser.add_argument("-p", "--partition", metavar="N", type=int, help="trim only this partition")
-    place = value_of(lambda text: position(text, time.time()))
     parser.add_argument(
         "--before",
         metavar="POSITION",
-        type=place,
+        type=position_argument,
         required=True,
         help="delete the records before this position: an offset, latest, -10 (keep the last 10 records of each "
-        "partition), @2h (two hours "
-        "ago) or @2026-12-01T08:00Z",
+        "partition), @2h (two hours ago) or @2026-12-01T08:00Z",
     )
 
 

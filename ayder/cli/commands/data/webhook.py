@@ -4,20 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from ayder.cli.exit_codes import DONE
 from ayder.cli.output.progress import amount
 from ayder.cli.remote.listing import print_json, print_table
 from ayder.cli.remote.session import Node
-from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Action, Options
 
 
-def _list(options: Options) -> int:
-    response = Node(options).json(Call("GET", path_of("broker", "webhooks")))
+def _list(options: Options) -> None:
+    response = Node(options).get("broker", "webhooks")
     inbound, outbound = response["in"], response["out"]
     if options.output == "json":
         print_json([{"direction": direction, **hook} for direction in ("in", "out") for hook in response[direction]])
-        return DONE
+        return
     if inbound:
         print_table(("HOOK", "TOPIC", "SCHEME", "STORED", "DUPLICATES", "REJECTED"), [_inbound_row(hook) for hook in inbound])
     if inbound and outbound:
@@ -33,7 +31,6 @@ def _list(options: Options) -> int:
             print(f"{hook['topic']}, {hook['group']}: {hook['last_error']}")
     if not inbound and not outbound:
         print("no webhooks are configured; see `ayder docs webhooks`")
-    return DONE
 
 
 def _inbound_row(hook: dict[str, Any]) -> tuple[object, ...]:

@@ -1,7 +1,12 @@
 """``ayder work``: consume a topic as a work queue, running a program for each record.
 
 Each record is leased to one worker, and the lease is renewed while the program runs. If this process dies, the record is
-redelivered when its lease expires.
+redelivered when its lease expires. The program's exit status decides the outcome: 0 acknowledges the record, a status in
+``--dead-letter-on`` dead-letters it, and any other nacks it. If the worker itself stops the program, the record is released
+without using an attempt.
+
+The client's ``Job`` is not used. Unlike a job, this command retries an acknowledgement until an outage ends, reports to standard
+error instead of a logger, and needs the whole receive response to notice that the queue is paused.
 
 Examples:
   ayder work mails sender -- ./send-mail             the program reads the value from standard input
@@ -20,7 +25,7 @@ import socket
 import threading
 import time
 from base64 import b64decode
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -47,7 +52,6 @@ _RETRY_S: Final = 5.0
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder work``."""
     parser.add_argument("topic", metavar="TOPIC")
     parser.add_argument("group", metavar="GROUP", help="consumer group; workers in the same group share the records")
     parser.add_argument(
@@ -126,6 +130,7 @@ class _Workers:
         self._options = options
         self._supervisor = supervisor
         self._left = options.count
+        """How many more records ``--count`` allows, or ``None``. A thread reserves one before each receive request."""
         self._running = 0
         """The number of records that are being processed."""
         self._idle_s = math.inf if options.idle_timeout is None else options.idle_timeout
@@ -143,14 +148,14 @@ class _Workers:
         """Receive and process records one at a time. This is the body of each thread."""
         worker = f"{self._name}-{number}"
         try:
-            while self._may_take():
+            while self._reserve():
                 response = self._receive(worker)
                 self._note_pause(is_paused=bool(response.get("paused")))
                 if response.get("messages"):
                     with self._busy():
                         self._process(response["messages"][0])
                     continue
-                self._release_slot()
+                self._cancel_reservation()
                 if (self._options.drain or self._idle_left_s() == 0) and not response.get("incomplete"):
                     break
         except Exception as error:
@@ -177,23 +182,26 @@ class _Workers:
     def _is_stopping(self) -> bool:
         return bool(self._supervisor.stopped_by) or self.error is not None or is_output_closed()
 
-    def _may_take(self) -> bool:
+    def _reserve(self) -> bool:
+        """Reserve one of the records that ``--count`` allows. Return ``False`` if this thread should exit instead."""
         with self._lock:
             if self._is_stopping() or self._left == 0:
                 return False
-            self._left = None if self._left is None else self._left - 1
+            if self._left is not None:
+                self._left -= 1
             return True
 
-    def _release_slot(self) -> None:
+    def _cancel_reservation(self) -> None:
         with self._lock:
-            self._left = None if self._left is None else self._left + 1
+            if self._left is not None:
+                self._left += 1
 
     def _receive(self, worker: str) -> dict[str, Any]:
         """Return the response to a receive, or an empty dictionary if the worker should just try again."""
         query = {"limit": 1, "lease_ms": self._options.lease, "encoding": "b64", "worker": worker}
         wait_ms = _DRAINED_MS if self._options.drain else round(min(_WAIT_MS, self._idle_left_s() * 1000))
         try:
-            return self._ask(Call("POST", f"{self._path}/receive", {**query, "wait_ms": wait_ms}, b""), self._is_stopping)
+            return self._ask(Call("POST", f"{self._path}/receive", {**query, "wait_ms": wait_ms}, b""))
         except (Unavailable, OutcomeUnknown):
             if not self._is_stopping():
                 raise
@@ -205,8 +213,8 @@ class _Workers:
             time.sleep(_POLL_S)
         return {}
 
-    def _ask(self, call: Call, gives_up: Callable[[], bool]) -> dict[str, Any]:
-        """Send a request, and retry it through an outage until ``gives_up`` returns true.
+    def _ask(self, call: Call) -> dict[str, Any]:
+        """Send a request, and retry it through an outage until the worker is asked to stop.
 
         ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and to a worker
         that exits when it has no work.
@@ -216,7 +224,7 @@ class _Workers:
             try:
                 response: dict[str, Any] = self._node.json(call, _RETRY_S if is_patient else None)
             except (Unavailable, OutcomeUnknown) as error:
-                if not is_patient or gives_up():
+                if not is_patient or self._is_stopping():
                     raise
                 self._announce_wait("node", f"{error.message} (retrying until a node is available)")
                 time.sleep(_POLL_S)
@@ -239,7 +247,7 @@ class _Workers:
             _report(f"the queue is paused until `ayder queue resume {self._options.topic} {self._options.group}`")
 
     def _process(self, message: dict[str, Any]) -> None:
-        """Run the program for a record. A record that did not get a fair attempt is released instead of nacked."""
+        """Run the program for a record. If the worker, not the record, is why it failed, release the record."""
         options, receipt = self._options, message["receipt"]
         if self._is_stopping():  # The signal arrived during the long poll.
             self._release([receipt])
@@ -270,8 +278,9 @@ class _Workers:
             if self._options.delay is not None:
                 body["delay_ms"] = self._options.delay
         try:
-            if not (code in self._options.dead_letter_on and self._dead_letter(body["receipts"], body["reason"])):
-                self._ask(json_call("POST", f"{self._path}/{'nack' if code else 'ack'}", body), self._is_stopping)
+            is_dead = code in self._options.dead_letter_on and self._dead_letter(body["receipts"], body["reason"])
+            if not is_dead:
+                self._ask(json_call("POST", f"{self._path}/{'nack' if code else 'ack'}", body))
         except (Conflict, NotFound) as lost:
             _report(f"lost the lease on {place}: {lost.message}")
             return
@@ -281,9 +290,8 @@ class _Workers:
 
     def _dead_letter(self, receipts: list[str], reason: str) -> bool:
         """Report a permanent failure, and return whether that worked. If not, the record is retried rather than lost."""
-        call = json_call("POST", f"{self._path}/dead-letter", {"receipts": receipts, "reason": reason})
         try:
-            self._ask(call, self._is_stopping)
+            self._ask(json_call("POST", f"{self._path}/dead-letter", {"receipts": receipts, "reason": reason}))
         except (Unavailable, OutcomeUnknown):
             raise
         except AyderError as error:  # The queue has no dead-letter topic, or the cluster is too old.

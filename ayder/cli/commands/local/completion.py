@@ -13,6 +13,7 @@ import re
 from collections.abc import Iterable, Sequence
 from importlib import import_module
 from typing import Final
+from urllib.parse import quote
 
 from ayder.cli.commands.local import manual
 from ayder.cli.exit_codes import DONE, CommandExit
@@ -87,14 +88,12 @@ _LISTS: Final = {
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder completion``."""
     parser.add_argument("shell", choices=tuple(_SCRIPTS), help='for bash, add eval "$(ayder completion bash)" to ~/.bashrc')
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print the completion script for the chosen shell."""
     print(_SCRIPTS[options.shell], end="")
-    return DONE
 
 
 def complete(words: Sequence[str]) -> int:
@@ -149,7 +148,9 @@ def _names(kind: str, last: str) -> list[str]:
         return list(Contexts().all)
     if kind == "page":
         pages = list(manual.files())
-        return pages if "/" in last or not last else [*pages, *(page.rpartition("/")[2] for page in pages if "/" in page)]
+        if last and "/" not in last:  # the last part of a page's name is enough
+            pages += [page.rpartition("/")[2] for page in pages if "/" in page]
+        return pages
     if kind == "key":
         return _keys(last)
     path, field = _LISTS[kind]
@@ -157,8 +158,6 @@ def _names(kind: str, last: str) -> list[str]:
 
 
 def _keys(last: str) -> list[str]:
-    from urllib.parse import quote  # noqa: PLC0415  (only keys may need it)
-
     namespace, slash, prefix = last.partition("/")
     if not slash:
         return [f"{name}/" for name in _ask("/kv")["namespaces"]]

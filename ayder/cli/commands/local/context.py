@@ -6,7 +6,7 @@ import argparse
 import os
 import sys
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.remote.targets import Context, Contexts, read_token, server_urls
 from ayder.cli.runner import Action, Options
@@ -14,29 +14,32 @@ from ayder.cli.runner import Action, Options
 IS_LOCAL = True
 
 
-def _list(options: Options) -> int:
+def _list(options: Options) -> None:
     contexts = Contexts()
     for name, context in sorted(contexts.all.items()):
-        token = "with a token" if context.token else f"token in {context.token_file}" if context.token_file else "no token"
+        if context.token:
+            token = "with a token"
+        else:
+            token = f"token in {context.token_file}" if context.token_file else "no token"
         print(f"{'*' if name == contexts.current else ' '} {name}\t{context.url}\t{token}")
-    return DONE
 
 
-def _use(options: Options) -> int:
+def _use(options: Options) -> None:
     contexts = Contexts()
     if options.name:
         contexts.named(options.name)
     contexts.current = options.name or ""
     contexts.save()
-    return DONE
 
 
-def _set(options: Options) -> int:
+def _set(options: Options) -> None:
     contexts = Contexts()
     known = contexts.all.get(options.name)
     if options.server is None and known is None:
         raise UsageError("a new context needs a URL; pass --server URL")
-    url = ",".join(server_urls(options.server)) if options.server else known.url if known else ""
+    url = known.url if known else ""
+    if options.server:
+        url = ",".join(server_urls(options.server))
     token, token_file = (known.token, known.token_file) if known and options.server is None else ("", "")
     if options.token_file == "-":
         token, token_file = sys.stdin.readline().strip(), ""
@@ -50,17 +53,15 @@ def _set(options: Options) -> int:
         contexts.current = options.name
     contexts.save()
     say(f"{options.name} is {url}" + ("; it is the current context" if contexts.current == options.name else ""))
-    return DONE
 
 
-def _remove(options: Options) -> int:
+def _remove(options: Options) -> None:
     contexts = Contexts()
     contexts.named(options.name)
     del contexts.all[options.name]
     if contexts.current == options.name:
         contexts.current = ""
     contexts.save()
-    return DONE
 
 
 def _name(parser: argparse.ArgumentParser) -> None:

@@ -17,7 +17,7 @@ from typing import Final
 from ayder.cli.commands.local import manual
 from ayder.cli.commands.local.manual_search import search
 from ayder.cli.environment import is_terminal
-from ayder.cli.exit_codes import DONE, REFUSED, CommandExit, UsageError
+from ayder.cli.exit_codes import REFUSED, CommandExit, UsageError
 from ayder.cli.runner import Options
 
 IS_LOCAL = True
@@ -37,22 +37,21 @@ _SECTIONS: Final = {
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder docs``."""
     parser.add_argument("page", metavar="PAGE", nargs="?", help="name of a page, an example or a deployment file")
     parser.add_argument("--search", metavar="WORD", nargs="+", help="list the sections that contain all the words, best first")
     parser.add_argument("--directory", action="store_true", help="print the directory in which the manual is installed")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print a page (through a pager on a terminal), search results or the list of pages."""
     if options.search and (options.page or options.directory):
         raise UsageError("--search covers the whole manual and cannot be combined with a page or --directory")
     if options.search:
         _print_matches(" ".join(options.search))
-        return DONE
+        return
     if options.directory:
         print(manual.directory())
-        return DONE
+        return
     text = manual.find_file(options.page).read_text(encoding="utf-8") if options.page else _list()
     if options.page and is_terminal(error=False) and sys.stdin.isatty():
         import pydoc  # noqa: PLC0415  (slow to import; finds the system's pager)
@@ -60,7 +59,6 @@ def run(options: Options) -> int:
         pydoc.pager(text)
     else:
         sys.stdout.write(text)
-    return DONE
 
 
 def _print_matches(query: str) -> None:

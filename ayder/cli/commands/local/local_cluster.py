@@ -83,9 +83,7 @@ def local_nodes(members: Sequence[MemberConfig], data_dir: str, more_flags: Sequ
     serve = (*module_command("ayder"), "serve")
     return [
         LocalNode(
-            member,
-            (*serve, *serve_flags(member, members, data_dir), *more_flags),
-            os.path.join(data_dir, f"{member.id}.log"),
+            member, (*serve, *serve_flags(member, members, data_dir), *more_flags), os.path.join(data_dir, f"{member.id}.log")
         )
         for member in members
     ]
@@ -98,7 +96,7 @@ class LocalCluster:
     nodes: Sequence[LocalNode]
     say: Callable[[str], None]
     announcement: Sequence[str] = ()
-    told_to_stop: bool = attrs.field(default=False, init=False)
+    stop_requested: bool = attrs.field(default=False, init=False)
     failed: bool = attrs.field(default=False, init=False)
     _stopping: trio.Event = attrs.field(factory=trio.Event, init=False)
     processes: dict[str, trio.Process] = attrs.field(factory=dict, init=False)
@@ -130,7 +128,7 @@ class LocalCluster:
                 self._signal_all(signal.SIGKILL)
                 with trio.move_on_after(STOP_TIMEOUT_S, shield=True):
                     await self._wait_all()
-        return 1 if self.failed or not self.told_to_stop else 0
+        return 1 if self.failed or not self.stop_requested else 0
 
     @property
     def running(self) -> list[str]:
@@ -139,10 +137,10 @@ class LocalCluster:
 
     async def _forward(self, signals: AsyncIterator[int], nursery: trio.Nursery) -> None:
         async for number in signals:
-            if not self.told_to_stop:
+            if not self.stop_requested:
                 self.say(f"{signal.Signals(number).name}: stopping {', '.join(self.running)}")
                 nursery.start_soon(self._kill_late)
-            self.told_to_stop = True
+            self.stop_requested = True
             self._stopping.set()
             self._signal_all(signal.SIGTERM if number == signal.SIGHUP else number)
 
@@ -170,10 +168,11 @@ class LocalCluster:
         while True:
             began = trio.current_time()
             status = await self.processes[node.member.id].wait()
-            ran = trio.current_time() - began >= MIN_UPTIME_S
-            if self.told_to_stop or status in _CLEAN_STATUSES or (status > 0 and not ran):
+            was_stable = trio.current_time() - began >= MIN_UPTIME_S
+            failed_at_start = status > 0 and not was_stable
+            if self.stop_requested or status in _CLEAN_STATUSES or failed_at_start:
                 break
-            pause_s = 0.0 if ran else min(2 * pause_s or FIRST_PAUSE_S, MAX_PAUSE_S)
+            pause_s = 0.0 if was_stable else min(2 * pause_s or FIRST_PAUSE_S, MAX_PAUSE_S)
             self.say(f"{node.member.id} {_describe_exit(status)}; restarting it{f' in {pause_s:g} s' if pause_s else ''}")
             if status > 0:
                 await self._show_last_lines(node)
@@ -185,11 +184,11 @@ class LocalCluster:
 
     async def _start_again(self, node: LocalNode) -> None:
         self.processes[node.member.id] = process = await _start(node)
-        if self.told_to_stop:  # while the process was starting
+        if self.stop_requested:  # while the process was starting
             process.send_signal(signal.SIGTERM)
 
     async def _report(self, node: LocalNode, status: int) -> None:
-        if self.told_to_stop:
+        if self.stop_requested:
             self.failed |= status not in _CLEAN_STATUSES
             self.say(f"{node.member.id} stopped" if status in _CLEAN_STATUSES else f"{node.member.id} {_describe_exit(status)}")
             return

@@ -17,6 +17,8 @@ from typing import Any
 
 from ayder import __version__
 from ayder.cli.commands.local import restore as restoring
+from ayder.cli.output.progress import say
+from ayder.cli.output.standard_streams import discard_output
 from ayder.cli.registry import NODE_COMMANDS
 from ayder.config import launch, report
 from ayder.config.loading import DEV_TOKEN, ConfigError, token_hash
@@ -42,21 +44,26 @@ def main(argv: Sequence[str]) -> int:
         command: Callable[[argparse.Namespace], int] = options.command
         return command(options)
     except ConfigError as exc:
-        for mistake in exc.mistakes:
-            print(f"ayder: {printable(mistake)}", file=sys.stderr)
+        for problem in exc.mistakes:
+            say(problem)
         return EXIT_MISCONFIGURED
 
 
 def _without_secrets(arguments: Sequence[str]) -> list[str]:
     """Return the arguments with the value of every secret-looking flag redacted."""
     shown: list[str] = []
-    hides = False
+    follows_secret_flag = False
     for argument in arguments:
         flag, equals, _ = argument.partition("=")
         is_flag = argument.startswith("-")
-        secret = is_flag and re.search("token|auth|bearer|secret|pass|key", flag.lower()) is not None
-        shown.append(HIDDEN if hides and not is_flag else f"{flag}={HIDDEN}" if secret and equals else argument)
-        hides = secret and not equals
+        is_secret_flag = is_flag and re.search("token|auth|bearer|secret|pass|key", flag.lower()) is not None
+        if follows_secret_flag and not is_flag:
+            shown.append(HIDDEN)
+        elif is_secret_flag and equals:
+            shown.append(f"{flag}={HIDDEN}")
+        else:
+            shown.append(argument)
+        follows_secret_flag = is_secret_flag and not equals
     return shown
 
 
@@ -65,7 +72,7 @@ def _configured(options: argparse.Namespace) -> Config:
     flags, warnings = _settings_of(options)
     config = launch.config_from_process(flags, config_path=options.config)
     for warning in (*warnings, *config.warnings):
-        print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
+        say(f"warning: {warning}")
     return config
 
 
@@ -184,7 +191,7 @@ def _settings_of(options: argparse.Namespace) -> tuple[dict[str, str], list[str]
 
 
 def _workers_setting(workers: str | None) -> dict[str, str]:
-    """Return the setting for ``--workers``. No value is an error, because the C implementation accepted any."""
+    """Return the setting for ``--workers``. An invalid value is ignored, because the C implementation accepted anything."""
     if workers == "auto":
         return {"http.workers": workers}
     if workers is not None and workers.isdecimal():
@@ -194,7 +201,8 @@ def _workers_setting(workers: str | None) -> dict[str, str]:
 
 def _address(flag: str, text: str, *, host_required: bool) -> dict[str, str]:
     host, colon, port = text.rpartition(":")
-    if (host_required and not (host and colon)) or not port.isascii() or not port.isdigit():
+    is_number = port.isascii() and port.isdigit()
+    if not is_number or (host_required and not (host and colon)):
         raise ConfigError([f"flag {flag} {text}: expected {'HOST:PORT' if host_required else '[HOST]:PORT'}"])
     host = host.removeprefix("[").removesuffix("]")
     return {"http.port": port} | ({"http.host": host} if host else {})
@@ -221,7 +229,7 @@ def _check_config(options: argparse.Namespace) -> int:
         from ayder.http.access import exposure  # noqa: PLC0415  (slow, and only needed here)
 
         for warning in exposure.prefix_warnings(config.auth.skip_prefixes, routes.table()):
-            print(f"ayder: warning: {printable(warning)}", file=sys.stderr)
+            say(f"warning: {warning}")
     if config.webhooks.in_ or config.webhooks.out:
         from ayder.http.webhooks.secret_files import read_hooks  # noqa: PLC0415  (slow, and only needed here)
 
@@ -230,7 +238,7 @@ def _check_config(options: argparse.Namespace) -> int:
     try:
         print("\n".join(report.effective_settings(config)), flush=True)
     except BrokenPipeError:  # `ayder check-config | head`
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
+        discard_output(sys.stdout)
     return 0
 
 
@@ -340,21 +348,17 @@ def _first_url(urls: Any, config: Config) -> str:
 
 def greeting(config: Config, generated: str | None, url: str) -> list[str]:
     """Return the start-up banner: the URL, other members, token, console URL and three sample curl commands."""
-    token, description = _token_of(config, generated)
-    lines = [
-        f"ayder {__version__} listens on {url}",
-        f"token: {description}",
-        *_console(config, url),
-        _limit_of_dev(config),
-        *_sample_commands(config, token, url),
-    ]
+    lines = [f"ayder {__version__} listens on {url}"]
     if config.cluster.nodes:
-        lines.insert(1, _membership(config))
-    return lines
+        lines.append(_membership(config))
+    return lines + _how_to_connect(config, generated, url)
 
 
-def _console(config: Config, url: str) -> list[str]:
-    return [f"console: {url}/console/"] if config.http.console else []
+def _how_to_connect(config: Config, generated: str | None, url: str) -> list[str]:
+    """Return the part of a banner that gives the token, the console's URL and the sample commands."""
+    token, description = _token_of(config, generated)
+    console = [f"console: {url}/console/"] if config.http.console else []
+    return [f"token: {description}", *console, _dev_token_note(config), *_sample_commands(config, token, url)]
 
 
 def _membership(config: Config) -> str:
@@ -364,14 +368,10 @@ def _membership(config: Config) -> str:
 
 def cluster_greeting(config: Config, data_dir: str) -> list[str]:
     """Return the start-up banner of ``ayder cluster``. ``config`` is the configuration of any one of its nodes."""
-    token, description = _token_of(config, None)
     return [
         f"ayder {__version__}: a cluster of {len(config.cluster.nodes)}, everything in {data_dir}",
         *(f"{member.id} listens on {member.client_url}" for member in config.cluster.nodes),
-        f"token: {description}",
-        *_console(config, config.cluster.nodes[0].client_url),
-        _limit_of_dev(config),
-        *_sample_commands(config, token, config.cluster.nodes[0].client_url),
+        *_how_to_connect(config, None, config.cluster.nodes[0].client_url),
         "",
     ]
 
@@ -382,13 +382,11 @@ def _token_of(config: Config, generated: str | None) -> tuple[str, str]:
         return f"$(cat {shlex.quote(launch.token_path(config))})", f"{generated} (kept in {launch.token_path(config)})"
     if any(token.sha256 == token_hash(DEV_TOKEN) for token in config.auth.tokens):
         return DEV_TOKEN, DEV_TOKEN
-    return (
-        "$TOKEN",
-        f"configured: {', '.join(token.name for token in report.printable_tokens(config.auth.tokens))} (set TOKEN to yours)",
-    )
+    names = ", ".join(token.name for token in report.printable_tokens(config.auth.tokens))
+    return "$TOKEN", f"configured: {names} (set TOKEN to yours)"
 
 
-def _limit_of_dev(config: Config) -> str:
+def _dev_token_note(config: Config) -> str:
     """Return the banner's note that the ``dev`` token works only on this machine, or an empty line if that does not apply."""
     if not config.dev_is_local:
         return ""
@@ -425,7 +423,7 @@ def _print_causes(causes: Sequence[BaseException], config: Config | None) -> Non
             trace = "".join(traceback.format_exception(cause)).splitlines()
             print("\n".join(f"    {printable(line)}" for line in trace), file=sys.stderr)
         text = _describe(cause, config) if isinstance(cause, OSError) else str(cause) or type(cause).__name__
-        print(f"ayder: {printable(text if expected else f'{type(cause).__name__}: {text}')}", file=sys.stderr)
+        say(text if expected else f"{type(cause).__name__}: {text}")
 
 
 def _describe(cause: OSError, config: Config | None) -> str:

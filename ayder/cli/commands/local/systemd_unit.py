@@ -18,7 +18,6 @@ from typing import Final
 from urllib.parse import unquote, urlsplit
 
 from ayder.cli.commands.local import manual
-from ayder.cli.exit_codes import DONE
 from ayder.cli.runner import Options
 from ayder.formats.text_encoding import decode_text
 
@@ -31,7 +30,6 @@ _TEMPORARY: Final = ("/tmp/", "/var/tmp/")  # noqa: S108
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder systemd-unit``."""
     parser.add_argument("--data", metavar="DIR", default=f"{_STATE}ayder", help="data directory (default: %(default)s)")
     parser.add_argument(
         "--config",
@@ -41,7 +39,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--user", metavar="NAME", default="ayder", help="user that runs the node (default: %(default)s)")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print the unit."""
     data = os.path.abspath(options.data)
     command = [*_program(), "serve", "--data", data]
@@ -63,7 +61,6 @@ def run(options: Options) -> int:
     if any(path.startswith(_TEMPORARY) for path in (f"{data}/", f"{archive}/")):
         text = _with(text, "PrivateTmp", None, "ReadWritePaths=/tmp /var/tmp\n")  # protoc needs temporary files
     print(text, end="")
-    return DONE
 
 
 def _archive_directory(config: str) -> str | None:

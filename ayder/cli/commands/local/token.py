@@ -13,7 +13,7 @@ import os
 import secrets
 from pathlib import Path
 
-from ayder.cli.exit_codes import DONE, UsageError
+from ayder.cli.exit_codes import UsageError
 from ayder.cli.output.progress import say
 from ayder.cli.runner import Options
 
@@ -21,35 +21,33 @@ IS_LOCAL = True
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
-    """Add the arguments of ``ayder token``."""
     parser.add_argument("name", metavar="NAME", help="name of the token in logs and metrics")
     scope = "scopes to grant, such as read:orders, consume:orders, produce:*, kv:app or admin (default: all)"
     parser.add_argument("scopes", metavar="SCOPE", nargs="*", default=[], help=scope)
     parser.add_argument("--file", metavar="FILE", help="save the token in this file; if the file exists, reuse the token in it")
 
 
-def run(options: Options) -> int:
+def run(options: Options) -> None:
     """Print the entry to standard output, and write the token to ``--file`` or else to standard error."""
-    from ayder.config.loading import ConfigError, load_config, token_hash  # noqa: PLC0415  (after the flags are read)
+    from ayder.config.loading import ConfigError, load_config, token_hash  # noqa: PLC0415  (slow, and --help does not need it)
 
-    kept = _kept(options.file)
-    token = kept or secrets.token_hex(32)
+    existing = _existing_token(options.file)
+    token = existing or secrets.token_hex(32)
     lines = ["", "[[auth.tokens]]", f"name = {json.dumps(options.name)}", f'sha256 = "{token_hash(token)}"']
     lines += [f"scopes = {json.dumps(options.scopes)}"] if options.scopes else []
     try:
         load_config({}, {}, "\n".join(lines))
     except ConfigError as error:
         raise UsageError(error.mistakes[0].removeprefix("auth.tokens[0].").removesuffix(" (from file)")) from None
-    if options.file and not kept:
-        _keep(Path(options.file), token)
+    if options.file and not existing:
+        _save_token(Path(options.file), token)
     print("\n".join(lines))
     if not options.file:
         say(f"the token of {options.name} is {token}")
         say("save it now, because it is not stored anywhere")
-    return DONE
 
 
-def _kept(file: str | None) -> str:
+def _existing_token(file: str | None) -> str:
     """Return the token in ``file``, or an empty string if there is no such file."""
     try:
         token = Path(file).read_text(encoding="utf-8").strip() if file else ""
@@ -62,7 +60,7 @@ def _kept(file: str | None) -> str:
     return token
 
 
-def _keep(file: Path, token: str) -> None:
+def _save_token(file: Path, token: str) -> None:
     try:
         with open(os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600), "w", encoding="utf-8") as out:
             out.write(f"{token}\n")
