@@ -356,8 +356,9 @@ MOVED_NAMES: Final = {
     ("ayder.streams.spec", "ayder.streams.spec"): (
         "Mistake=Violation join_mistakes=join_violations query_mistakes=query_violations refuse=raise_violations"
     ),
-    ("ayder.streams.spec", "ayder.streams.typed_requests"): "MAX_MISTAKES",
+    ("ayder.streams.spec", "ayder.streams.typed_requests"): "MAX_MISTAKES=MAX_VIOLATIONS",
     ("ayder.streams.steps", "ayder.streams.continuous.steps"): "within=truncate_key",
+    ("ayder.streams.typed_requests", "ayder.streams.typed_requests"): "MAX_MISTAKES=MAX_VIOLATIONS",
     ("ayder.streams.windowed_join", "ayder.deprecated_imports.column"): "Column",
     ("ayder.streams.windowed_join", "ayder.streams.join_side"): "Side=JoinSide",
     ("ayder.streams.windowed_join", "ayder.streams.windowed_join"): "AT_ONCE=PARTNERS_PER_CALL",

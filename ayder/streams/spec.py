@@ -17,7 +17,7 @@ from ayder.schemas.decoding import INT64_MAX, Decode
 from ayder.schemas.errors import SpecRefused, Violation
 from ayder.streams.calendar_periods import PERIODS, zone_named
 from ayder.streams.timestamps import TimeUnit, parse_timestamp
-from ayder.streams.typed_requests import MAX_ITEMS, first_mistakes, typed
+from ayder.streams.typed_requests import MAX_ITEMS, first_violations, typed
 
 MAX_RECORDS: Final = 100_000
 MAX_ROWS: Final = 100_000
@@ -332,7 +332,7 @@ def join_violations(request: JoinRequest) -> list[Violation]:
 def raise_violations(violations: list[Violation]) -> None:
     """Raise ``SpecRefused`` if ``violations`` is not empty."""
     if violations:
-        raise SpecRefused(first_mistakes(violations))
+        raise SpecRefused(first_violations(violations))
 
 
 # -- rules between fields ---------------------------------------------------------------------------------------

@@ -23,7 +23,7 @@ from ayder.streams.grouping import Grouping
 from ayder.streams.machine import Batch
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.spec import Aggregate, Condition, Measure, MeasureOp, Window, read_query
-from ayder.streams.typed_requests import MAX_MISTAKES
+from ayder.streams.typed_requests import MAX_VIOLATIONS
 from ayder.streams.windowed_join import WindowedJoin, key_bytes
 from tests.streams.runs import Log, joined, rows_of
 from tests.support.drawn import drawn
@@ -195,11 +195,11 @@ def test_a_validation_error_is_short_and_computed_quickly() -> None:
         with pytest.raises(SpecRefused) as refused:
             read_query(body)
         mistakes = refused.value.mistakes
-        assert (len(mistakes), mistakes[0].path) == (MAX_MISTAKES + 1, first)
-        assert mistakes[-1].message == f"there are more errors; only the first {MAX_MISTAKES} are listed"
+        assert (len(mistakes), mistakes[0].path) == (MAX_VIOLATIONS + 1, first)
+        assert mistakes[-1].message == f"there are more errors; only the first {MAX_VIOLATIONS} are listed"
     with pytest.raises(SpecRefused) as refused:
         read_query({"source": SOURCE, "filter": [{"field": "a"}] * 200})
-    assert len(refused.value.mistakes) == MAX_MISTAKES + 1, "the limit holds for rules between fields too"
+    assert len(refused.value.mistakes) == MAX_VIOLATIONS + 1, "the limit holds for rules between fields too"
 
 
 def test_conditions_on_a_long_array_look_at_its_items_once(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
-from typing import Any, Final
+from enum import Enum
+from typing import Any, Final, Literal, get_args, get_origin
 
-import msgspec
+from ayder.formats.struct_types import alternatives, fields_of, is_struct
 
 _TYPES: Final = {
     "int": "an integer", "float": "a number", "str": "a string", "bool": "true or false", "array": "an array",
@@ -21,33 +22,29 @@ def describe_field_error(message: str, kind: Any, path: str) -> str:
 
     ``kind`` is the type that was being decoded, and ``path`` is the dotted path from it to the field.
     """
-    if found := _EXPECTED.fullmatch(message):
-        wanted = [_TYPES.get(one, one) for one in found[1].split(" | ") if one != "null"]
-        given = f", not {_TYPES.get(found[2], found[2])}" if found[2] else ""
-        return f"must be {' or '.join(wanted) or 'null'}{found[3] or ''}{given}"
-    if found := _PATTERN.fullmatch(message):
-        return f"must match {found[1]}"
-    if found := _CHOICE.fullmatch(message):
+    if match := _EXPECTED.fullmatch(message):
+        expected, actual, bound = match.groups("")
+        allowed = " or ".join(_TYPES.get(name, name) for name in expected.split(" | ") if name != "null")
+        given = f", not {_TYPES.get(actual, actual)}" if actual else ""
+        return f"must be {allowed or 'null'}{bound}{given}"
+    if match := _PATTERN.fullmatch(message):
+        return f"must match {match[1]}"
+    if match := _CHOICE.fullmatch(message):
         choices = _choices(kind, path)
-        return f"must be {' or '.join(choices)}, not {found[1]}" if choices else f"cannot be {found[1]}"
+        return f"must be {' or '.join(choices)}, not {match[1]}" if choices else f"cannot be {match[1]}"
     return message[:1].lower() + message[1:]
 
 
 def _choices(kind: Any, path: str) -> list[str]:
     """Return the allowed values of a literal or enum field, or ``[]`` for any other field."""
-    about = [msgspec.inspect.type_info(kind)] if kind is not None else []
+    options = alternatives(kind)
     for name in path.split("."):
-        structs = [one for one in _alternatives(about) if isinstance(one, msgspec.inspect.StructType)]
-        about = [field.type for one in structs for field in one.fields if field.encode_name == name]
-    found: list[Any] = []
-    for one in _alternatives(about):
-        if isinstance(one, msgspec.inspect.LiteralType):
-            found += one.values
-        elif isinstance(one, msgspec.inspect.EnumType):
-            found += [member.value for member in one.cls]
-    return [str(one) for one in found]
-
-
-def _alternatives(about: list[msgspec.inspect.Type]) -> list[msgspec.inspect.Type]:
-    plain = [one.type if isinstance(one, msgspec.inspect.Metadata) else one for one in about]
-    return [each for one in plain for each in (one.types if isinstance(one, msgspec.inspect.UnionType) else (one,))]
+        fields = [field for struct in filter(is_struct, options) for field in fields_of(struct) if field.encode_name == name]
+        options = [option for field in fields for option in alternatives(field.type)]
+    choices: list[Any] = []
+    for option in options:
+        if get_origin(option) is Literal:
+            choices += sorted(get_args(option))
+        elif isinstance(option, type) and issubclass(option, Enum):
+            choices += [member.value for member in option]
+    return list(map(str, choices))

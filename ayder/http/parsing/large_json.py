@@ -9,12 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import cache
-from types import UnionType
-from typing import Annotated, Any, Final, Union, get_args, get_origin
+from typing import Any, Final, get_args, get_origin
 
 import msgspec
 
 from ayder.formats.json_documents import array_elements
+from ayder.formats.struct_types import alternatives, fields_of, is_struct
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.work_meter import WorkMeter
 
@@ -57,11 +57,11 @@ class _Steps:
         self._meter.spend(5 + len(text) // 64)
         if _has_few_values(text):
             return _decode(kind, text, path)
-        for option in _options(kind):
+        for option in alternatives(kind):
             origin = get_origin(option)
-            if _is_struct(option) and (not path or text.startswith(b"{")):
+            if is_struct(option) and (not path or text.startswith(b"{")):
                 return self._struct(option, text, path)
-            if origin is list and _is_struct(element := get_args(option)[0]) and text.startswith(b"["):
+            if origin is list and is_struct(element := get_args(option)[0]) and text.startswith(b"["):
                 return self._structs(element, text, path)
             if origin in (list, dict) and _quotes(text) > 2 * _MAX_VALUES_PER_CALL:
                 raise msgspec.ValidationError(f"Has too many entries{_AT}{path}`")
@@ -70,12 +70,13 @@ class _Steps:
     def _struct(self, kind: Any, text: bytes, path: str) -> Any:
         given = _decode(_with_raw_fields(kind), text, path)
         values = {}
-        for field in _fields(kind):
+        for field in fields_of(kind):
             raw = getattr(given, field.name)
             if raw is not msgspec.UNSET:
                 values[field.name] = self.decode(field.type, bytes(raw), f"{path}.{field.name}")
             elif field.required:
-                raise msgspec.ValidationError(f"Object missing required field `{field.name}`" + (path and f"{_AT}{path}`"))
+                location = f"{_AT}{path}`" if path else ""
+                raise msgspec.ValidationError(f"Object missing required field `{field.name}`{location}")
         return kind(**values)
 
     def _structs(self, kind: Any, text: bytes, path: str) -> list[Any]:
@@ -101,21 +102,8 @@ def _decode(kind: Any, text: bytes, path: str) -> Any:
     except msgspec.ValidationError as error:
         if not path:
             raise
-        message, found, rest = str(error).rpartition(_AT)
-        raise msgspec.ValidationError(f"{message}{_AT}{path}{rest}" if found else f"{rest}{_AT}{path}`") from None
-
-
-def _is_struct(kind: Any) -> bool:
-    return isinstance(kind, type) and issubclass(kind, msgspec.Struct)
-
-
-def _options(kind: Any) -> list[Any]:
-    """Return the members of a union type, without their ``Annotated`` constraints."""
-    members = get_args(kind) if get_origin(kind) in (Union, UnionType) else (kind,)
-    return [get_args(one)[0] if get_origin(one) is Annotated else one for one in members]
-
-
-_fields: Final = cache(msgspec.structs.fields)
+        message, has_location, rest = str(error).rpartition(_AT)
+        raise msgspec.ValidationError(f"{message}{_AT}{path}{rest}" if has_location else f"{error}{_AT}{path}`") from None
 
 
 @cache
@@ -126,5 +114,5 @@ def _decoder(kind: Any) -> msgspec.json.Decoder[Any]:
 @cache
 def _with_raw_fields(kind: Any) -> Any:
     """Return a struct type with the same field names as ``kind``, whose values are all optional and left undecoded."""
-    fields = [(field.name, msgspec.Raw, msgspec.UNSET) for field in _fields(kind)]
+    fields = [(field.name, msgspec.Raw, msgspec.UNSET) for field in fields_of(kind)]
     return msgspec.defstruct(kind.__name__, fields, forbid_unknown_fields=True)
