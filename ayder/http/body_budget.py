@@ -58,7 +58,7 @@ class BodyBudget:
 
 
 class _Share(BodyBudget):
-    """A part of another budget. A body that is larger than the share is accepted while it is the only one."""
+    """The quarter of a budget for public endpoints. A body that is larger than the share is accepted while it is the only one."""
 
     def __init__(self, whole: BodyBudget) -> None:
         super().__init__(whole.limit // 4)

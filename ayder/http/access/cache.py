@@ -3,8 +3,8 @@
 Routes and tokens are cached separately, and every request checks one against the other. The memory needed is therefore the sum
 of the numbers of paths and tokens, not their product, and a token never inherits a decision that was made for another one.
 
-Only requests with a valid token and the required scope add entries. A miss is never an error: the application then runs all
-checks, and that is also where every rejection comes from.
+Only requests with a valid token and the required scope add entries. The cache never rejects a request. On a miss, the
+application runs all its checks.
 """
 
 from __future__ import annotations

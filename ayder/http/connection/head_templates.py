@@ -96,7 +96,7 @@ class HeadTemplates:
         return self._authenticated.templates.get(signature) or self._anonymous.templates.get(signature)
 
     def learn(self, signature: Signature, head: bytes, request: Request, *, keep_alive: bool) -> None:
-        """Consider compiling a template from an HTTP/1.1 head that ``HeadReader`` and the application have accepted."""
+        """Note an HTTP/1.1 head that ``HeadReader`` and the application accepted. If its signature repeats, compile it."""
         pool = self._authenticated if request.principal.has_token else self._anonymous
         pool.learn(signature, head, request.method, keep_alive=keep_alive)
 

@@ -5,8 +5,6 @@ briefly, advances the *frontier* and wakes all the others. No subscriber reads p
 the same position after each wake-up and share one encoded batch. The pause grows with the number of subscribers: a single one
 gets new items immediately, and five hundred do not saturate the CPU.
 
-The ``grown`` event must be set only for items that the subscribers are interested in.
-
 Invariants: if the waiting subscriber is cancelled, another takes over. A cache holds at most ``CACHE_BYTES``, or a single
 larger batch.
 """
@@ -25,7 +23,7 @@ PAUSE_PER_SUBSCRIBER_S: Final = 0.0001
 """Seconds of pause between wake-ups, per subscriber. Waking one costs about 25 µs, so fan-out uses about a quarter of a core."""
 MAX_PAUSE_S: Final = 0.25
 MAX_OFFLOADED_PAUSE_S: Final = 0.1
-"""Maximum pause, in seconds, for offloaded subscribers. It is shorter because they cost the node's process little."""
+"""Maximum pause, in seconds, for subscribers that frontend processes write to. It is shorter because they cost the node less."""
 CACHE_BYTES: Final = 8 << 20
 _BATCH_OVERHEAD_BYTES: Final = 300
 
@@ -42,9 +40,9 @@ T = TypeVar("T", bound=End)
 class Pacer(Generic[T]):
     """Wakes all subscribers of one sequence together.
 
-    ``position`` returns the end of the sequence, ``grown`` returns an event that is set when it next grows, and ``ended``
-    returns whether the streams must end. ``ended`` is also polled every ``poll_s`` seconds, in case it changes without
-    setting that event.
+    ``position`` returns the end of the sequence, ``grown`` returns an event that is set by the next item that concerns the
+    subscribers, and ``ended`` returns whether the streams must end. ``ended`` is also polled every ``poll_s`` seconds, in case it
+    changes without setting that event.
     """
 
     def __init__(

@@ -42,7 +42,7 @@ class Merger:
     def __init__(self, context: Context, server: HttpServer, channel: Channel) -> None:
         self._context, self._server, self._channel = context, server, channel
         self._version = 0
-        self._view_sources: object = None
+        self._view_sources: object = None  # the values from which the last view was built
         self._principals: dict[str, Principal] = {}
 
     def refresh_view(self) -> None:

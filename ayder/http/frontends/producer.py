@@ -1,7 +1,7 @@
 """Handles produce requests in a frontend, with the node's own templates, access checks and handlers.
 
 A request is *taken* only if every check passes and its handler adds records to the open block. Anything else has no effect here,
-and is relayed to the node, which is where every rejection comes from.
+and is relayed, so only the node ever rejects a request.
 
 A block is sent at the end of a poller iteration. While earlier records are still being committed, it first stays open for a
 moment, because each message costs the node as much as dozens of records.

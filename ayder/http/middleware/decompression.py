@@ -28,7 +28,7 @@ _FORM: Final = b"multipart/form-data"
 
 def needs_inspection(headers: dict[bytes, bytes]) -> bool:
     """Return whether the body may be compressed or a form, so that ``BodyFormats.checked`` has to be called."""
-    return _CODING in headers or headers.get(b"content-type", b"-")[:1] in b"mM"
+    return _CODING in headers or headers.get(b"content-type", b"-")[:1] in b"mM"  # as in "multipart"
 
 
 class BodyFormats:

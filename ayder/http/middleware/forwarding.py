@@ -141,7 +141,7 @@ class Forwarder:
         self.is_needed = True
         if self._is_stopping and opens_event_stream(request):
             raise AyderError(ErrorCode.SHUTTING_DOWN, _SHUTTING_DOWN)
-        waits = _waits(request)
+        waits = _waits_for_records(request)
         pool = self._pool(leader_url, waits=waits)
         call = _Call(leader_url, request, self._calls[waits], is_exclusive=True)
         call.deadline = trio.current_time() + time_limit_s(self._config.http, request) + _GRACE_S
@@ -437,7 +437,7 @@ def _is_read(request: Request) -> bool:
     return bool(request.route.route.read_only)
 
 
-def _waits(request: Request) -> bool:
+def _waits_for_records(request: Request) -> bool:
     """Return whether a request is a long poll or an event stream."""
     if request.route.route.long_poll and request.route.route.time_limit_ms:  # the wait is in the body
         return True

@@ -58,7 +58,7 @@ class Isolation:
 
     def __init__(self, driver: Driver, election_timeout_s: float) -> None:
         self.patience_s = max(_MIN_PATIENCE_S, 2 * election_timeout_s)
-        """Long enough for an election and its repeat after a split vote."""
+        """Seconds without a leader until the node is isolated. That is long enough for two elections."""
         self._driver = driver
         self._leaderless_since: float | None = None
         self._guarded: set[trio.CancelScope] = set()

@@ -43,7 +43,7 @@ class LeaderWait:
     def __len__(self) -> int:
         return len(self._scopes)
 
-    def concerns(self, error: AyderError) -> bool:
+    def is_retryable(self, error: AyderError) -> bool:
         """Return whether an error means that no leader is available, so that a retry may soon succeed."""
         if self._broker.driver.alone:
             return False
@@ -54,7 +54,7 @@ class LeaderWait:
     def leader_changed(self) -> None:
         """Record that the term, role or leader has changed, or that this node has become ready to lead."""
         self.changes += 1
-        self._next()
+        self._wake_next()
 
     def end_by(self, latest: float) -> None:
         """End all current and future waits by ``latest``, a Trio clock time. Called at shutdown."""
@@ -62,7 +62,7 @@ class LeaderWait:
         for scope in self._scopes:
             scope.deadline = min(scope.deadline, latest)
 
-    async def over(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
+    async def wait(self, request: Request, error: AyderError, since: int, max_wait_s: float = math.inf) -> bool:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
         ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If leadership has not changed
@@ -93,7 +93,7 @@ class LeaderWait:
             finally:
                 self._held_bytes -= size
                 self._scopes.remove(scope)
-                self._next()
+                self._wake_next()
         return False
 
     @property
@@ -105,7 +105,7 @@ class LeaderWait:
             return True
         return self._broker.removal() is not None
 
-    def _next(self) -> None:
+    def _wake_next(self) -> None:
         """Wake the first waiting request. Each request wakes the next, which preserves their order."""
         if self._is_known:
             self._waiters.unpark()

@@ -20,7 +20,7 @@ def client_context(*ca_files: str | None) -> ssl.SSLContext:
 
 @lru_cache(maxsize=16)
 def _load(versions: tuple[tuple[str, int, int, int], ...]) -> ssl.SSLContext:
-    """Build the context once per version of its files, because loading the system's CAs blocks for about 40 ms."""
+    """Build the context for these (path, inode, size, mtime) tuples. Cached, because loading the system's CAs takes 40 ms."""
     context = ssl.create_default_context()
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # accept a trusted certificate that is not a root CA
     for file, *_ in versions:

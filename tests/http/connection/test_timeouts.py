@@ -11,7 +11,7 @@ from ayder.http.messages import Response
 from tests.http.toy import Client, Toy
 
 GET = b"GET / HTTP/1.1\r\nHost: a\r\n\r\n"
-SLACK = 0.6  # slightly more than two ticks of the reaper
+SLACK = 0.6  # slightly more than two ticks of the server
 
 
 @pytest.fixture

@@ -123,7 +123,7 @@ async def test_a_body_is_decompressed_once_when_its_request_waits_for_a_leader(s
             raise AyderError(ErrorCode.NO_QUORUM, "no leader")
 
         monkeypatch.setattr(Proposals, "admit", no_leader)
-        monkeypatch.setattr(client.application.leader_wait, "concerns", lambda _: True)
-        monkeypatch.setattr(client.application.leader_wait, "over", elect)
+        monkeypatch.setattr(client.application.leader_wait, "is_retryable", lambda _: True)
+        monkeypatch.setattr(client.application.leader_wait, "wait", elect)
         await client.call("PUT", "/kv/app/k", gzip.compress(b"x" * size), headers=GZIP, ok=200)
         assert held == [size]

@@ -26,7 +26,7 @@ NO_LEADER = AyderError(ErrorCode.NO_QUORUM, "no leader is known", leader_url=Non
 
 
 # -- the wait queue ---------------------------------------------------------------------------------------------
-class Standing:
+class FakeBroker:
     """A fake node that exposes only its leadership state to the wait queue."""
 
     def __init__(self) -> None:
@@ -40,85 +40,85 @@ class Standing:
 
 
 @attrs.define
-class Line:
+class Waiters:
     """A wait queue and its waiting requests."""
 
-    standing: Standing
-    wait: LeaderWait
+    broker: FakeBroker
+    queue: LeaderWait
     nursery: trio.Nursery
-    over: list[tuple[str, bool]] = attrs.field(factory=list)
+    finished: list[tuple[str, bool]] = attrs.field(factory=list)
 
     def join(self, name: str, query: bytes = b"", body: bytes = b"") -> None:
         request = Request("POST", b"/", query, {}, body, received_ns=time.monotonic_ns())
 
-        async def stand() -> None:
-            self.over.append((name, await self.wait.over(request, NO_LEADER, -1)))
+        async def run() -> None:
+            self.finished.append((name, await self.queue.wait(request, NO_LEADER, -1)))
 
-        self.nursery.start_soon(stand)
+        self.nursery.start_soon(run)
 
 
 @pytest.fixture
-async def line(nursery: trio.Nursery) -> Line:
-    standing: Any = Standing()
-    return Line(standing, LeaderWait(standing, HttpConfig(max_bodies_in_flight_bytes=8 << 20)), nursery)
+async def waiters(nursery: trio.Nursery) -> Waiters:
+    broker: Any = FakeBroker()
+    return Waiters(broker, LeaderWait(broker, HttpConfig(max_bodies_in_flight_bytes=8 << 20)), nursery)
 
 
-async def test_requests_resume_in_arrival_order(line: Line, autojump_clock: object) -> None:
+async def test_requests_resume_in_arrival_order(waiters: Waiters, autojump_clock: object) -> None:
     names = [str(number) for number in range(40)]
     for name in names:
-        line.join(name)
+        waiters.join(name)
         await wait_all_tasks_blocked()
-    line.wait.leader_changed()
+    waiters.queue.leader_changed()
     await wait_all_tasks_blocked()
-    assert line.over == [], "something changed, and still nobody leads"
-    line.standing.leader_id = "b"
-    line.wait.leader_changed()
+    assert waiters.finished == [], "the term changed, but there is still no leader"
+    waiters.broker.leader_id = "b"
+    waiters.queue.leader_changed()
     await wait_all_tasks_blocked()
-    assert line.over == [(name, True) for name in names] and not len(line.wait)
+    assert waiters.finished == [(name, True) for name in names] and not len(waiters.queue)
 
 
-async def test_no_request_waits_beyond_its_own_timeout(line: Line, autojump_clock: object) -> None:
+async def test_no_request_waits_beyond_its_own_timeout(waiters: Waiters, autojump_clock: object) -> None:
     for name, query in (("short", b"timeout_ms=100"), ("default", b""), ("long", b"timeout_ms=3600000")):
-        line.join(name, query)
+        waiters.join(name, query)
     await trio.sleep(1)
-    assert line.over == [("short", False)]
+    assert waiters.finished == [("short", False)]
     await trio.sleep(5)
-    assert line.over == [("short", False), ("default", False)]
-    line.wait.end_by(trio.current_time() + 1)
-    line.join("late", b"timeout_ms=3600000")
+    assert waiters.finished == [("short", False), ("default", False)]
+    waiters.queue.end_by(trio.current_time() + 1)
+    waiters.join("late", b"timeout_ms=3600000")
     await trio.sleep(2)
-    assert sorted(line.over[2:]) == [("late", False), ("long", False)], "the node stops"
+    assert sorted(waiters.finished[2:]) == [("late", False), ("long", False)], "the node stops"
 
 
 async def test_waiting_requests_are_limited_in_number_and_bytes(
-    line: Line, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
+    waiters: Waiters, autojump_clock: object, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(leader_wait, "MAX_REQUESTS", 3)
-    line.join("large", body=bytes(8 << 20))
+    waiters.join("large", body=bytes(8 << 20))
     await wait_all_tasks_blocked()
-    line.join("one byte too many", body=b"x")
-    line.join("second")
-    line.join("third")
+    waiters.join("one byte too many", body=b"x")
+    waiters.join("second")
+    waiters.join("third")
     await wait_all_tasks_blocked()
-    assert line.over == [("one byte too many", False)]
-    line.join("fourth")
+    assert waiters.finished == [("one byte too many", False)]
+    waiters.join("fourth")
     await wait_all_tasks_blocked()
-    assert line.over[1:] == [("fourth", False)]
+    assert waiters.finished[1:] == [("fourth", False)]
 
 
-async def test_an_error_is_retried_only_if_a_leader_change_explains_it(line: Line, autojump_clock: object) -> None:
-    line.standing.leader_id = "b"
+async def test_an_error_is_retried_only_if_a_leader_change_explains_it(waiters: Waiters, autojump_clock: object) -> None:
+    waiters.broker.leader_id = "b"
     request = Request("POST", b"/", b"", {}, received_ns=time.monotonic_ns())
-    assert await line.wait.over(request, NO_LEADER, -1), "the leader became known meanwhile, so the request is retried"
-    assert not await line.wait.over(request, NO_LEADER, line.wait.changes)
+    assert await waiters.queue.wait(request, NO_LEADER, -1), "the leader became known meanwhile, so the request is retried"
+    assert not await waiters.queue.wait(request, NO_LEADER, waiters.queue.changes)
     request.received_ns -= 6_000_000_000
-    assert await line.wait.over(request, NO_LEADER, -1), "its time limit has passed, but it can be redirected"
-    line.standing.ready = True
-    assert not await line.wait.over(request, NO_LEADER, -1), "this node would start the request again"
-    line.standing.ready, request.received_ns = False, time.monotonic_ns()
+    assert await waiters.queue.wait(request, NO_LEADER, -1), "its time limit has passed, but it can be redirected"
+    waiters.broker.ready = True
+    assert not await waiters.queue.wait(request, NO_LEADER, -1), "this node would start the request again"
+    waiters.broker.ready, request.received_ns = False, time.monotonic_ns()
     unreachable = AyderError(ErrorCode.NO_QUORUM, "the leader could not be asked", leader_url="http://b")
     with trio.move_on_after(1):
-        await line.wait.over(request, unreachable, line.wait.changes)
+        await waiters.queue.wait(request, unreachable, waiters.queue.changes)
         raise AssertionError("another one may soon lead")
 
 
