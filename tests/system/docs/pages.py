@@ -16,12 +16,14 @@ FIRST = "reference/http/README.md"
 _GUIDES = (
     "topics producing consuming consumer-groups work-queues dead-letters transactions kv-store schemas data-erasure rocket-topics"
 )
-_REFERENCE = (
-    "http/admin http/cluster http/continuous-queries http/schedules http/queries http/queues http/reading http/webhooks "
-    "errors metrics"
+_ENDPOINTS = "admin cluster continuous-queries groups kv queries queues reading schedules schemas topics webhooks writing"
+SUBJECTS = (
+    *(f"guides/{name}.md" for name in _GUIDES.split()),
+    *(f"reference/http/{name}.md" for name in _ENDPOINTS.split()),
+    "reference/errors.md",
+    "reference/metrics.md",
 )
-SUBJECTS = (*(f"guides/{name}.md" for name in _GUIDES.split()), *(f"reference/{name}.md" for name in _REFERENCE.split()))
-"""The pages that document endpoints."""
+"""The pages that document endpoints, or show examples of them."""
 
 _BLOCK = re.compile(r"^```(\w*)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 

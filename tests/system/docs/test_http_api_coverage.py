@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fnmatch
 import os
 import re
 import subprocess
@@ -39,12 +40,15 @@ def test_every_route_is_documented_exactly_once() -> None:
 
 
 def test_the_endpoint_index_links_to_the_right_pages() -> None:
+    """Each endpoint matches the paths of its own page only, and each path matches an endpoint. ``…`` stands for any text."""
     index = FIRST_PAGE.partition("\n## Endpoints\n")[2]
-    listed = {}
-    for target, table_text in re.findall(r"^### \[.+?\]\((\S+)\)$([^#]+)", index, re.MULTILINE):
-        calls = re.findall(r"`([A-Z]+ /\S*)`", table_text)
-        listed |= dict.fromkeys(calls, os.path.normpath(f"reference/http/{target}"))
-    assert listed == PLACES
+    listed = set()
+    for target, row in re.findall(r"^\| \[.+?\]\((\S+)\) \|(.+)$", index, re.MULTILINE):
+        for path in re.findall(r"`(/\S*)`", row):
+            calls = fnmatch.filter(PLACES, "*[A-Z] " + path.replace("…", "*"))
+            assert calls, path
+            listed |= {(call, os.path.normpath(f"reference/http/{target}")) for call in calls}
+    assert listed == set(PLACES.items())
 
 
 def test_the_error_tables_match_the_error_codes() -> None:

@@ -28,7 +28,7 @@ def split(body: bytes, most: int = 100) -> list[bytes]:
 
 
 def slowly(body: bytes) -> list[bytes]:
-    """A line-by-line reference implementation of the rule in docs/guides/producing.md."""
+    """A line-by-line reference implementation of the rule in docs/reference/http/writing.md."""
     found = []
     for raw in body.split(b"\n"):
         line = raw.removesuffix(b"\r")

@@ -118,7 +118,7 @@ async def test_pages_include_the_epoch_in_every_format() -> None:
 
 
 def binary_values(body: bytes) -> list[bytes]:
-    """Decode the values of binary frames without headers or timestamps, following docs/reference/http/README.md."""
+    """Decode the values of binary frames without headers or timestamps, following docs/reference/http/reading.md."""
     values, at = [], 0
     while at < len(body):
         length, _, _, _, count, flags, gap, _, start, _, _ = struct.unpack_from("<IIQqIBBHIII", body, at)
