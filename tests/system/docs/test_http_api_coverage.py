@@ -20,7 +20,7 @@ from ayder.http.routes import table
 from ayder.model.errors import ErrorCode, Outcome
 from ayder.node.metrics import COUNTERS, GAUGES
 from tests.support.in_process import Client, running
-from tests.system.docs.pages import DOCS, FIRST, SUBJECTS, examples, text_of
+from tests.system.docs.pages import DOCS, FIRST, ROOT, SUBJECTS, text_of
 
 FIRST_PAGE = text_of(FIRST)
 PAGES = {name: text_of(name) for name in SUBJECTS}
@@ -125,6 +125,8 @@ def shared_section(path: str) -> str:
             return section("POST", "/broker/query") + introduction("POST", path) + PAYLOADS
         case "/streams/{name}":
             return section("POST", "/broker/query") + section("POST", "/broker/join") + PAYLOADS
+        case "/broker/queue/{topic}/{group}/redrive" | "/broker/queue/{topic}/{group}/discard":
+            return section("POST", "/broker/queue/{topic}/{group}/redrive") + section("POST", "/broker/query")
         case "/schemas/{name}/check":
             return section("PUT", "/schemas/{name}")
         case _ if path.startswith("/schemas"):
@@ -143,7 +145,7 @@ async def test_documented_metrics_match_the_exported_ones() -> None:
 
 
 async def test_the_example_decoder_reads_every_binary_page_layout(tmp_path: Path) -> None:
-    (block,) = [example for example in examples(PAGES["reference/http/reading.md"]) if example.language == "python"]
+    command = [sys.executable, str(ROOT / "examples" / "binary" / "read_page.py"), "page.bin"]
     async with running() as client:
         await client.produce("t", b"zero", b"one", b"two two", b"three")  # stored with newlines between the values
         await client.post("/broker/topics/t/produce?partition=0&key=k%00", b"four\nlines")
@@ -156,7 +158,7 @@ async def test_the_example_decoder_reads_every_binary_page_layout(tmp_path: Path
         for offset in range(7):
             expected, page = await _both_formats(client, f"/broker/topics/t/0/records?offset={offset}&limit=3")
             (tmp_path / "page.bin").write_bytes(page)
-            printed = subprocess.run([sys.executable, "-c", block.code], cwd=tmp_path, capture_output=True, text=True, check=True)
+            printed = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=True)
             assert printed.stdout.splitlines() == expected
 
 
