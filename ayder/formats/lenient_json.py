@@ -32,7 +32,7 @@ _HINTS: Final = (
     (re.compile(rb"[\0-\x1f]"), "a line feed or tab inside a string must be written as \\n or \\t"),
     (re.compile(rb"True\b|False\b|None\b"), "JSON requires true, false and null instead of True, False and None"),
 )
-"""Hints for common mistakes, selected by the bytes at the position of the error."""
+"""Hints for common errors, selected by the bytes at the position of the error."""
 _SHOWN_BYTES: Final = 40
 _ESCAPE: Final = re.compile(rb"\\(?:u([0-9a-fA-F]{4})|.)", re.DOTALL)
 _MAX_SEARCHED_BYTES: Final = 64 << 10

@@ -41,7 +41,9 @@ def without_trace_headers(body: bytes, values: Iterable[bytes]) -> bytes:
 
 
 def _strip(text: bytes) -> bytes:
-    return _HEADERS.sub(_untraced_field, text) if b'"headers"' in text and _ANY_NAME.search(text) else text
+    if b'"headers"' in text and _ANY_NAME.search(text):
+        return _HEADERS.sub(_untraced_field, text)
+    return text
 
 
 def _untraced_field(field: re.Match[bytes]) -> bytes:

@@ -118,7 +118,7 @@ class ReadOptions:
     names: frozenset[str] = frozenset()
     """Field names used by the request. A Protobuf field whose ``.proto`` name is listed keeps that name in the result."""
     proto_names: bool = False
-    """Whether every Protobuf field keeps its ``.proto`` name, unless ``names`` has its JSON name."""
+    """Whether Protobuf fields are output under their ``.proto`` names by default, instead of their lowerCamelCase JSON names."""
     needs_default: frozenset[str] = frozenset()
     """Names of the fields that must appear even when proto3 omits them for holding their default (0, ``""`` or ``false``)."""
     like_first_release: bool = False

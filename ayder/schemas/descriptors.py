@@ -121,7 +121,7 @@ def message_levels(messages: Any) -> int:
 
 
 def widest(messages: Any) -> int:
-    """Return the field count of the widest message, plus four for the overhead of the message itself."""
+    """Return the largest number of fields in any of these messages or their nested ones, plus four for a message's overhead."""
     return max((max(4 + len(kind.field), widest(kind.nested_type)) for kind in messages), default=4)
 
 

@@ -1,4 +1,4 @@
-"""Describes the type of a schema's decoded values, in the same terms for Avro and Protobuf.
+"""Describes the type of a schema's decoded values, in the same terms for Avro and Protobuf. Exports report it.
 
 A type is a name (``"int64"``, ``"timestamp"``, ``"decimal(9,2)"``) or an object with one key: ``{"struct": {name: type}}``,
 ``{"list": type}`` or ``{"map": type}``. ``"mixed"`` stands for scalars of several types, and ``"json"`` for any value.
@@ -47,7 +47,10 @@ def type_of(content: SchemaContent) -> FieldType:
 
 
 class _Walk:
-    """Expands references to named types. Beyond ``MAX_NODES`` fields it yields ``"json"``, as expansion is exponential."""
+    """Converts a schema to a ``FieldType``, replacing each reference to a named type with its definition.
+
+    That can grow exponentially, so after ``MAX_NODES`` fields any further record or message is described as ``"json"``.
+    """
 
     def __init__(self) -> None:
         self._fields_left = MAX_NODES
@@ -77,7 +80,9 @@ class _Walk:
         logical = logical_type(schema)
         if logical is None:
             return _AVRO.get(kind, "string")
-        return f"decimal({logical.precision},{logical.scale})" if logical.kind == "decimal" else _AVRO_LOGICAL[logical.kind]
+        if logical.kind == "decimal":
+            return f"decimal({logical.precision},{logical.scale})"
+        return _AVRO_LOGICAL[logical.kind]
 
     def message(self, kind: Any, enclosing: tuple[str, ...]) -> FieldType:
         if kind.full_name.startswith(WELL_KNOWN):

@@ -209,5 +209,6 @@ def _boolean_text(value: object) -> str:
 def _default(field: descriptor.FieldDescriptor, convert: Converter | None) -> Any:
     """Return the value of a field that proto3 omitted, or ``list`` or ``dict`` to construct an empty container."""
     if field.is_repeated:
-        return dict if field.message_type is not None and field.message_type.GetOptions().map_entry else list
+        is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
+        return dict if is_map else list
     return field.default_value if convert is None else convert(field.default_value)

@@ -1,7 +1,7 @@
-"""The schema registry's directory: an immutable index of every subject (named schema), with its versions, ids and rule.
+"""The schema registry's index (``Directory``): every subject (named schema), with its versions, ids and compatibility rule.
 
-The directory holds only the KV keys of schema texts. That keeps it small, and lets one compare-and-set change the whole
-registry atomically. Callers are responsible for checking the compatibility rule.
+The index is immutable, and holds only the KV keys of schema texts. That keeps it small, and lets one compare-and-set change the
+whole registry atomically. Callers are responsible for checking the compatibility rule.
 
 Invariants: ids are never reused, version numbers are not reused while their subject exists, and both only increase.
 """
@@ -115,14 +115,5 @@ class Directory(msgspec.Struct, array_like=True, frozen=True):
 _FORMAT = 1
 _encoder = msgspec.msgpack.Encoder()
 _directory = msgspec.msgpack.Decoder(Directory).decode
-_content = msgspec.msgpack.Decoder(SchemaContent).decode
-
-
-def encode_content(content: SchemaContent) -> bytes:
-    """Encode a schema for the store."""
-    return _encoder.encode(content)
-
-
-def decode_content(data: bytes) -> SchemaContent:
-    """Decode a stored schema. Raises ``msgspec.MsgspecError``."""
-    return _content(data)
+encode_content = _encoder.encode
+decode_content = msgspec.msgpack.Decoder(SchemaContent).decode

@@ -6,7 +6,7 @@ package runs the same kinds of query indefinitely on the leader.
 
 Terms used throughout the package:
 
-* A *one-off* query answers one HTTP request, unlike a *continuous* query.
+* A *one-off* query runs for a single HTTP request, unlike a *continuous* query.
 * An *operator* (or *machine*) is the synchronous object that consumes batches of records and computes rows.
 * A *measure* is an aggregate function over a field, such as ``sum(amount)``.
 * *Event time* is the time that a record describes, and *log time* is when it was appended.

@@ -176,7 +176,9 @@ class _Average(_Sum, gc=False):
 
     def result(self) -> Any:
         total = _Sum.result(self)
-        return None if total is None else finite_or_none(_AVERAGE.divide(Decimal(total), Decimal(self.count)))
+        if total is None:
+            return None
+        return finite_or_none(_AVERAGE.divide(Decimal(total), Decimal(self.count)))
 
 
 class _Extreme(Struct, gc=False):
@@ -302,7 +304,7 @@ class Distinct(Struct, gc=False):
 
     @staticmethod
     def key_of(value: Any) -> Any:
-        """Return the form in which a value is kept, so that ``true`` differs from ``1``."""
+        """Return the dict key for a value. Booleans are wrapped in a tuple, because in Python ``True`` equals ``1``."""
         if type(value) is bool:
             return (value,)
         return Decimal(repr(value)) if type(value) is float else value

@@ -73,7 +73,7 @@ class JoinMachine:
 
     @property
     def has_progress(self) -> bool:
-        """Whether the next page would begin later than this one."""
+        """Whether this page has added a row or consumed a record, so that the next page would not simply repeat it."""
         return bool(self.rows.count or (not self.is_full_join and self.sides[self.driver].consumed))
 
     @property
@@ -86,10 +86,12 @@ class JoinMachine:
     def watermark_ms(self) -> int:
         """The lower of the two sides' latest event times minus the allowed lateness, or 0 while a side is empty."""
         left, right = (side.newest_ms for side in self.sides)
-        return 0 if left is None or right is None else min(left, right) - self.request.window.allowed_lateness_ms
+        if left is None or right is None:
+            return 0
+        return min(left, right) - self.request.window.allowed_lateness_ms
 
     def start_pass(self, side: int, others: WindowedJoin) -> None:
-        """Prepare for the records of ``side``, whose partners are in ``others``."""
+        """Set the side whose records will be fed next. ``others`` holds the events of the opposite side."""
         self._side, self._others = side, others
 
     def feed(self, batch: Batch) -> int:

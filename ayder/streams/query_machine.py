@@ -364,7 +364,7 @@ class QueryMachine(QueryTally):
 
 
 def _estimates_size(request: QueryRequest, group_bytes: int) -> bool:
-    """Return whether to stop when the estimated size of all groups exceeds ``max_bytes``."""
+    """Return whether the query must track the estimated size of its groups, and stop once that exceeds ``max_bytes``."""
     if request.is_whole_topic and request.max_bytes == MAX_RESPONSE_BYTES:
         return False  # the estimate is several times too high, so rely on the memory limit and on the actual size
     return request.aggregate.limit is None or request.aggregate.limit * group_bytes > request.max_bytes

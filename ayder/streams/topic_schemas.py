@@ -32,7 +32,9 @@ def implied_decode(source: Source, schema: TopicSchema | None, registry: SchemaR
 
 async def source_codec(decode: Decode, path: str, schemas: Schemas, options: ReadOptions) -> Codec:
     """Build the codec for ``decode``, including its fallbacks. Raises ``SpecRefused``."""
-    reader = schemas.find(decode.schema, decode.version) if decode.fallback and decode.schema is not None else None
+    reader = None
+    if decode.fallback and decode.schema is not None:
+        reader = schemas.find(decode.schema, decode.version)
     if reader is None:
         return await build_codec(decode, path, schemas, options)
     options = attrs.evolve(options, proto_names=decode.proto_names)

@@ -193,7 +193,7 @@ class WindowedJoin:
         return block in self._loaded
 
     def move_to(self, time_ms: int) -> list[Block]:
-        """Keep the blocks that an event at this time needs, and return those of them that are not in memory."""
+        """Mark the blocks that may hold partners of an event at this time as needed, and return those that must be loaded."""
         needed = self.index.overlapping(time_ms - self._size_ms, time_ms + self._size_ms)
         self._needed, self._time_ms = set(needed), time_ms
         missing = []
@@ -205,7 +205,7 @@ class WindowedJoin:
         return missing
 
     def add(self, block: Block, keys: Sequence[JoinKey], events: Sequence[Partner]) -> None:
-        """Add some of a block's events."""
+        """Add events, with their keys, to memory. A block may be loaded in several calls."""
         tables = self._tables
         for key, event in zip(keys, events, strict=True):
             table = tables[hash(key) % _TABLES]

@@ -30,7 +30,7 @@ ROWS = [b'{"name":"Ann","amount":12.50}', b'{"name":"Bob","amount":7}']
         b"name,amount,,\nAnn,12.50,,\nBob,7,,\n",
     ],
 )
-def test_one_table_saved_in_many_ways(data: bytes) -> None:
+def test_delimiters_and_encodings_give_the_same_records(data: bytes) -> None:
     assert list(csv_objects(data, 10)) == ROWS
 
 

@@ -120,7 +120,7 @@ def test_data_of_an_old_schema_is_read_with_the_current_one() -> None:
     assert as_json.decode(json.dumps(value).encode()) == expected
 
 
-def test_branches_of_one_name_in_two_namespaces_are_told_apart() -> None:
+def test_branches_of_one_name_in_two_namespaces_are_distinguished() -> None:
     """Not simply the first one, whose field would be missing."""
 
     def created(namespace: str, *fields: str) -> Any:
@@ -168,7 +168,7 @@ def test_branches_of_one_kind_are_distinguished_by_name() -> None:
     }
 
 
-def test_branches_of_one_python_type_are_told_apart() -> None:
+def test_branches_of_one_python_type_are_distinguished() -> None:
     schema = json.dumps(["bytes", {"type": "fixed", "name": "U", "size": 16, "logicalType": "uuid"}, "int", TIMESTAMP])
     codec = AvroCodec(schema)
     assert codec.decode(b"\x00\x04\x00\xff") == "AP8="
@@ -418,7 +418,7 @@ def test_a_float_is_decoded_as_its_shortest_decimal() -> None:
 
 @drawn(300)
 @given(st.binary(max_size=60), st.sampled_from(LOGICAL))
-def test_any_bytes_are_read_or_refused(payload: bytes, logical: tuple[Any, Any, Any]) -> None:
+def test_any_bytes_are_read_or_rejected(payload: bytes, logical: tuple[Any, Any, Any]) -> None:
     schema = record(("a", ["null", logical[0]]), ("b", {"type": "map", "values": {"type": "array", "items": "string"}}))
     try:
         value = AvroCodec(schema).decode(payload)

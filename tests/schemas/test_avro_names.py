@@ -120,7 +120,7 @@ def test_the_union_branch_with_the_writers_name_is_chosen(branches: list[Any], n
         (record("n.R", ("f", "m.F")), "unknown type 'm.F'"),
     ],
 )
-def test_branches_are_told_apart_by_full_names(schema: Any, said: str | None) -> None:
+def test_branches_are_distinguished_by_full_names(schema: Any, said: str | None) -> None:
     if said is None:
         checked_schema(json.dumps(schema))
     else:

@@ -90,7 +90,7 @@ F4, F8 = ({"type": "fixed", "name": "F", "size": size} for size in (4, 8))
         (logical("long", "of-our-own"), "long", None),
     ],
 )
-def test_avro_by_table_and_by_reading(reader: Any, writer: Any, reason: str | None) -> None:
+def test_avro_compatibility_agrees_with_decoding(reader: Any, writer: Any, reason: str | None) -> None:
     reasons = avro_reasons(checked_schema(json.dumps(reader)), checked_schema(json.dumps(writer)))
     if reason is None:
         assert reasons == []
@@ -184,7 +184,7 @@ enum E { Z = 0; }
         (("message B {", "message New { map<int32, B> bs = 1; } message B {"), None),
     ],
 )
-async def test_protobuf_by_table(change: tuple[str, str], reason: str | None) -> None:
+async def test_protobuf_compatibility(change: tuple[str, str], reason: str | None) -> None:
     compiler = ProtoCompiler()
     text = PROTO.replace(*change)
     assert text != PROTO

@@ -76,7 +76,7 @@ def message_of(descriptor_set: bytes, name: str, value: Any) -> Any:
     return json_format.ParseDict(value, kind(), descriptor_pool=pool)
 
 
-async def test_everything_in_both_encodings() -> None:
+async def test_every_field_type_in_both_encodings() -> None:
     descriptors = await compile_text(TEXT)
     written = message_of(descriptors, "shop.v1.Order", EVERYTHING)
     assert ProtobufCodec(descriptors).decode(written.SerializeToString()) == EVERYTHING
@@ -307,7 +307,7 @@ async def test_two_bytes_cannot_expand_to_a_thousand_defaults() -> None:
         ProtobufCodec(narrow).decode(b"\x0a\x00" * 30_000)
 
 
-async def test_any_bytes_are_read_or_refused() -> None:
+async def test_any_bytes_are_read_or_rejected() -> None:
     codec = ProtobufCodec(await compile_text(TEXT), apply_defaults=True)
 
     @drawn(500)

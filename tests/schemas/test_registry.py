@@ -146,7 +146,7 @@ async def test_a_backward_incompatible_version_is_rejected_with_reasons() -> Non
         assert (await put(client, "order", record(("id", "long")), compatibility="none"))["version"] == 3
 
 
-async def test_full_says_which_side_cannot_read() -> None:
+async def test_full_compatibility_names_the_version_that_cannot_read() -> None:
     async with running() as client:
         await put(client, "order", V1, compatibility="full")
         reasons = (await put(client, "order", BROKEN, ok=409))["reasons"]

@@ -186,7 +186,7 @@ async def test_json_may_omit_fields_with_defaults() -> None:
         assert (await refused(client, "produce", BAD))["version"] == 2, "the latest, when none is named"
 
 
-async def test_a_pinned_version_stays() -> None:
+async def test_a_topic_keeps_its_pinned_schema_version() -> None:
     async with running() as client:
         await begin(client, version=1)
         await put(client, "order", V2)

@@ -29,7 +29,7 @@ SETTINGS: dict[str, Any] = {"storage__log": "aof", "storage__preallocate_bytes":
 
 
 @pytest.fixture(autouse=True)
-def looks_often(monkeypatch: pytest.MonkeyPatch) -> None:
+def frequent_polling(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(erasure, "_POLL_INTERVAL_S", 0.05)
     monkeypatch.setattr(erasure, "_RETRY_S", 0.1)
 

@@ -144,7 +144,7 @@ async def run_examples(test: Any) -> None:
     await trio.to_thread.run_sync(test)
 
 
-async def test_any_query_and_join_is_answered_or_refused() -> None:
+async def test_any_query_and_join_gets_a_result_or_is_rejected() -> None:
     async with running() as client:
         await prepared(client)
 
@@ -158,7 +158,7 @@ async def test_any_query_and_join_is_answered_or_refused() -> None:
         await run_examples(attack)
 
 
-async def test_any_body_is_answered_or_refused() -> None:
+async def test_any_body_gets_a_result_or_is_rejected() -> None:
     async with running() as client:
 
         @DRAWN

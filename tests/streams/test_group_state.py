@@ -18,7 +18,7 @@ from tests.broker.test_erasure import erased, holding
 from tests.streams.stream_requests import JOIN, produce, put, table, until_read
 from tests.streams.test_continuous import CODEC, WINDOWS, World, batch_of, canonical
 from tests.streams.test_continuous_cluster import change_leader
-from tests.streams.test_erasure import ANN, SETTINGS, WHERE, erase, looks_often, produce_keyed  # noqa: F401 - a fixture
+from tests.streams.test_erasure import ANN, SETTINGS, WHERE, erase, frequent_polling, produce_keyed  # noqa: F401 - a fixture
 from tests.support.in_process import BELOW_LEVEL_3, running
 from tests.support.three_nodes import three_nodes, until
 

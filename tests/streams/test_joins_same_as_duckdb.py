@@ -150,7 +150,7 @@ async def test_records_that_are_written_between_pages_do_not_shift_a_full_join(m
         await client.call("PUT", "/streams/s", {**stray, "into": {"topic": "out"}}, ok=400)
 
 
-async def test_a_window_that_does_not_fit_in_memory_is_never_success(monkeypatch):
+async def test_a_window_that_does_not_fit_in_memory_is_never_reported_as_complete(monkeypatch):
     monkeypatch.setattr("ayder.http.handlers.streams.queries.MEMORY_BYTES", 1000)
     async with running() as client:
         for topic in "lr":

@@ -38,7 +38,7 @@ def test_a_stored_definition_is_decoded_once():
 
 
 @pytest.mark.parametrize(("name", "status"), [("first", 409), ("second", 400)], ids=["another definition", "too many"])
-async def test_a_refused_continuous_query_does_not_create_its_output_topic(monkeypatch, name, status):
+async def test_a_rejected_continuous_query_does_not_create_its_output_topic(monkeypatch, name, status):
     monkeypatch.setattr(continuous, "MAX_STREAMS", 1)
     async with running() as client:
         await client.produce("t", b"{}")

@@ -68,7 +68,7 @@ async def test_a_skip_survives_a_failover():
         await reads_one_more_record(new)
 
 
-async def test_records_that_are_lost_later_are_skipped_for_good():
+async def test_records_that_are_lost_later_are_skipped_permanently():
     async with running() as client:
         await lose_two_records(client)
         await client.post("/streams/s/resume?skip_lost=1")

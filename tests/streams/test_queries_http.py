@@ -164,7 +164,7 @@ async def test_integers_and_decimals_are_exact() -> None:
         assert reply["source"]["consumed"] == 2, "a decimal further on changes no integer"
 
 
-async def test_deeply_nested_json_is_refused_or_undecodable() -> None:
+async def test_deeply_nested_json_is_rejected_or_undecodable() -> None:
     deep = b"[" * 60_000
     async with running() as client:
         for target in ("/broker/query", "/broker/join"):

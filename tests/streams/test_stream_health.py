@@ -70,7 +70,7 @@ async def test_the_warning_about_dropped_records_survives_a_restart(tmp_path):
         assert (await report(client))[1] == [0, 1]
 
 
-async def test_a_query_that_waits_for_an_empty_partition_says_so() -> None:
+async def test_a_query_reports_that_it_waits_for_an_empty_partition() -> None:
     window = {"size_ms": 100, "time_field": "at"}
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 3})

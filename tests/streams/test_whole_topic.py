@@ -70,7 +70,7 @@ async def test_records_produced_after_the_start_are_not_read(monkeypatch: pytest
         assert (found["aggregates"][0]["count"], found["truncated"]) == (30, False)
 
 
-async def test_a_limit_that_cuts_an_aggregate_short_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_an_incomplete_aggregate_names_the_limit_that_it_reached(monkeypatch: pytest.MonkeyPatch) -> None:
     groups = {"group_by": ["user"]}
     async with running() as client:
         await load(client)
@@ -133,7 +133,7 @@ async def test_invalid_orders_are_rejected() -> None:
         await put(client, "s", {"source": {"topic": "t"}, "aggregate": {**TOTAL, "limit": 1}, "into": {"kv": "s"}}, ok=400)
 
 
-async def test_the_count_of_nothing_is_zero() -> None:
+async def test_the_count_of_no_records_is_zero() -> None:
     async with running() as client:
         await client.post("/broker/topics", {"name": "t"})
         assert (await ask(client))["aggregates"] == [{"key": "", "group": {}, "count": 0, "total": None}]

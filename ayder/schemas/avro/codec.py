@@ -83,6 +83,7 @@ class AvroCodec:
             raise Undecodable(f"a value is out of range for its type: {error}") from error
 
     def _read(self, payload: bytes) -> Any:
+        # Every read consumes at least a byte, so a short payload cannot exceed the limit.
         source: Any = io.BytesIO(payload) if len(payload) <= self._max_reads else LimitedReader(payload, self._max_reads)
         try:
             wrapper: Any = fastavro.schemaless_reader(

@@ -161,7 +161,8 @@ def _scalar(schema: Any, value: Any) -> bytes:
 
 
 def _from_default(schema: Any, value: Any) -> Any:
-    return value.encode("latin-1") if isinstance(value, str) and kind_of(schema) in ("bytes", "fixed") else value
+    is_binary = isinstance(value, str) and kind_of(schema) in ("bytes", "fixed")
+    return value.encode("latin-1") if is_binary else value
 
 
 def _underlying(schema: Any, value: Any) -> Any:

@@ -54,7 +54,7 @@ class _WorkLimitExceeded(_Mismatch):
 
 
 class _Cost(NamedTuple):
-    """What reading one default adds to the work counters of a ``JsonReader``."""
+    """The amounts by which reading one default raises the work counters of a ``JsonReader``."""
 
     defaults_used: int
     work: int

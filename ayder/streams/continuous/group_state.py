@@ -240,7 +240,7 @@ class GroupState:
             self.garbage += chunks.numbers
 
     def save_session_end(self, session: Group, changes: dict[int, bytes | None]) -> None:
-        """Write the entry of a closed session, which has the format of a group so that erasure finds it."""
+        """Store the end of a closed session. The entry looks like an empty group, so that erasure finds its key values."""
         assert session.end_ms is not None
         changes[session.number] = pack(
             (session.values, session.start_ms, session.end_ms, session.last_ms, 0, self._empty_measures)
