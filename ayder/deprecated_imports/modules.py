@@ -166,6 +166,7 @@ MOVED_MODULES: Final = {
     "ayder.http.ndjson": "ayder.http.handlers.produce.ndjson",
     "ayder.http.near_topics": "ayder.http.parsing.suggestions",
     "ayder.http.openapi": "ayder.http.openapi.builder",
+    "ayder.http.openapi.webhook_schemas": "ayder.http.openapi.response_schemas",
     "ayder.http.operations": "ayder.http.handlers.admin.operations",
     "ayder.http.pacing": "ayder.http.fan_out.pacing",
     "ayder.http.page_formats": "ayder.http.encoding.pages",

@@ -5,7 +5,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 Schema = dict[str, Any]
-INT64_MAX: Final = (1 << 63) - 1
+OK: Final = {"ok": {"type": "boolean", "const": True}}
+"""The field with which a successful response begins."""
 
 
 def integer(description: str = "", *, minimum: int | None = None, maximum: int | None = None) -> Schema:
@@ -54,15 +55,16 @@ def query(name: str, schema: Schema) -> Schema:
     return _parameter("query", name, schema)
 
 
+def flag(name: str, description: str) -> Schema:
+    """Return an optional query parameter that is 0 or 1."""
+    return query(name, text(description, choices=("0", "1")))
+
+
 def header(name: str, schema: Schema) -> Schema:
     """Return an optional request header, which takes its description from ``schema``."""
     return _parameter("header", name, schema)
 
 
 def _parameter(place: str, name: str, schema: Schema) -> Schema:
-    described = {"description": schema["description"]} if "description" in schema else {}
     plain = {key: value for key, value in schema.items() if key != "description"}
-    return {"name": name, "in": place, "required": False, **described, "schema": plain}
-
-
-OK: Final = {"ok": {"type": "boolean", "const": True}}
+    return {**described(schema.get("description", ""), {"name": name, "in": place, "required": False}), "schema": plain}

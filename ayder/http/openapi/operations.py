@@ -14,8 +14,7 @@ from ayder.http.handlers.admin import cluster, membership, operations
 from ayder.http.handlers.consume import commit, groups
 from ayder.http.handlers.queues import jobs, settings
 from ayder.http.handlers.queues import routes as queues
-from ayder.http.openapi.export_schemas import EXPORT_QUERY, KEY_FILTER
-from ayder.http.openapi.json_schema import Schema, header, integer, query, text
+from ayder.http.openapi.json_schema import Schema, flag, header, integer, query, text
 from ayder.model.errors import ErrorCode
 from ayder.streams.continuous.spec import StreamJoin, StreamQuery
 from ayder.streams.spec import JoinRequest, QueryRequest, TextRequest
@@ -29,9 +28,9 @@ _JSON_ERRORS: Final = (_E.INVALID_JSON, _E.MISSING_FIELDS)
 class OperationSpec:
     """The OpenAPI details of one operation that its route does not provide."""
 
-    reply: str = ""
+    response: str = ""
     """The name of the response schema; empty if the response is not JSON."""
-    other_replies: tuple[str, ...] = ()
+    other_types: tuple[str, ...] = ()
     """Response content types other than JSON."""
     body: object = None
     """The type that decodes the request body, or a tuple of alternatives."""
@@ -44,14 +43,20 @@ class OperationSpec:
     """Whether a request with ``If-None-Match`` can return 304."""
 
 
+_CONSISTENCY: Final = query("consistency", text("", choices=("linearizable", "local")))
+_EPOCH: Final = query("epoch", text("Rocket topics only: fail unless the topic is in this epoch"))
+_TOPIC_ID: Final = query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated"))
+_ACK_QUERY: Final = (
+    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
+    query("ack", text("", choices=("leader", "majority", "all"))),
+    flag("timing", "1: include a timing breakdown in the response"),
+    flag("receipt", "1: include replication details in the response"),
+)
 _PRODUCE_QUERY: Final = (
     query("partition", integer("Target partition. By default it is chosen by key, or round-robin without a key", minimum=0)),
     query("idempotency_key", text("Retries with the same key and body are applied only once")),
-    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
-    query("ack", text("", choices=("leader", "majority", "all"))),
-    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
-    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
-    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
+    *_ACK_QUERY,
+    _EPOCH,
     header("Idempotency-Key", text("Same as the `idempotency_key` query parameter")),
 )
 _TRACE: Final = (
@@ -61,6 +66,7 @@ _TRACE: Final = (
 _QUEUE_ERRORS: Final = (*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED)
 _RECEIPT_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.LEASE_LOST)
 _JOB_ERRORS: Final = (*_QUEUE_ERRORS, *_JSON_ERRORS, _E.WRONG_JOB_STATE)
+_PAUSE_OR_RESUME: Final = OperationSpec(response="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS))
 _PRODUCE_ERRORS: Final = (
     *_WRITE_ERRORS,
     _E.TOPIC_NOT_FOUND,
@@ -73,9 +79,7 @@ _PRODUCE_ERRORS: Final = (
     _E.SCHEMA_NOT_FOUND,
     _E.PAYLOAD_TOO_LARGE,
 )
-_START_EVENT: Final = query(
-    "start_event", text("Event streams only. 1: send a relative start position as a `start` event", choices=("0", "1"))
-)
+_START_EVENT: Final = flag("start_event", "Event streams only. 1: send a relative start position as a `start` event")
 _READ_QUERY: Final = (
     query("offset", integer("First offset to read; -1 means the log start", minimum=-1)),
     query(
@@ -85,16 +89,16 @@ _READ_QUERY: Final = (
     query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
     query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
     query("encoding", text("b64: return values and keys in base64")),
-    query("consistency", text("", choices=("linearizable", "local"))),
-    query("epoch", text("Rocket topics only: fail unless the topic is in this epoch")),
-    query("topic_id", text("Fail unless the topic has this ID, which changes when it is recreated")),
-    KEY_FILTER,
+    _CONSISTENCY,
+    _EPOCH,
+    _TOPIC_ID,
+    query("key", text("Return only the records with this key. Not supported for event streams")),
     _START_EVENT,
     header("Last-Event-ID", text("Event streams only: resume after this event")),
 )
 _READ: Final = OperationSpec(
-    reply="Page",
-    other_replies=("application/x-ndjson", "application/octet-stream", "text/event-stream"),
+    response="Page",
+    other_types=("application/x-ndjson", "application/octet-stream", "text/event-stream"),
     parameters=_READ_QUERY,
     errors=(
         _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.OFFSET_OUT_OF_RANGE, _E.OFFSET_BEYOND_END, _E.NO_QUORUM,
@@ -103,25 +107,40 @@ _READ: Final = OperationSpec(
 )  # fmt: skip
 _READ_TOPIC: Final = attrs.evolve(
     _READ,
-    reply="TopicPage",
+    response="TopicPage",
     parameters=(
         query("cursor", text("Resume after this cursor: the next_cursor of an earlier page, or an event id")),
         query("group", text("Start after this group's committed offsets, unless cursor or from is given")),
-        *(each for each in _READ_QUERY if each["name"] != "offset"),
+        *(parameter for parameter in _READ_QUERY if parameter["name"] != "offset"),
     ),
 )
-_CONSISTENCY: Final = query("consistency", text("", choices=("linearizable", "local")))
+_TIME: Final = "an RFC 3339 time, a date (UTC) or milliseconds since the Unix epoch"
+_EXPORT_QUERY: Final = (
+    flag("metadata", "1: include each record's partition, offset, timestamp, key and headers"),
+    flag("raw", "1: return records as in an NDJSON page, without decoding their values"),
+    flag("end_marker", "1: end a complete export with the line given in the Ayder-End-Marker header"),
+    query("key", text("Export only the records with this key")),
+    query("since", text(f"Earliest record timestamp, inclusive: {_TIME}")),
+    query("until", text(f"Latest record timestamp, exclusive: {_TIME}")),
+    query("from", text("Start position in each partition: earliest, latest, tail:N or time:RFC3339")),
+    query("cursor", text("Start after this cursor, such as the Ayder-Next-Cursor header of an earlier export")),
+    query("partition", integer("Export only this partition", minimum=0)),
+    query("offset", integer("First offset; requires partition", minimum=0)),
+    query("end_offset", integer("Offset before which the export ends; requires partition", minimum=0)),
+    query("limit", integer("Maximum number of records", minimum=1)),
+    query("format", text("The output format", choices=("ndjson", "jsonl"))),
+    _EPOCH,
+    _TOPIC_ID,
+    _CONSISTENCY,
+)
 _QUERY_ERRORS: Final = (
     *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_OUT_OF_RANGE, _E.NO_QUORUM, _E.STORAGE_DAMAGED,
 )  # fmt: skip
 _SCHEMA_READ_ERRORS: Final = (_E.SCHEMA_NOT_FOUND, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
-_SCHEMA: Final = OperationSpec(reply="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
+_SCHEMA: Final = OperationSpec(response="Schema", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS)
 _KV_WRITE_QUERY: Final = (
     query("cas", integer("Required current version of the key; 0 means that the key must not exist", minimum=0)),
-    query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
-    query("ack", text("", choices=("leader", "majority", "all"))),
-    query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
-    query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+    *_ACK_QUERY,
     header("If-Match", text("Same as `cas`, with the version in quotes")),
     header("If-None-Match", text("`*` is the same as `cas=0`")),
     query("idempotency_key", text("A retry with the same key is not applied again, and gets the original response")),
@@ -129,13 +148,13 @@ _KV_WRITE_QUERY: Final = (
 )
 _KV_WRITE_ERRORS: Final = (*_WRITE_ERRORS, _E.CAS_MISMATCH, _E.IDEMPOTENCY_KEY_REUSED, _E.KEYS_DAMAGED, _E.KV_FULL)
 _KV_PUT: Final = OperationSpec(
-    reply="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
+    response="KeyPut", raw_bodies=("application/octet-stream",), body_required=False,
     parameters=(*_KV_WRITE_QUERY, query("ttl_ms", integer("Time until the key expires; 0 means never", minimum=0))),
     errors=(*_KV_WRITE_ERRORS, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE),
 )  # fmt: skip
 _HOOK: Final = OperationSpec(
-    reply="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
-    other_replies=("text/plain",),
+    response="Receipt", raw_bodies=("application/json", "application/octet-stream"), body_required=False,
+    other_types=("text/plain",),
     errors=(*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.ROUTE_NOT_FOUND, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.MEMORY_FULL),
 )  # fmt: skip
@@ -144,7 +163,7 @@ _PAGING: Final = (query("after", text("List names after this one")), query("limi
 _SQS_ERRORS: Final = (*_WRITE_ERRORS, _E.UNAUTHORIZED, _E.FORBIDDEN, _E.RATE_LIMITED, _E.ROUTE_NOT_FOUND)
 _SQS: Final = OperationSpec(
     raw_bodies=("application/x-amz-json-1.0", "application/x-www-form-urlencoded"),
-    other_replies=("application/x-amz-json-1.0", "text/xml"), errors=_SQS_ERRORS,
+    other_types=("application/x-amz-json-1.0", "text/xml"), errors=_SQS_ERRORS,
     parameters=(header("X-Amz-Target", text("`AmazonSQS.OPERATION`. Bodies, errors and signing follow the SQS API")),),
 )  # fmt: skip
 
@@ -152,11 +171,11 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/"): _SQS,
     ("POST", "/123456789012/{queue}"): _SQS,
     ("GET", "/123456789012/{queue}"): OperationSpec(
-        other_replies=("text/xml",), errors=_SQS_ERRORS,
+        other_types=("text/xml",), errors=_SQS_ERRORS,
         parameters=(query("Action", text("The operation. Its parameters, errors and signing follow the SQS Query API")),),
     ),
     ("POST", "/broker/topics/{topic}/produce"): OperationSpec(
-        reply="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,
+        response="Receipt", raw_bodies=("application/octet-stream",), body_required=False, errors=_PRODUCE_ERRORS,
         parameters=(
             *_PRODUCE_QUERY, query("key", text("The record's key")),
             query("deliver_after_ms", integer("Delay before queues deliver the record", minimum=0)),
@@ -165,7 +184,7 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("POST", "/broker/topics/{topic}/produce-ndjson"): OperationSpec(
-        reply="BatchReceipt",
+        response="BatchReceipt",
         # Client generators that do not know NDJSON need application/octet-stream, which is read in the same way.
         raw_bodies=("application/x-ndjson", "application/vnd.ayder.records+ndjson", "application/octet-stream"),
         parameters=(
@@ -184,75 +203,72 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("GET", "/broker/topics/{topic}/{partition}/records"): _READ,
     ("GET", "/broker/topics/{topic}/records"): _READ_TOPIC,
     ("POST", "/tickets"): OperationSpec(
-        reply="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
+        response="Ticket", body=tickets.TicketBody, errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.KEYS_DAMAGED, _E.KV_FULL)
     ),
     ("GET", "/broker/topics/{topic}/export"): OperationSpec(
-        other_replies=("application/x-ndjson",), parameters=EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
+        other_types=("application/x-ndjson",), parameters=_EXPORT_QUERY, errors=(*_READ.errors, *_SCHEMA_READ_ERRORS)
     ),
     ("GET", "/broker/topics/{topic}/value-type"): OperationSpec(
-        reply="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+        response="ValueType", parameters=(_CONSISTENCY,), errors=(_E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/decode"): OperationSpec(
-        reply="DecodedValues", body=schema_values.DecodeBody, errors=(*_JSON_ERRORS, _E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
+        response="DecodedValues", body=schema_values.DecodeBody, errors=(*_JSON_ERRORS, _E.TOPIC_NOT_FOUND, *_SCHEMA_READ_ERRORS)
     ),
     ("POST", "/broker/topics/{topic}/encode"): OperationSpec(
-        reply="EncodedValue", raw_bodies=("application/json",),
+        response="EncodedValue", raw_bodies=("application/json",),
         errors=(_E.TOPIC_NOT_FOUND, _E.SCHEMA_MISMATCH, *_SCHEMA_READ_ERRORS),
     ),
     ("POST", "/broker/topics"): OperationSpec(
-        reply="TopicCreated", body=topics.CreateTopicBody,
+        response="TopicCreated", body=topics.CreateTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_EXISTS, _E.SCHEMA_NOT_FOUND),
     ),
     ("PUT", "/broker/topics/{topic}"): OperationSpec(
-        reply="TopicGrown", body=topics.ChangeTopicBody,
+        response="TopicGrown", body=topics.ChangeTopicBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.TOPIC_EXISTS, _E.NOT_SUPPORTED),
     ),
     ("PUT", "/broker/topics/{topic}/schema"): OperationSpec(
-        reply="TopicSchemaSet", body=topics.TopicSchemaBody,
+        response="TopicSchemaSet", body=topics.TopicSchemaBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.SCHEMA_NOT_FOUND),
     ),
     ("DELETE", "/broker/topics/{topic}/schema"): OperationSpec(
-        reply="TopicSchemaSet", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)
+        response="TopicSchemaSet", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)
     ),
     ("GET", "/broker/topics"): OperationSpec(
-        reply="TopicList", parameters=(*_PAGING, query("sizes", text("1: include the size of each topic", choices=("0", "1")))),
+        response="TopicList", parameters=(*_PAGING, flag("sizes", "1: include the size of each topic")),
         errors=(_E.NO_QUORUM,),
     ),
-    ("GET", "/broker/topics/{topic}"): OperationSpec(reply="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
-    ("DELETE", "/broker/topics/{topic}"): OperationSpec(reply="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
+    ("GET", "/broker/topics/{topic}"): OperationSpec(response="Topic", errors=(_E.TOPIC_NOT_FOUND, _E.NO_QUORUM)),
+    ("DELETE", "/broker/topics/{topic}"): OperationSpec(response="TopicDeleted", errors=(*_WRITE_ERRORS, _E.TOPIC_NOT_FOUND)),
     ("POST", "/broker/retention"): OperationSpec(
-        reply="RetentionSet", body=topics.RetentionBody,
+        response="RetentionSet", body=topics.RetentionBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND),
     ),
     ("POST", "/broker/delete-before"): OperationSpec(
-        reply="DeletedBefore", body=topics.DeleteBeforeBody,
+        response="DeletedBefore", body=topics.DeleteBeforeBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END),
     ),
     ("POST", "/broker/erase"): OperationSpec(
-        reply="Erasure", body=erase.EraseBody,
+        response="Erasure", body=erase.EraseBody,
         parameters=(query("encoding", text("b64: the keys are base64-encoded", choices=("b64",))),),
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.NOT_SUPPORTED),
     ),
-    ("GET", "/broker/erase/{id}"): OperationSpec(reply="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
+    ("GET", "/broker/erase/{id}"): OperationSpec(response="Erasure", errors=(_E.ERASURE_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/groups/{group}/reset"): OperationSpec(
-        reply="GroupReset", body=groups.ResetBody,
+        response="GroupReset", body=groups.ResetBody,
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.STORAGE_DAMAGED),
     ),
-    ("DELETE", "/broker/groups/{group}"): OperationSpec(reply="GroupDeleted", errors=_WRITE_ERRORS),
+    ("DELETE", "/broker/groups/{group}"): OperationSpec(response="GroupDeleted", errors=_WRITE_ERRORS),
     ("POST", "/broker/commit"): OperationSpec(
-        reply="Committed", body=commit.CommitBody | list[commit.CommitBody],
+        response="Committed", body=commit.CommitBody | list[commit.CommitBody],
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.OFFSET_BEYOND_END, _E.EPOCH_CHANGED,
             _E.QUEUE_BUSY,
         ),
     ),
     ("POST", "/broker/transaction"): OperationSpec(
-        reply="Transacted", body=transaction_plan.TransactionBody,
+        response="Transacted", body=transaction_plan.TransactionBody,
         parameters=(
-            query("timeout_ms", integer("Maximum time to wait for durability before responding with 504", minimum=0)),
-            query("ack", text("", choices=("leader", "majority", "all"))),
-            query("timing", text("1: include a timing breakdown in the response", choices=("0", "1"))),
-            query("receipt", text("1: include replication details in the response", choices=("0", "1"))),
+            *_ACK_QUERY,
             header("Idempotency-Key", text("Same as the `idempotency_key` field")),
             *_TRACE,
         ),
@@ -263,129 +279,129 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         ),
     ),
     ("GET", "/broker/groups"): OperationSpec(
-        reply="GroupList", parameters=(*_PAGING, query("topic", text("List only groups with commits in this topic"))),
+        response="GroupList", parameters=(*_PAGING, query("topic", text("List only groups with commits in this topic"))),
         errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
     ),
-    ("GET", "/broker/groups/{group}"): OperationSpec(reply="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
+    ("GET", "/broker/groups/{group}"): OperationSpec(response="Group", errors=(_E.GROUP_NOT_FOUND, _E.NO_QUORUM)),
     ("POST", "/broker/queue/{topic}/{group}/receive"): OperationSpec(
-        reply="Received", body=queues.ReceiveBody, body_required=False,
+        response="Received", body=queues.ReceiveBody, body_required=False,
         errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_FULL, _E.STORAGE_DAMAGED),
         parameters=(
             query("limit", integer("Maximum number of records", minimum=1, maximum=10_000)),
             query("lease_ms", integer("Lease duration (visibility timeout)", minimum=1)),
             query("wait_ms", integer("Maximum time to wait for the first record", minimum=0)),
             query("worker", text("Name of this worker, for queues that are ordered by partition")),
-            query("prefetch", text("1: deliver a record alone on its last attempt or after lease expiry", choices=("0", "1"))),
+            flag("prefetch", "1: deliver a record alone on its last attempt or after lease expiry"),
             query("max_bytes", integer("Maximum total size of the records; the first record may exceed it", minimum=1)),
             query("encoding", text("b64: return values and keys in base64")),
         ),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(reply="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/ack"): OperationSpec(response="Acked", body=queues.AckBody, errors=_RECEIPT_ERRORS),
     ("POST", "/broker/queue/{topic}/{group}/nack"): OperationSpec(
-        reply="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
+        response="Nacked", body=queues.NackBody, errors=(*_RECEIPT_ERRORS, _E.STORAGE_DAMAGED)
     ),
     ("POST", "/broker/queue/{topic}/{group}/release"): OperationSpec(
-        reply="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
+        response="RecordsReleased", body=queues.ReleaseBody, errors=_RECEIPT_ERRORS
     ),
     ("POST", "/broker/queue/{topic}/{group}/extend"): OperationSpec(
-        reply="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
+        response="Extended", body=queues.ExtendBody, errors=_RECEIPT_ERRORS
     ),
     ("PUT", "/broker/queue/{topic}/{group}"): OperationSpec(
-        reply="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=settings.QueueBody, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
     ),
     ("PATCH", "/broker/queue/{topic}/{group}"): OperationSpec(
-        reply="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
+        response="QueuePut", body=settings.QueueChanges, errors=(*_QUEUE_ERRORS, *_JSON_ERRORS, _E.QUEUE_BUSY)
     ),
     ("GET", "/broker/queues"): OperationSpec(
-        reply="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
+        response="QueueList", errors=(_E.NO_QUORUM, _E.TOPIC_NOT_FOUND),
         parameters=(
             *_PAGING, query("topic", text("List only the queues of this topic")),
             query("problems", integer("1: list only queues that are full, stuck or misconfigured")),
         ),
     ),
     ("GET", "/broker/queue/{topic}/{group}"): OperationSpec(
-        reply="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
+        response="Queue", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM),
         parameters=(query("limit", integer("Maximum number of in-flight records to list", minimum=1, maximum=10_000)),),
     ),
     ("POST", "/broker/queue/{topic}/{group}/redrive"): OperationSpec(
-        reply="Redriven", body=settings.RedriveBody, body_required=False,
+        response="Redriven", body=settings.RedriveBody, body_required=False,
         errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED),
     ),
     ("POST", "/broker/queue/{topic}/{group}/discard"): OperationSpec(
-        reply="Discarded", body=settings.DiscardBody, errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED)
+        response="Discarded", body=settings.DiscardBody, errors=(*_JOB_ERRORS, _E.QUEUE_BUSY, _E.STORAGE_DAMAGED)
     ),
-    ("POST", "/broker/queue/{topic}/{group}/pause"): OperationSpec(reply="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS)),
-    ("POST", "/broker/queue/{topic}/{group}/resume"): OperationSpec(reply="QueuePaused", errors=(*_QUEUE_ERRORS, *_JSON_ERRORS)),
-    ("POST", "/broker/queue/{topic}/{group}/cancel"): OperationSpec(reply="Cancelled", body=jobs.JobsBody, errors=_JOB_ERRORS),
-    ("POST", "/broker/queue/{topic}/{group}/run-now"): OperationSpec(reply="MadeDue", body=jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/pause"): _PAUSE_OR_RESUME,
+    ("POST", "/broker/queue/{topic}/{group}/resume"): _PAUSE_OR_RESUME,
+    ("POST", "/broker/queue/{topic}/{group}/cancel"): OperationSpec(response="Cancelled", body=jobs.JobsBody, errors=_JOB_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/run-now"): OperationSpec(response="MadeDue", body=jobs.JobsBody, errors=_JOB_ERRORS),
     ("POST", "/broker/queue/{topic}/{group}/dead-letter"): OperationSpec(
-        reply="DeadLettered", body=jobs.DeadLetterBody, errors=(*_JOB_ERRORS, _E.LEASE_LOST, _E.STORAGE_DAMAGED)
+        response="DeadLettered", body=jobs.DeadLetterBody, errors=(*_JOB_ERRORS, _E.LEASE_LOST, _E.STORAGE_DAMAGED)
     ),
     ("GET", "/broker/queue/{topic}/{group}/jobs"): OperationSpec(
-        reply="JobList", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.STORAGE_DAMAGED),
+        response="JobList", errors=(_E.TOPIC_NOT_FOUND, _E.GROUP_NOT_FOUND, _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.STORAGE_DAMAGED),
         parameters=(
             query("state", text("List only jobs in this state; by default, all but dead ones", choices=JOB_STATES)),
             query("limit", integer("Maximum number of jobs", minimum=1, maximum=jobs.MAX_JOBS)),
             query("cursor", text("The `next_cursor` of the previous page")),
         ),
     ),
-    ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(reply="Purged", errors=_QUEUE_ERRORS),
+    ("POST", "/broker/queue/{topic}/{group}/purge"): OperationSpec(response="Purged", errors=_QUEUE_ERRORS),
     ("POST", "/broker/query"): OperationSpec(
-        reply="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
-        parameters=(_CONSISTENCY, query("dry_run", text("1: only translate a one-line query into JSON", choices=("0", "1")))),
+        response="QueryResponse", body=(QueryRequest, TextRequest), errors=_QUERY_ERRORS,
+        parameters=(_CONSISTENCY, flag("dry_run", "1: only translate a one-line query into JSON")),
     ),
     ("POST", "/broker/join"): OperationSpec(
-        reply="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
+        response="JoinResult", body=JoinRequest, parameters=(_CONSISTENCY,), errors=_QUERY_ERRORS
     ),
     ("PUT", "/schedules/{name}"): OperationSpec(
-        reply="SchedulePut", body=schedules.ScheduleBody,
+        response="SchedulePut", body=schedules.ScheduleBody,
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.SCHEMA_MISMATCH,
             _E.SCHEMA_NOT_FOUND, _E.KV_FULL,
         ),
     ),
-    ("GET", "/schedules"): OperationSpec(reply="ScheduleList", parameters=(*_PAGING, _CONSISTENCY), errors=(_E.NO_QUORUM,)),
+    ("GET", "/schedules"): OperationSpec(response="ScheduleList", parameters=(*_PAGING, _CONSISTENCY), errors=(_E.NO_QUORUM,)),
     ("GET", "/schedules/{name}"): OperationSpec(
-        reply="Schedule", parameters=(_CONSISTENCY,), errors=(_E.SCHEDULE_NOT_FOUND, _E.NO_QUORUM)
+        response="Schedule", parameters=(_CONSISTENCY,), errors=(_E.SCHEDULE_NOT_FOUND, _E.NO_QUORUM)
     ),
-    ("DELETE", "/schedules/{name}"): OperationSpec(reply="ScheduleDeleted", errors=(*_WRITE_ERRORS, _E.SCHEDULE_NOT_FOUND)),
+    ("DELETE", "/schedules/{name}"): OperationSpec(response="ScheduleDeleted", errors=(*_WRITE_ERRORS, _E.SCHEDULE_NOT_FOUND)),
     ("PUT", "/streams/{name}"): OperationSpec(
-        reply="StreamPut", body=(StreamQuery, StreamJoin),
-        parameters=(query("dry_run", text("1: preview the output without changing anything", choices=("0", "1"))),),
+        response="StreamPut", body=(StreamQuery, StreamJoin),
+        parameters=(flag("dry_run", "1: preview the output without changing anything"),),
         errors=(*_WRITE_ERRORS, *_JSON_ERRORS, _E.TOPIC_NOT_FOUND, _E.PARTITION_NOT_FOUND, _E.NOT_SUPPORTED, _E.STREAM_EXISTS),
     ),
-    ("GET", "/streams"): OperationSpec(reply="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
+    ("GET", "/streams"): OperationSpec(response="StreamList", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
     ("GET", "/streams/{name}"): OperationSpec(
-        reply="Stream", parameters=(_CONSISTENCY,), errors=(_E.STREAM_NOT_FOUND, _E.NO_QUORUM)
+        response="Stream", parameters=(_CONSISTENCY,), errors=(_E.STREAM_NOT_FOUND, _E.NO_QUORUM)
     ),
-    ("POST", "/streams/{name}/pause"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("POST", "/streams/{name}/pause"): OperationSpec(response="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
     ("POST", "/streams/{name}/resume"): OperationSpec(
-        reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND),
-        parameters=(query("skip_lost", text("1: skip unread records that retention has deleted", choices=("0", "1"))),),
+        response="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND),
+        parameters=(flag("skip_lost", "1: skip unread records that retention has deleted"),),
     ),
-    ("DELETE", "/streams/{name}"): OperationSpec(reply="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
+    ("DELETE", "/streams/{name}"): OperationSpec(response="StreamChanged", errors=(*_WRITE_ERRORS, _E.STREAM_NOT_FOUND)),
     ("PUT", "/kv/{ns}/{key*}"): _KV_PUT,
     ("POST", "/kv/{ns}/{key*}"): _KV_PUT,
     ("GET", "/kv/{ns}/{key*}"): OperationSpec(
-        reply="KeyValue", other_replies=("application/octet-stream", "text/event-stream"),
+        response="KeyValue", other_types=("application/octet-stream", "text/event-stream"),
         parameters=(
-            query("raw_key", text("1: treat a trailing /meta as part of the key", choices=("0", "1"))), _CONSISTENCY,
-            query("watch", text("1: watch this key for changes, as `GET /kv/{ns}` does for a prefix", choices=("0", "1"))),
+            flag("raw_key", "1: treat a trailing /meta as part of the key"), _CONSISTENCY,
+            flag("watch", "1: watch this key for changes, as `GET /kv/{ns}` does for a prefix"),
             query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
             query("wait_ms", integer("Maximum time to wait for a change (default: 30000)", minimum=0)), _START_EVENT,
             header("If-None-Match", text("A version in quotes. The response is 304 if the key still has this version")),
         ),
         errors=(_E.KEY_NOT_FOUND, _E.NOT_ACCEPTABLE, _E.NO_QUORUM, _E.KEYS_DAMAGED), not_modified=True,
     ),
-    ("DELETE", "/kv/{ns}/{key*}"): OperationSpec(reply="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
-    ("GET", "/kv"): OperationSpec(reply="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
+    ("DELETE", "/kv/{ns}/{key*}"): OperationSpec(response="KeyDeleted", parameters=_KV_WRITE_QUERY, errors=_KV_WRITE_ERRORS),
+    ("GET", "/kv"): OperationSpec(response="NamespaceList", parameters=_PAGING, errors=(_E.NO_QUORUM, _E.KEYS_DAMAGED)),
     ("GET", "/kv/{ns}"): OperationSpec(
-        reply="KeyList", other_replies=("text/event-stream",),
+        response="KeyList", other_types=("text/event-stream",),
         parameters=(
             query("prefix", text("List only keys with this prefix")), query("after", text("List keys after this one")),
             query("after_b64", text("Same as `after`, base64-encoded")), query("limit", integer("", minimum=1, maximum=1000)),
-            query("values", text("1: include values", choices=("0", "1"))), _CONSISTENCY,
-            query("watch", text("1: watch for changes instead of listing keys", choices=("0", "1"))),
+            flag("values", "1: include values"), _CONSISTENCY,
+            flag("watch", "1: watch for changes instead of listing keys"),
             query("since", integer("Return changes after this revision (default: the current revision)", minimum=0)),
             query("wait_ms", integer("Maximum time to wait for the first change", minimum=0)),
             header("Last-Event-ID", text("Event streams only: resume after this revision")), _START_EVENT,
@@ -393,73 +409,74 @@ OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
         errors=(_E.REVISION_COMPACTED, _E.NO_QUORUM, _E.KEYS_DAMAGED),
     ),
     ("PUT", "/schemas/{name}"): OperationSpec(
-        reply="SchemaRegistered", body=registry.SchemaBody,
+        response="SchemaRegistered", body=registry.SchemaBody,
         errors=(
             *_WRITE_ERRORS, *_JSON_ERRORS, _E.INVALID_SCHEMA, _E.SCHEMA_INCOMPATIBLE, _E.KV_FULL, _E.PAYLOAD_TOO_LARGE,
             _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED,
         ),
     ),
-    ("GET", "/schemas"): OperationSpec(reply="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
+    ("GET", "/schemas"): OperationSpec(response="SchemaList", parameters=(*_PAGING, _CONSISTENCY), errors=_SCHEMA_READ_ERRORS),
     ("GET", "/schemas/{name}"): _SCHEMA,
     ("GET", "/schemas/{name}/versions"): OperationSpec(
-        reply="SchemaVersions", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS
+        response="SchemaVersions", parameters=(_CONSISTENCY,), errors=_SCHEMA_READ_ERRORS
     ),
     ("GET", "/schemas/{name}/versions/{version}"): _SCHEMA,
     ("GET", "/schemas/ids/{id}"): _SCHEMA,
     ("POST", "/schemas/{name}/check"): OperationSpec(
-        reply="SchemaChecked", body=registry.SchemaBody,
+        response="SchemaChecked", body=registry.SchemaBody,
         errors=(*_JSON_ERRORS, _E.INVALID_SCHEMA, _E.NO_QUORUM, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
     ("DELETE", "/schemas/{name}"): OperationSpec(
-        reply="SchemaDeleted", errors=(*_WRITE_ERRORS, _E.SCHEMA_NOT_FOUND, _E.SCHEMA_IN_USE, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED)
+        response="SchemaDeleted",
+        errors=(*_WRITE_ERRORS, _E.SCHEMA_NOT_FOUND, _E.SCHEMA_IN_USE, _E.KEYS_DAMAGED, _E.STORAGE_DAMAGED),
     ),
-    ("GET", "/health"): OperationSpec(reply="Health"),
-    ("GET", "/ready"): OperationSpec(reply="Readiness"),
-    ("GET", "/metrics"): OperationSpec(other_replies=("text/plain",)),
-    ("GET", "/metrics_ha"): OperationSpec(other_replies=("text/plain",)),
-    ("GET", "/metrics/history"): OperationSpec(reply="TrafficHistory"),
-    ("GET", "/admin/sealed/status"): OperationSpec(reply="SealedStatus"),
-    ("GET", "/admin/checkup"): OperationSpec(reply="Checkup"),
+    ("GET", "/health"): OperationSpec(response="Health"),
+    ("GET", "/ready"): OperationSpec(response="Readiness"),
+    ("GET", "/metrics"): OperationSpec(other_types=("text/plain",)),
+    ("GET", "/metrics_ha"): OperationSpec(other_types=("text/plain",)),
+    ("GET", "/metrics/history"): OperationSpec(response="TrafficHistory"),
+    ("GET", "/admin/sealed/status"): OperationSpec(response="SealedStatus"),
+    ("GET", "/admin/checkup"): OperationSpec(response="Checkup"),
     ("POST", "/admin/sealed/gc"): OperationSpec(
-        reply="Collected", body=operations.CollectBody, body_required=False, errors=_JSON_ERRORS
+        response="Collected", body=operations.CollectBody, body_required=False, errors=_JSON_ERRORS
     ),
-    ("POST", "/admin/sealed/release"): OperationSpec(reply="Released"),
-    ("POST", "/admin/compact"): OperationSpec(reply="Compacted"),
+    ("POST", "/admin/sealed/release"): OperationSpec(response="Released"),
+    ("POST", "/admin/compact"): OperationSpec(response="Compacted"),
     ("POST", "/admin/clock/confirm"): OperationSpec(
-        reply="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
+        response="ClockConfirmed", errors=(_E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN)
     ),
     ("POST", "/admin/feature-level/raise"): OperationSpec(
-        reply="FeatureLevelRaised",
+        response="FeatureLevelRaised",
         errors=(
             _E.NOT_SUPPORTED, _E.NO_QUORUM, _E.NOT_LEADER, _E.SHUTTING_DOWN, _E.STORAGE_FULL, _E.OVERLOADED, _E.COMMIT_TIMEOUT,
         ),
     ),
     ("POST", "/admin/snapshot"): OperationSpec(
-        reply="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
+        response="SnapshotTaken", errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
     ("GET", "/admin/backup"): OperationSpec(
-        other_replies=("application/x-tar",), errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
+        other_types=("application/x-tar",), errors=(_E.NOT_SUPPORTED, _E.STORAGE_FULL, _E.NO_QUORUM, _E.SHUTTING_DOWN)
     ),
-    ("GET", "/ha/membership"): OperationSpec(reply="Membership"),
-    ("GET", "/ha/nodes"): OperationSpec(reply="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
+    ("GET", "/ha/membership"): OperationSpec(response="Membership"),
+    ("GET", "/ha/nodes"): OperationSpec(response="Nodes", errors=(_E.NOT_LEADER, _E.NO_QUORUM, _E.SHUTTING_DOWN)),
     ("POST", "/ha/membership/{change}"): OperationSpec(
-        reply="MembershipChanged", body=membership.MemberBody,
+        response="MembershipChanged", body=membership.MemberBody,
         errors=(
             *_JSON_ERRORS, _E.NOT_SUPPORTED, _E.ROUTE_NOT_FOUND, _E.CHANGE_IN_PROGRESS, _E.STORAGE_FULL, _E.NOT_LEADER,
             _E.NO_QUORUM, _E.COMMIT_TIMEOUT,
         ),
     ),
     ("POST", "/ha/transfer"): OperationSpec(
-        reply="Transferred", body=cluster.TransferBody, body_required=False,
+        response="Transferred", body=cluster.TransferBody, body_required=False,
         errors=(*_JSON_ERRORS, _E.NOT_LEADER, _E.NO_QUORUM, _E.COMMIT_TIMEOUT),
     ),
     ("POST", "/hooks/{name}"): _HOOK,
     ("POST", "/hooks/{name}/{secret}"): _HOOK,
-    ("GET", "/broker/webhooks"): OperationSpec(reply="Webhooks", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
-    ("GET", "/openapi.json"): OperationSpec(other_replies=("application/json",)),
-    ("GET", "/console"): OperationSpec(other_replies=("text/html",), not_modified=True),
+    ("GET", "/broker/webhooks"): OperationSpec(response="Webhooks", parameters=(_CONSISTENCY,), errors=(_E.NO_QUORUM,)),
+    ("GET", "/openapi.json"): OperationSpec(other_types=("application/json",)),
+    ("GET", "/console"): OperationSpec(other_types=("text/html",), not_modified=True),
     ("GET", "/console/{file}"): OperationSpec(
-        other_replies=("text/javascript", "text/css", "text/html", "image/svg+xml"), errors=(_E.ROUTE_NOT_FOUND,),
+        other_types=("text/javascript", "text/css", "text/html", "image/svg+xml"), errors=(_E.ROUTE_NOT_FOUND,),
         not_modified=True,
     ),
 }  # fmt: skip

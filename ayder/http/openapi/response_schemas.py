@@ -7,21 +7,11 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.http.openapi.admin_schemas import ADMIN_RESPONSES
-from ayder.http.openapi.json_schema import (
-    OK,
-    Schema,
-    array,
-    boolean,
-    described,
-    fields,
-    integer,
-    nullable,
-    reference,
-    text,
-)
+from ayder.config.webhook_settings import SCHEME_NAMES
+from ayder.http.openapi.json_schema import OK, Schema, array, boolean, described, fields, integer, nullable, reference, text
 from ayder.model.errors import ErrorCode
 
+# -- records, queues, queries and keys ----------------------------------------------------------------------------
 _OFFSET: Final = integer("Position of a record in its partition", minimum=0)
 _LOG_START: Final = integer("Oldest retained offset", minimum=0)
 _HIGH_WATERMARK: Final = integer("Offset that the next record will get", minimum=0)
@@ -94,7 +84,7 @@ _GROUP_PARTITION: Final = {
     "committed_at_ms": nullable(integer("Time of the commit; null if unknown")),
     "log_start_offset": _LOG_START, "high_watermark": _HIGH_WATERMARK, "lag": integer("Records not yet processed", minimum=0),
 }  # fmt: skip
-_RECORDS_LEFT: Final = {
+_QUEUE_COUNTS: Final = {
     "ready": integer("Records not yet delivered to any worker", minimum=0),
     "in_flight": integer("Records currently leased to workers", minimum=0),
     "delayed": integer("Records that were read but are not leased, such as those waiting for their delivery time", minimum=0),
@@ -106,34 +96,34 @@ _RECORDS_LEFT: Final = {
     "dead_letters": nullable(integer("Dead letters that can still be redriven; null while they are being counted", minimum=0)),
 }  # fmt: skip
 _JOB: Final = {"partition": integer(minimum=0), "offset": _OFFSET}
-_REFUSED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
+_REJECTED_JOBS: Final = {"refused": described("Jobs that were not changed", array(fields({**_JOB, "reason": text()})))}
 _DEAD_LETTER_SCAN: Final = {
     "looked_at": integer("Number of dead letters examined", minimum=0),
     "more": boolean("Whether there may be more dead letters that this request did not examine"),
 }
 _DEAD_LETTER_REST: Final = {
     "next_cursor": text("Send it as `cursor` to continue"), "failed": integer("Selected dead letters that were not handled"),
-    **_REFUSED_JOBS,
+    **_REJECTED_JOBS,
 }  # fmt: skip
-_ISSUES: Final = {"problems": array(fields({"kind": text(choices=("full", "stuck", "misconfigured")), "message": text()}))}
+_PROBLEMS: Final = {"problems": array(fields({"kind": text(choices=("full", "stuck", "misconfigured")), "message": text()}))}
 _QUEUE_SETTINGS: Final = {
     "topic": text(), "group": text(), "order": text(choices=("none", "key", "partition")),
     "max_attempts": nullable(integer("Null means unlimited", minimum=1)), "dead_letter": nullable(text("Dead-letter topic")),
     "backoff_ms": array(integer(minimum=0)),
 }  # fmt: skip
-_REFUSED: Final = {
+_REJECTED: Final = {
     "refused": described("Receipts that are no longer valid", array(fields({
         "receipt": text(), "reason": text(choices=("finished", "taken_over", "given_back", "too_early", "ended")),
     }))),
 }  # fmt: skip
 _OFFSETS: Final = {"type": "object", "additionalProperties": _OFFSET}
-_STOPS: Final = ["limit", "emit_rows", "max_rows", "max_bytes", "max_ms", "memory"]
-_BOUNDS: Final = {
+_STOP_REASONS: Final = ["limit", "emit_rows", "max_rows", "max_bytes", "max_ms", "memory"]
+_COMPLETENESS: Final = {
     "truncated": boolean("Whether a limit ended the query early; continue from the next offsets"),
-    "stopped_by": {"type": ["string", "null"], "enum": [*_STOPS, None]},
+    "stopped_by": {"type": ["string", "null"], "enum": [*_STOP_REASONS, None]},
 }
-_BOUNDS_EXTRAS: Final = {
-    "as_of_index": integer("With `consistency=local`"), "explain": described("With `explain`", {"type": "object"}),
+_COMPLETENESS_EXTRAS: Final = {
+    **_LOCAL, "explain": described("With `explain`", {"type": "object"}),
     "warnings": described("Human-readable notes about data that was skipped or may have been misinterpreted", array(text())),
     "deleted": integer("Number of records that were deleted before the query or join had read them", minimum=1),
     "incomplete": text("Why the result lacks input, such as a limit or retention, and how to get the complete result"),
@@ -141,7 +131,7 @@ _BOUNDS_EXTRAS: Final = {
 _STREAM_ROW: Final = fields({"key": text(), "value": {"type": "object"}})
 _STREAM_STATE: Final = text(choices=("running", "paused", "failed"))
 
-RESPONSES: Final[dict[str, Schema]] = {
+_DATA_RESPONSES: Final[dict[str, Schema]] = {
     "Error": fields(
         {
             "ok": {"type": "boolean", "const": False},
@@ -166,7 +156,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             "log_start_offset": _LOG_START, "high_watermark": _HIGH_WATERMARK,
         },
         {"skipped_to": integer("The log start offset, if reading began there because earlier records had expired"),
-         "as_of_index": integer("With `consistency=local`"), **_EPOCH},
+         **_LOCAL, **_EPOCH},
     ),
     "TopicPage": fields(
         {
@@ -177,7 +167,7 @@ RESPONSES: Final[dict[str, Schema]] = {
         {"skipped": described("Ranges that retention deleted before they were read", array(fields({
             "partition": integer(minimum=0), "from": _OFFSET, "log_start_offset": _LOG_START,
         }))),
-         "as_of_index": integer("With `consistency=local`"), **_EPOCH},
+         **_LOCAL, **_EPOCH},
     ),
     "TopicCreated": fields({**OK, "topic": text(), "partitions": integer(minimum=1), "created": _CREATED}),
     "TopicGrown": fields(
@@ -299,35 +289,35 @@ RESPONSES: Final[dict[str, Schema]] = {
             _MESSAGE_EXTRAS,
         )),
         "count": integer(minimum=0),
-    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REFUSED,
+    }, {"acked": integer("With `ack`: number of records acknowledged", minimum=0), **_REJECTED,
         "paused": boolean("Present if the response is empty and the queue is paused"),
         "order": text("Present if the worker owns partitions, which it should release when it exits", choices=("partition",)),
         "incomplete": boolean("True if the response is empty although records may be due; send the request again")}),
-    "RecordsReleased": fields({**OK, "released": integer(minimum=0), **_REFUSED}),
-    "Acked": fields({**OK, "acked": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
+    "RecordsReleased": fields({**OK, "released": integer(minimum=0), **_REJECTED}),
+    "Acked": fields({**OK, "acked": integer(minimum=1), **_REJECTED, "batch_id": _BATCH_ID}),
     "Nacked": fields(
-        {**OK, "nacked": integer(minimum=1), **_REFUSED},
+        {**OK, "nacked": integer(minimum=1), **_REJECTED},
         {"batch_id": _BATCH_ID, "dead": integer("Number of nacked records that were dead-lettered", minimum=0)},
     ),
-    "Extended": fields({**OK, "extended": integer(minimum=1), **_REFUSED, "batch_id": _BATCH_ID}),
+    "Extended": fields({**OK, "extended": integer(minimum=1), **_REJECTED, "batch_id": _BATCH_ID}),
     "QueuePut": fields({**OK, **_QUEUE_SETTINGS}, {"warning": text("Present if the retry delays exceed the retention")}),
-    "QueueList": fields({**OK, "queues": array(fields(_QUEUE_SETTINGS | _RECORDS_LEFT, _ISSUES)), "next_after": _NEXT_AFTER}),
+    "QueueList": fields({**OK, "queues": array(fields(_QUEUE_SETTINGS | _QUEUE_COUNTS, _PROBLEMS)), "next_after": _NEXT_AFTER}),
     "Queue": fields(
-        {**OK, **_QUEUE_SETTINGS, **_RECORDS_LEFT, "records": array(fields({
+        {**OK, **_QUEUE_SETTINGS, **_QUEUE_COUNTS, "records": array(fields({
             "partition": integer(minimum=0), "offset": _OFFSET, "attempt": integer(minimum=0),
             "state": text(choices=("in_flight", "delayed")), "ends_in_ms": integer("Remaining lease or delay time", minimum=0),
         }, {"due": boolean("Present if a delayed record can be delivered now"),
             "reason": text("Why the last attempt failed, if the record awaits a retry")})),
          "recent_workers": array(fields({"worker": nullable(text()), "polled_ms_ago": integer(minimum=0)})),
          "due": integer("Delayed records that can be delivered now, such as released ones", minimum=0)},
-        {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_ISSUES,
+        {"workers": described("With partition ordering, the worker of each partition", array(nullable(text()))), **_PROBLEMS,
          "webhook": reference("WebhookDelivery")},
     ),
     "Redriven": fields({**OK, "redriven": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
     "Discarded": fields({**OK, "discarded": integer(minimum=0), **_DEAD_LETTER_SCAN}, _DEAD_LETTER_REST),
     "QueuePaused": fields({**OK, "paused": boolean(), "in_flight": integer("Records that are still leased", minimum=0)}),
-    "Cancelled": fields({**OK, "cancelled": integer(minimum=1), **_REFUSED_JOBS}),
-    "MadeDue": fields({**OK, "due": integer(minimum=1), **_REFUSED_JOBS}),
+    "Cancelled": fields({**OK, "cancelled": integer(minimum=1), **_REJECTED_JOBS}),
+    "MadeDue": fields({**OK, "due": integer(minimum=1), **_REJECTED_JOBS}),
     "DeadLettered": fields({
         **OK, "dead": integer(minimum=1), "refused": array(fields({"reason": text()}, {"receipt": text(), **_JOB})),
     }),
@@ -355,9 +345,9 @@ RESPONSES: Final[dict[str, Schema]] = {
                 "watermark_ms": nullable(integer("Event-time watermark, if the query sets an allowed lateness")),
                 "without_number": {"type": "object", "additionalProperties": integer(minimum=0)},
             }),
-            **_BOUNDS,
+            **_COMPLETENESS,
         },
-        _BOUNDS_EXTRAS,
+        _COMPLETENESS_EXTRAS,
     ),
     "JoinResult": fields(
         {
@@ -378,9 +368,9 @@ RESPONSES: Final[dict[str, Schema]] = {
                 },
                 "rows": integer(minimum=0), "watermark_ms": integer(), "dedupe_once": boolean(),
             }),
-            **_BOUNDS,
+            **_COMPLETENESS,
         },
-        {**_BOUNDS_EXTRAS, "end_offsets": fields({"left": {}, "right": {}})},
+        {**_COMPLETENESS_EXTRAS, "end_offsets": fields({"left": {}, "right": {}})},
     ),
     "StreamPut": fields(OK, {
         "stream": text(), "created": boolean("False if the stream already existed with this definition"), "dry_run": boolean(),
@@ -421,7 +411,7 @@ RESPONSES: Final[dict[str, Schema]] = {
                           {"revision": _REVISION, **_RETRIED, **_RECEIPT_EXTRAS}),
     "KeyValue": fields(
         {},
-        {"cas": _CAS, "value": text("Base64"), "as_of_index": integer("With `consistency=local`"),
+        {"cas": _CAS, "value": text("Base64"), **_LOCAL,
          "ttl_ms": integer("With /meta: remaining time to live; 0 if the key never expires", minimum=0),
          **OK, "count": integer(minimum=0), "revision": _REVISION, **_WATCHED},
     ),
@@ -435,7 +425,7 @@ RESPONSES: Final[dict[str, Schema]] = {
             "next_after": _NEXT_AFTER,
             "next_after_b64": text("Replaces `next_after` if that key is not UTF-8; pass it as `after_b64`"),
             "log_time_ms": integer("Current log time, which determines expiry, in Unix milliseconds"),
-            "as_of_index": integer("With `consistency=local`"),
+            **_LOCAL,
             **_WATCHED,
         },
     ),
@@ -443,6 +433,163 @@ RESPONSES: Final[dict[str, Schema]] = {
         {"revision": _REVISION, "type": text(choices=("put", "delete", "expire"))},
         {**_KEY_FIELDS, "cas": _CAS, "value": text("For a put: the value in base64"), "expires_at_ms": _EXPIRES},
     ),
-    **ADMIN_RESPONSES,
 }  # fmt: skip
+
+# -- health, storage and cluster ----------------------------------------------------------------------------------
+_FREED: Final = {"freed_bytes": integer("Disk space freed, in bytes", minimum=0)}
+_RESOURCE_LIMIT: Final = fields({
+    "limit": nullable(integer("Null means unlimited")), "wanted": integer("Peak amount that the current settings may require"),
+})  # fmt: skip
+_ADMIN_RESPONSES: Final[dict[str, Schema]] = {
+    "Health": fields({"ok": {"type": "integer", "const": 1}}),
+    "Readiness": fields({
+        "ready": boolean(), "reasons": array(text()), "warnings": array(text("A problem that needs an operator's attention")),
+        "role": text(choices=("leader", "follower", "candidate")), "leader": nullable(text()), "term": integer(),
+        "commit_index": integer(), "applied_index": integer(),
+    }),
+    "TrafficHistory": fields({**OK, "now_ms": integer(), "interval_ms": integer(), "figures": {
+        "type": "object", "description": "Values of each metric by name, oldest first. All lists have the same length",
+        "additionalProperties": array({"type": ["number", "null"]}),
+    }}),
+    "SealedStatus": fields({
+        **OK, "last_synced_batch_id": integer("Highest `batch_id` that is on disk", minimum=0), "commit_index": integer(),
+        "applied_index": integer(), "first_index": integer(), "segments": integer(), "sealed_segments": integer(),
+        "sealed_bytes": integer("Size of all segments"), "packed_bytes": integer("Size of the packed segments"),
+        "payload_bytes": integer("Size of the retained keys and values"),
+    }),
+    "Checkup": fields({
+        **OK, "node_id": text(), "release": text(),
+        "clock_synchronised": nullable(boolean("Whether the kernel reports a synchronised clock; null if unknown")),
+        "open_files": _RESOURCE_LIMIT, "memory_bytes": _RESOURCE_LIMIT, "address_space_bytes": _RESOURCE_LIMIT,
+        "cpu": fields({
+            "count": integer(minimum=1), "workers": integer("The number of frontend processes", minimum=0),
+            "busiest_share": {"type": "number", "description": "The event loop's highest share of a CPU in the last hour"},
+        }),
+        "disk": nullable(fields({
+            "free_bytes": integer(minimum=0), "total_bytes": integer(minimum=0), "reserve_bytes": integer(minimum=0),
+            "segment_bytes": integer(minimum=0),
+        })),
+        "certificates": array(fields(
+            {"for": text(choices=("clients", "nodes")), "file": text(),
+             "ends_s": nullable(integer("Expiry time in Unix seconds; null if the file is unreadable"))}, {"error": text()},
+        )),
+        "dev_token": text("Who may use the token `dev`", choices=("nobody", "this machine", "everybody")),
+        "anonymous_scopes": array(text()), "prefix_warnings": array(text("Endpoints exposed by `auth.skip_prefixes`")),
+        "clients": text("How clients reach the node", choices=("https", "loopback", "http")),
+        "members": array(fields({
+            "node_id": text(), "connected": boolean(), "refusal": nullable(text()), "older_release": boolean(),
+            "clock_ahead_ms": nullable(integer("How far the member's wall clock is ahead of this node's")),
+        })),
+        "feature_level": fields({
+            "current": integer(), "newest": integer("The highest level that this node's release supports"),
+            "raised_in_ms": nullable(integer("Time until the level rises by itself; null if no delay is running", minimum=0)),
+        }),
+    }),
+    "Collected": fields({**OK, "sealed_bytes_after": integer(minimum=0), **_FREED, "targets_met": boolean()}),
+    "Compacted": fields({**OK, "result": text(), "async": boolean(), **_FREED}),
+    "ClockConfirmed": fields({**OK, "counted_ms": integer("Time by which log time has advanced", minimum=0)}),
+    "FeatureLevelRaised": fields({**OK, "feature_level": integer(), "previous_level": integer()}),
+    "SnapshotTaken": fields({**OK, "index": integer(), "bytes": integer(), "ms": integer(), "kv_index": integer()}),
+    "Released": fields({**OK, "released": integer(), **_FREED}),
+    "Membership": fields({**OK, "membership": fields({
+        "epoch": integer(), "joint_active": boolean(), "voters_old_mask": integer(), "voters_new_mask": integer(),
+        "learners_mask": integer(), "node_count": integer(), "applied_index": integer(),
+        "state_hash": text("Hash of the applied state. It is equal on all nodes at the same `applied_index`"),
+        "nodes": array(fields({
+            "index": integer(), "node_id": text(), "advertise_addr": nullable(text()), "http_addr": text(), "http_url": text(),
+            "priority": integer(), "is_voter": boolean(), "is_learner": boolean(), "is_leader": boolean(),
+        })),
+    })}),
+    "Nodes": fields({**OK, "leader": text(), "nodes": array(fields({
+        "node_id": text(), "http_url": text(), "role": text(choices=("leader", "voter", "learner", "none")),
+        "state": text(choices=("ready", "behind", "repairing", "unreachable")),
+        "lag_entries": nullable(integer("Number of log entries that are not yet on the node's disk", minimum=0)),
+        "reason": nullable(text("Why the node rejects the leader")),
+    }))}),
+    "MembershipChanged": fields(
+        OK,
+        {
+            "node_id": text(), "node_ids": array(text()), "role": text(choices=("learner", "voter")),
+            "index": integer("Index of the node in `nodes`"), "removed": boolean(),
+        },
+    ),
+    "Transferred": fields({**OK, "node_id": text("The new leader"), "term": integer()}),
+}  # fmt: skip
+
+# -- schedules ----------------------------------------------------------------------------------------------------
+_SCHEDULE: Final = {
+    "schedule": text("Name of the schedule"),
+    "topic": text(),
+    "headers": {"type": "object", "additionalProperties": text()},
+    "partition": nullable(integer(minimum=0)),
+    "every_ms": nullable(integer()),
+    "cron": nullable(text()),
+    "time_zone": nullable(text()),
+    "catch_up_ms": integer(minimum=0),
+    "next_at_ms": integer("Time of the next occurrence; in the past while the schedule is late"),
+    "last_at_ms": nullable(integer("Time of the latest occurrence that was produced")),
+    "occurrences": integer("Occurrences that were produced", minimum=0),
+    "missed": integer("Occurrences that were skipped", minimum=0),
+    "problem": nullable(text("Why the schedule cannot fire")),
+}
+_RECORD: Final = {
+    "value": text(),
+    "value_b64": text("Replaces `value` if that is not UTF-8"),
+    "key": text(),
+    "key_b64": text("Replaces `key` if that is not UTF-8"),
+}
+
+_SCHEDULE_RESPONSES: Final = {
+    "Schedule": fields({**OK, **_SCHEDULE}, _RECORD),
+    "SchedulePut": fields(
+        {**OK, "created": boolean(), "changed": boolean("False if the definition was already stored"), **_SCHEDULE}, _RECORD
+    ),
+    "ScheduleList": fields(
+        {**OK, "schedules": array(fields(_SCHEDULE, _RECORD)), "next_after": nullable(text("Send it as `after` to continue"))}
+    ),
+    "ScheduleDeleted": fields({**OK, "schedule": text(), "deleted": boolean()}),
+}
+
+# -- webhooks -----------------------------------------------------------------------------------------------------
+_DELIVERY: Final = {
+    "state": text(
+        "State of the delivery. `standby` means that this node is not the leader",
+        choices=("active", "retrying", "down", "gone", "error", "no_topic", "paused", "standby"),
+    ),
+    "delivered": integer("Requests that got a 2xx response since this node started", minimum=0),
+    "failed": integer("Other requests since this node started", minimum=0),
+    "last_status": nullable(integer("Status code of the latest request, if it got a response")),
+    "last_error": nullable(text("Why the latest request failed, or why the queue cannot be read")),
+}
+_INBOUND: Final = {
+    "name": text("Name of the hook in its URL"),
+    "topic": text(),
+    "scheme": text(choices=SCHEME_NAMES),
+    "stored": integer("Events stored since this node started", minimum=0),
+    "duplicates": integer("Events whose delivery id was already known", minimum=0),
+    "rejected": {"type": "object", "additionalProperties": integer(minimum=0), "description": "Error responses by reason"},
+    "error": nullable(text("Why the hook cannot store events")),
+}
+_OUTBOUND: Final = {
+    "topic": text(),
+    "group": text(),
+    "receiver": text("Scheme, host and port of the URL"),
+    "pending": integer("Records that have not been delivered or dead-lettered", minimum=0),
+    "dead": integer("Records that were dead-lettered", minimum=0),
+    **_DELIVERY,
+}
+
+WEBHOOK_RESPONSES: Final = {
+    "WebhookDelivery": fields(_DELIVERY),
+    "Webhooks": fields(
+        {
+            **OK,
+            "node_id": text("The node whose counts these are"),
+            "in": array(fields(_INBOUND, {"hint": text("Advice, if events are stored as forms")})),
+            "out": array(fields(_OUTBOUND)),
+        }
+    ),
+}
+
+RESPONSES: Final = {**_DATA_RESPONSES, **_ADMIN_RESPONSES, **_SCHEDULE_RESPONSES, **WEBHOOK_RESPONSES}
 """Response schemas, by component name."""

@@ -15,7 +15,7 @@ import trio.testing
 import trustme
 from standardwebhooks import Webhook
 
-from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
+from ayder.http.openapi.response_schemas import WEBHOOK_RESPONSES
 from ayder.http.upstream.third_party import ThirdPartyClient
 from ayder.http.upstream.trust import client_context
 from ayder.http.webhooks import delivery, receiver_health

@@ -11,7 +11,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from ayder.http.openapi.webhook_schemas import WEBHOOK_RESPONSES
+from ayder.http.openapi.response_schemas import WEBHOOK_RESPONSES
 from tests.http.json_schema import matches
 from tests.http.webhooks.hooks import OTHER_SECRET, SECRET, URL_SECRET, configured, entry, records, secret_file, send
 from tests.system.docs.pages import text_of
