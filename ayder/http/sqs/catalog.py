@@ -67,6 +67,8 @@ _decode_metadata = msgspec.json.Decoder(Metadata).decode
 
 
 class SqsQueue(msgspec.Struct):
+    """The three parts of an SQS queue. ``queue`` is the native queue of the group ``sqs``."""
+
     topic: Topic
     queue: Queue
     metadata: Metadata
@@ -118,7 +120,9 @@ def find_queue(context: Context, name: str) -> SqsQueue | None:
     if value is None:
         return None
     metadata = _decode_metadata(value)
-    return SqsQueue(topic, queue, metadata, name.endswith(".fifo")) if metadata.topic_id == topic.topic_id else None
+    if metadata.topic_id != topic.topic_id:
+        return None
+    return SqsQueue(topic, queue, metadata, is_fifo=name.endswith(".fifo"))
 
 
 def read_key(context: Context, key: bytes) -> bytes | None:

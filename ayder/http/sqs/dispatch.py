@@ -29,7 +29,7 @@ from ayder.http.messages import Answer, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import management, moving, query_protocol, receipts, receiving, requests, sending
 from ayder.http.sqs.catalog import Call
-from ayder.http.sqs.errors import SqsError, missing_parameter, render
+from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter, render
 from ayder.http.sqs.queue_attributes import MAX_WAIT_S
 from ayder.http.sqs.responses import response
 from ayder.http.sqs.signature import verify
@@ -68,10 +68,13 @@ async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call,
 
 
 def _read(operation: Callable[[Call, Any], object]) -> Operation:
+    """Wrap a management operation that only reads."""
     return lambda call, body: Work(partial(_confirm_and_run, operation, call, body))
 
 
 def _write(operation: Callable[[Call, Any], Awaitable[object]]) -> Operation:
+    """Wrap a management operation that writes, so that it is audited and no other such operation runs at the same time."""
+
     async def run(call: Call, body: object) -> Response:
         with trio.move_on_after(call.context.config.http.default_produce_timeout_ms / 1000) as waiting:
             async with _write_locks.setdefault(call.context, trio.Lock()):
@@ -127,18 +130,19 @@ def handle(context: Context, request: Request, queue_name: str) -> Answer:
     is_query = target is None
     if request.method == "HEAD" or (is_query and b"Action=" not in request.body and b"Action=" not in request.query):
         return _not_an_operation(context, request, queue_name)
-    if is_query and not request.principal.has_token:
+    is_first_call = not request.principal.has_token  # ``_admit`` sets the principal
+    if is_query and is_first_call:
         _adapt_route(request, is_query=True, is_receive=False)
     now_s = time.time()
     principal, region, body_hash = verify(request, context.authenticator, now_s)
     fields, respond = None, cast("Callable[[object], Response]", response)
     if target is None:
-        _check_size("SendMessage", request.body)
+        _check_size("SendMessage", request.body)  # the operation is not yet known, so apply the highest limit
         name, fields = query_protocol.parse_request(request)
         respond = partial(query_protocol.response, name)
     else:
         name = target.decode("latin-1").removeprefix(_TARGET_PREFIX)
-    if not request.principal.has_token:
+    if is_first_call:
         if name == _RECEIVE:
             _adapt_route(request, is_query=is_query, is_receive=True)
         _admit(context, request, principal, name, now_s)
@@ -174,9 +178,8 @@ def _admit(context: Context, request: Request, principal: Principal, name: str, 
             request.response_lines = usage.count(now_s)
         except AyderError as error:
             # SDKs recognise throttling by the error's name. Celery's worker stops if a receive gets any 4xx status.
-            throttled = SqsError(
-                "RequestThrottled", error.message.replace("token", "access key"), 503 if name == _RECEIVE else 429
-            )
+            status = 503 if name == _RECEIVE else 429
+            throttled = SqsError("RequestThrottled", error.message.replace("token", "access key"), status)
             throttled.details = error.details
             raise throttled from None
 
@@ -224,8 +227,9 @@ def _decode(body_type: type, body: bytes, fields: Any, queue_name: str) -> objec
             fields.setdefault("QueueUrl", queue_name)
         return msgspec.convert(fields, body_type, strict=False)
     except msgspec.ValidationError as error:
-        missing = _MISSING_FIELD.match(str(error))
-        raise (missing_parameter(missing[1]) if missing else SqsError("InvalidParameterValue", f"{error}.")) from None
+        if missing := _MISSING_FIELD.match(str(error)):
+            raise missing_parameter(missing[1]) from None
+        raise invalid_value(f"{error}.") from None
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
         raise SqsError("SerializationException", f"The request body is not valid JSON: {error}.") from None
 

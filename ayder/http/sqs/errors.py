@@ -58,8 +58,12 @@ class SqsError(AyderError):
         return {"Id": entry_id, "SenderFault": True, "Code": self.query_code, "Message": self.message}
 
 
+def invalid_value(message: str) -> SqsError:
+    return SqsError("InvalidParameterValue", message)
+
+
 def invalid_parameter(name: str, value: object, reason: str) -> SqsError:
-    return SqsError("InvalidParameterValue", f"Value {value} for parameter {name} is invalid. Reason: {reason}")
+    return invalid_value(f"Value {value} for parameter {name} is invalid. Reason: {reason}")
 
 
 def missing_parameter(name: str) -> SqsError:
@@ -88,7 +92,9 @@ def translated(error: AyderError) -> SqsError:
 
 
 def retry_headers(error: AyderError) -> Headers:
-    return ((b"retry-after", b"%d" % error.details["retry_after"]),) if "retry_after" in error.details else ()
+    if "retry_after" not in error.details:
+        return ()
+    return ((b"retry-after", b"%d" % error.details["retry_after"]),)
 
 
 def render(error: AyderError) -> Response:

@@ -1,14 +1,19 @@
 """The operations that create, list, describe, configure, tag, purge and delete queues.
 
-The dispatcher confirms leadership before it calls them, and runs those that write one at a time. Each validates the whole
-request before its first write. One that needs several writes can be repeated after a failure in between.
+``dispatch.py`` confirms leadership before it calls an operation, and runs those that write one at a time. Each validates the
+whole request before its first write. An operation that needs several writes can be repeated after a failure in between.
+
+With ``sqs.strict_compatibility``, a purge or deletion is followed by a *cooldown* of 60 seconds, as at Amazon, in which the queue
+cannot be purged or created again. Cooldowns only show that a program would fail at Amazon, so the leader keeps them in memory,
+and a restart or failover ends them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
-from typing import Final
+from typing import Final, Literal
+from weakref import WeakKeyDictionary
 
 from msgspec.structs import replace
 
@@ -19,7 +24,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage
-from ayder.http.sqs import cooldowns, requests
+from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import (
     DEDUPLICATION_ENTRIES,
     DEDUPLICATION_MS,
@@ -34,7 +39,7 @@ from ayder.http.sqs.catalog import (
     find_queue,
     store_metadata,
 )
-from ayder.http.sqs.errors import SqsError, missing_parameter
+from ayder.http.sqs.errors import SqsError, invalid_value, missing_parameter
 from ayder.http.sqs.message_ids import start_timed_ids
 from ayder.http.sqs.queue_attributes import (
     ATTRIBUTE_NAMES,
@@ -59,12 +64,27 @@ from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
 
 Result = Mapping[str, object]
+_Action = Literal["purge", "delete"]
 
 _DEFAULT_RETENTION_S: Final = 4 * 86_400
 _MAX_RESULTS: Final = 1000
 _MAX_TAGS: Final = 50
 _MAX_TAG_KEY: Final = 128
 _MAX_TAG_VALUE: Final = 256
+_COOLDOWN_MS: Final = 60_000
+_cooldowns: WeakKeyDictionary[Context, dict[tuple[_Action, str], int]] = WeakKeyDictionary()
+"""For each node, the log time at which each cooldown ends, by action and queue name."""
+
+
+def _start_cooldown(context: Context, action: _Action, name: str) -> None:
+    if context.config.sqs.strict_compatibility:
+        now_ms = context.broker.now_ms()
+        running = {key: end_ms for key, end_ms in _cooldowns.get(context, {}).items() if end_ms > now_ms}
+        _cooldowns[context] = running | {(action, name): now_ms + _COOLDOWN_MS}
+
+
+def _in_cooldown(context: Context, action: _Action, name: str) -> bool:
+    return _cooldowns.get(context, {}).get((action, name), 0) > context.broker.now_ms()
 
 
 @contextmanager
@@ -84,22 +104,22 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
     if not QUEUE_NAME.fullmatch(name):
         hint = ". The first character cannot be a hyphen" if name.startswith("-") else ""
         message = f"Can only include alphanumeric characters, hyphens, or underscores. 1 to 80 in length{hint}"
-        raise SqsError("InvalidParameterValue", message)
+        raise invalid_value(message)
     if name.endswith(".fifo") and "FifoQueue" not in body.attributes:
-        raise SqsError("InvalidParameterValue", "A queue whose name ends with .fifo needs the attribute FifoQueue=true.")
+        raise invalid_value("A queue whose name ends with .fifo needs the attribute FifoQueue=true.")
     if not name.endswith(".fifo") and str(body.attributes.get("FifoQueue")).lower() == "true":
-        raise SqsError("InvalidParameterValue", "The name of a FIFO queue must end with .fifo.")
+        raise invalid_value("The name of a FIFO queue must end with .fifo.")
     call.principal.require("describe", name)
     _check_tags(name, body.tags)
     if (existing := find_queue(context, name)) is not None:
         _require_same(call, existing, body)
         return {"QueueUrl": call.url_of(name)}
-    if cooldowns.is_running(context, "delete", name):
+    if _in_cooldown(context, "delete", name):
         message = "You must wait 60 seconds after deleting a queue before you can create another with the same name."
         raise SqsError("QueueDeletedRecently", message)
     topic = context.broker.state.catalogue.by_name.get(name)
     settings = _initial_settings(call, body, topic)
-    context.node.levels.require(QUEUES_LEVEL)
+    context.node.levels.require(QUEUES_LEVEL)  # raises if a member does not support queues
     context.kv.check_capacity()
     start_timed_ids(context)
     if topic is None:
@@ -115,8 +135,10 @@ async def create_queue(call: Call, body: requests.CreateQueue) -> Result:
 
 
 def _require_same(call: Call, queue: SqsQueue, body: requests.CreateQueue) -> None:
+    """Raise ``SqsError`` unless an existing queue has the requested attributes and tags."""
     name, current = body.queue_name, settings_of(call.context, queue)
-    before, after = (attributes_of(call, name, settings) for settings in (current, updated(call, name, current, body.attributes)))
+    before = attributes_of(call, name, current)
+    after = attributes_of(call, name, updated(call, name, current, body.attributes))
     different = [f"attribute {attribute}" for attribute in body.attributes if before.get(attribute) != after.get(attribute)]
     different += [f"tag {key}" for key, value in body.tags.items() if queue.metadata.tags.get(key) != value]
     if different:
@@ -148,6 +170,7 @@ def _remove_hint(name: str) -> str:
 
 
 def _check_change(call: Call, name: str, topic: Topic | None, old: Settings, new: Settings) -> None:
+    """Raise ``AyderError`` if the topic or the caller's scopes do not allow this change of settings."""
     if new.retention_s != old.retention_s and topic is not None and not created_by_sqs(topic):
         raise SqsError(
             "UnsupportedOperation",
@@ -188,7 +211,7 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
         await _purge(context, queue.topic)  # the committed offsets outlive the queue, so a new one starts empty
         with _after_first_write():
             await context.broker.execute(DeleteQueue(queue.queue.queue_id))
-    cooldowns.start(context, "delete", queue.topic.name)
+    _start_cooldown(context, "delete", queue.topic.name)
     with suppress(AyderError):  # the queue is gone, and leftover metadata is never used
         await delete_metadata(context, queue.topic.name)
     return {}
@@ -197,13 +220,13 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
 async def purge_queue(call: Call, body: requests.OnQueue) -> Result:
     context, queue = call.context, call.queue(body.queue_url, "consume")
     name = queue.topic.name
-    if cooldowns.is_running(context, "purge", name):
+    if _in_cooldown(context, "purge", name):
         raise SqsError("PurgeQueueInProgress", f"Only one PurgeQueue operation on {name} is allowed every 60 seconds.", 403)
     await _purge(context, queue.topic)
     if queue.is_fifo:
         with _after_first_write():
             await store_metadata(context, name, replace(queue.metadata, purges=queue.metadata.purges + 1))
-    cooldowns.start(context, "purge", name)
+    _start_cooldown(context, "purge", name)
     return {}
 
 
@@ -304,13 +327,13 @@ async def untag_queue(call: Call, body: requests.UntagQueue) -> Result:
 
 def _check_tags(name: str, tags: Mapping[str, str]) -> None:
     if len(tags) > _MAX_TAGS:
-        raise SqsError("InvalidParameterValue", f"Too many tags added for queue {name}.")
+        raise invalid_value(f"Too many tags added for queue {name}.")
     for key, value in tags.items():
         _check_tag_key(key)
         if len(value) > _MAX_TAG_VALUE:
-            raise SqsError("InvalidParameterValue", f"Tag values must be at most {_MAX_TAG_VALUE} characters in length.")
+            raise invalid_value(f"Tag values must be at most {_MAX_TAG_VALUE} characters in length.")
 
 
 def _check_tag_key(key: str) -> None:
     if not 1 <= len(key) <= _MAX_TAG_KEY:
-        raise SqsError("InvalidParameterValue", f"Tag keys must be between 1 and {_MAX_TAG_KEY} characters in length.")
+        raise invalid_value(f"Tag keys must be between 1 and {_MAX_TAG_KEY} characters in length.")

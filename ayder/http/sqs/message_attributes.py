@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from typing import Final
 from urllib.parse import quote, unquote
 
-from ayder.http.sqs.errors import SqsError
+from ayder.http.sqs.errors import SqsError, invalid_value
 from ayder.http.sqs.requests import AttributeValue
 
 DEDUPLICATION_ID: Final = "sqs-deduplication-id"
@@ -83,23 +83,19 @@ def _with_length(data: bytes) -> bytes:
 
 
 # -- sending ------------------------------------------------------------------------------------------------------
-def _invalid(message: str) -> SqsError:
-    return SqsError("InvalidParameterValue", message)
-
-
 def attribute_headers(attributes: Attributes) -> list[tuple[str, bytes]]:
     """Validate message attributes and return them as record headers. Raises ``SqsError``."""
     if len(attributes) > _MAX_ATTRIBUTES:
-        raise _invalid(f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum [{_MAX_ATTRIBUTES}].")
+        raise invalid_value(f"Number of message attributes [{len(attributes)}] exceeds the allowed maximum [{_MAX_ATTRIBUTES}].")
     headers = []
     for name, attribute in attributes.items():
         if not _NAME_CHARACTERS.fullmatch(name):
-            raise _invalid(
+            raise invalid_value(
                 f"The message attribute name '{name}' is invalid. Attribute name can contain letters, digits, underscore (_), "
                 "hyphen (-), and period (.) characters."
             )
         if len(name.encode()) > _MAX_NAME or _RESERVED_NAME.search(name):
-            raise _invalid(
+            raise invalid_value(
                 f"The message attribute name '{name}' is invalid. A name has at most {_MAX_NAME} bytes, does not start "
                 "with 'AWS.' or 'Amazon.', and has no leading, trailing or consecutive periods."
             )
@@ -111,7 +107,9 @@ def trace_header(attributes: Attributes) -> tuple[str, bytes]:
     """Validate a message's system attributes, of which only one exists, and return it as a header. Raises ``SqsError``."""
     for name, attribute in attributes.items():
         if name != "AWSTraceHeader" or attribute.data_type != "String":
-            raise _invalid(f"The message system attribute '{name}' is invalid. Only AWSTraceHeader of type String is supported.")
+            raise invalid_value(
+                f"The message system attribute '{name}' is invalid. Only AWSTraceHeader of type String is supported."
+            )
         _header_value(name, attribute)
     return TRACE_HEADER, _value(attributes["AWSTraceHeader"])
 
@@ -119,7 +117,7 @@ def trace_header(attributes: Attributes) -> tuple[str, bytes]:
 def _header_value(name: str, attribute: AttributeValue) -> bytes:
     data_type, value = attribute.data_type, _value(attribute)
     if not _TYPE.fullmatch(data_type):
-        raise _invalid(
+        raise invalid_value(
             f"The message attribute '{name}' has an invalid message attribute type, the set of supported type prefixes is "
             "Binary, Number, and String."
         )
@@ -127,19 +125,22 @@ def _header_value(name: str, attribute: AttributeValue) -> bytes:
         raise SqsError("UnsupportedOperation", "StringListValues and BinaryListValues are not supported in message attributes.")
     is_binary = data_type.startswith("Binary")
     if not value:
-        raise _invalid(
+        raise invalid_value(
             f"Message (user) attribute '{name}' must contain a non-empty value of type '{data_type.partition('.')[0]}'."
         )
-    if attribute.string_value if is_binary else attribute.binary_value:
+    value_of_other_type = attribute.string_value if is_binary else attribute.binary_value
+    if value_of_other_type:
         field = "BinaryValue" if is_binary else "StringValue"
-        raise _invalid(f"The message attribute '{name}' must contain a non-empty {field} and no other value.")
+        raise invalid_value(f"The message attribute '{name}' must contain a non-empty {field} and no other value.")
     if not is_binary and has_invalid_characters(value):
-        raise _invalid(f"The message attribute '{name}' contains a control character or a Unicode noncharacter.")
+        raise invalid_value(f"The message attribute '{name}' contains a control character or a Unicode noncharacter.")
     if data_type.startswith("Number") and not _NUMBER.fullmatch(attribute.string_value or ""):
-        raise _invalid(f"Can't cast the value of message attribute '{name}' to a number.")
+        raise invalid_value(f"Can't cast the value of message attribute '{name}' to a number.")
     stored = b"%b:%b" % (quote(data_type).encode(), value)
     if len(stored) > _MAX_HEADER_BYTES:
-        raise _invalid(f"The message attribute '{name}' is too long. Its type and value must fit in {_MAX_HEADER_BYTES} bytes.")
+        raise invalid_value(
+            f"The message attribute '{name}' is too long. Its type and value must fit in {_MAX_HEADER_BYTES} bytes."
+        )
     return stored
 
 
@@ -159,7 +160,8 @@ def selected_attributes(headers: Iterable[tuple[str, bytes]], patterns: Sequence
         if header.startswith("ayder-") or header in (DEDUPLICATION_ID, TRACE_HEADER) or not _NAME_CHARACTERS.fullmatch(name):
             continue
         if stored and (name in patterns or name.startswith(prefixes)):
-            attributes[name] = (_typed(stored) if name != header else None) or _untyped(stored)
+            typed = _typed(stored) if header.startswith(_PREFIX) else None
+            attributes[name] = typed or _untyped(stored)
     return attributes
 
 

@@ -37,7 +37,10 @@ def _stored_since_ms(context: Context) -> int | None:
 
 
 def start_timed_ids(context: Context) -> None:
-    """Propose the key if it is missing. There is no need to wait, because it precedes every later record in the log."""
+    """Store the moment from which ids include the time, unless that is already done.
+
+    The caller need not wait for this write, because it precedes every later record in the log.
+    """
     broker = context.broker
     if broker.state.level >= LEVEL_3 and _stored_since_ms(context) is None:
         now_ms = broker.state.timestamps.timestamp_of(broker.now_ms())
@@ -58,7 +61,7 @@ class MessageIds:
         return self._since_ms is not None and appended_ms >= self._since_ms
 
     def of(self, partition: int, offset: int, appended_ms: int, identity: str = "") -> str:
-        """Return the id of a record. ``identity`` is that of its topic, if it is another one."""
+        """Return the id of a record. If it is in a different topic, ``identity`` is that topic's identity."""
         prefix = _prefix(identity or self._identity, appended_ms if self._is_timed(appended_ms) else 0)
         return f"{prefix}{partition & 0xFFF:03x}-{offset & 0xFFFF_FFFF_FFFF:012x}"
 
@@ -70,7 +73,8 @@ class MessageIds:
         origin = self._broker.state.catalogue.by_name.get(record.origin.get(dead_letters.TOPIC, ""))
         if origin is None or self._is_timed(record.appended_ms):
             return None
-        if origin.created_index > self._topic.created_index and origin.created_index != record.number(dead_letters.TOPIC_CREATED):
+        may_be_recreated = origin.created_index > self._topic.created_index
+        if may_be_recreated and origin.created_index != record.number(dead_letters.TOPIC_CREATED):
             return None
         identity = origin.identity(self._broker.store.cluster_id)
         return self.of(record.number(dead_letters.PARTITION), record.number(dead_letters.OFFSET), 0, identity)
@@ -78,5 +82,6 @@ class MessageIds:
 
 @lru_cache(64)
 def _prefix(identity: str, time_ms: int) -> str:
+    """Return the part of a UUID that precedes the partition and offset. 4 and 8 are its version and variant."""
     digits = f"{(int(identity[:15], 16) + time_ms) % (1 << 60):015x}"
     return f"{digits[:8]}-{digits[8:12]}-4{digits[12:]}-8"

@@ -1,4 +1,8 @@
-"""The operations that start, list and cancel message move tasks. ``broker/queues/move_tasks.py`` stores and runs the tasks."""
+"""The operations that start, list and cancel message move tasks.
+
+A task moves the messages of a dead-letter queue, its *source*, back to the queues that they came from or to a given destination.
+``broker/queues/move_tasks.py`` stores and runs the tasks.
+"""
 
 from __future__ import annotations
 
@@ -11,7 +15,7 @@ import msgspec
 from ayder.broker.queues.move_tasks import KEPT_TASKS, RUNNING, MoveTask
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import GROUP, Call, SqsQueue, find_queue
-from ayder.http.sqs.errors import SqsError
+from ayder.http.sqs.errors import SqsError, invalid_value
 from ayder.http.sqs.management import Result
 from ayder.runtime import clocks
 
@@ -31,9 +35,7 @@ def _handle(task: MoveTask, source_arn: str) -> str:
 
 def _queue_at(call: Call, parameter: str, arn: str, action: str) -> SqsQueue:
     if not arn.startswith("arn:"):
-        raise SqsError(
-            "InvalidParameterValue", f"You must use this format to specify the {parameter}: arn:aws:sqs:REGION:ID:NAME."
-        )
+        raise invalid_value(f"You must use this format to specify the {parameter}: arn:aws:sqs:REGION:ID:NAME.")
     name = arn.rpartition(":")[2]
     call.principal.require(action, name[:128])
     queue = find_queue(call.context, name)
@@ -55,7 +57,7 @@ async def start_move_task(call: Call, body: requests.StartMoveTask) -> Result:
         if queue.group == GROUP and queue.settings.dead_letter == source.topic.name
     ]
     if not origins:
-        raise SqsError("InvalidParameterValue", "Source queue must be configured as a Dead Letter Queue.")
+        raise invalid_value("Source queue must be configured as a Dead Letter Queue.")
     task = MoveTask(str(uuid.uuid4()), clocks.wall_clock_ms(), per_second=per_second)
     if body.destination_arn:
         task.destination = _destination(call, source, body.destination_arn, origins)
@@ -67,14 +69,14 @@ async def start_move_task(call: Call, body: requests.StartMoveTask) -> Result:
     task.to_move = (await context.queues.visibility.count(source.queue)).visible
     if not await context.queues.move_tasks.start(source.queue, task):
         message = "There is already a task running. Only one active task is allowed for a source queue arn at a given time."
-        raise SqsError("InvalidParameterValue", message)
+        raise invalid_value(message)
     return {"TaskHandle": _handle(task, call.arn_of(source.topic.name))}
 
 
 def _destination(call: Call, source: SqsQueue, arn: str, origins: list[str]) -> str:
     destination = _queue_at(call, "DestinationArn", arn, "produce")
     if destination.topic is source.topic or destination.is_fifo != source.is_fifo:
-        raise SqsError("InvalidParameterValue", "The destination must be another queue of the same type as the source.")
+        raise invalid_value("The destination must be another queue of the same type as the source.")
     if destination.topic.schema is not None and origins != [destination.topic.name]:
         raise SqsError("UnsupportedOperation", "The destination's topic has a schema, which moved messages might not match.")
     return destination.topic.name
@@ -104,7 +106,7 @@ async def cancel_move_task(call: Call, body: requests.CancelMoveTask) -> Result:
     try:
         handle = msgspec.json.decode(base64.b64decode(body.task_handle), type=_Handle)
     except (ValueError, RecursionError, msgspec.MsgspecError):
-        raise SqsError("InvalidParameterValue", "Value for parameter TaskHandle is invalid.") from None
+        raise invalid_value("Value for parameter TaskHandle is invalid.") from None
     source = _queue_at(call, "SourceArn", handle.source_arn, "consume")
     task = await call.context.queues.move_tasks.cancel(source.queue, handle.task_id)
     if task is None:

@@ -80,17 +80,15 @@ def _structure(node: Any) -> Any:
     """Convert the lists and maps below a node of the parameter tree."""
     if not isinstance(node, dict):
         return node
-    fields = {}
+    fields: dict[str, Any] = {}
     for name, child in node.items():
-        plural = _LISTS.get(name) or name.removesuffix("s") + "s"
-        if name in _LISTS.values():
-            plural = name
-        if plural not in _MAP_KEYS and plural not in _LISTS.values():
-            fields[name] = _structure(child)
-        elif plural in _MAP_KEYS:
+        plural = name if name in _LISTS.values() else _LISTS.get(name, name.removesuffix("s") + "s")
+        if plural in _MAP_KEYS:
             fields[plural] = dict(_map_entry(name, entry, _MAP_KEYS[plural]) for entry in _elements(child))
-        else:
+        elif plural in _LISTS.values():
             fields[plural] = [_structure(element) for element in _elements(child)]
+        else:
+            fields[name] = _structure(child)
     return fields
 
 

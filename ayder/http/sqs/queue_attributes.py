@@ -130,23 +130,23 @@ def updated(call: Call, name: str, settings: Settings, attributes: Mapping[str, 
         elif text and (attribute, text.lower()) != ("SqsManagedSseEnabled", "false"):  # these two turn the feature off
             raise SqsError("UnsupportedOperation", f"The attribute {attribute} is not supported: {_UNSUPPORTED[attribute]}.")
     if metadata.throughput_limit == "perMessageGroupId" and metadata.deduplication_scope != "messageGroup":
-        raise _invalid_value("FifoThroughputLimit", "perMessageGroupId requires the DeduplicationScope messageGroup")
+        raise _invalid_attribute("FifoThroughputLimit", "perMessageGroupId requires the DeduplicationScope messageGroup")
     return new
 
 
-def _invalid_value(attribute: str, reason: str) -> SqsError:
+def _invalid_attribute(attribute: str, reason: str) -> SqsError:
     return SqsError("InvalidAttributeValue", f"Invalid value for the parameter {attribute}: {reason}.")
 
 
 def _number(attribute: str, text: str, minimum: int, maximum: int) -> int:
     if not (text.isascii() and text.isdigit() and len(text) < 20 and minimum <= int(text) <= maximum):
-        raise _invalid_value(attribute, f"it must be an integer from {minimum} to {maximum}")
+        raise _invalid_attribute(attribute, f"it must be an integer from {minimum} to {maximum}")
     return int(text)
 
 
 def _choice(attribute: str, text: str, choices: Mapping[str, object]) -> object:
     if text.lower() not in choices:
-        raise _invalid_value(attribute, f"it must be {' or '.join(json.dumps(choice) for choice in choices.values())}")
+        raise _invalid_attribute(attribute, f"it must be {' or '.join(json.dumps(choice) for choice in choices.values())}")
     return choices[text.lower()]
 
 

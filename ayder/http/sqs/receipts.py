@@ -67,7 +67,7 @@ def _state_of(queue: SqsQueue, change: _Change) -> RecordState | None:
 
 def _error_of(queue: SqsQueue, change: _Change, outcome: Outcome, dead: Collection[Position]) -> SqsError | None:
     """Return the error to report for an applied operation, if any. ``dead`` has the messages that were dead-lettered."""
-    if not outcome or isinstance(outcome, int):
+    if not outcome or isinstance(outcome, int):  # nothing was rejected
         return None
     ((_, reason),) = outcome
     if queue.is_fifo and (reason != FINISHED or change.position in dead):
@@ -98,11 +98,11 @@ class _PendingOps(Deferred):
     async def _build_with_dead_letters(self, outcomes: Sequence[Outcome]) -> Response:
         """Tell late deletes from repeated ones. The queue does not record how a message left it, but its dead letters do."""
         index, topic, queue = self.call.context.queues.dead_letters, self.queue.topic, self.queue.queue
-        refused = {Position(op.partition, op.first) for op, outcome in zip(self.ops, outcomes, strict=True) if outcome}
+        rejected = {Position(op.partition, op.first) for op, outcome in zip(self.ops, outcomes, strict=True) if outcome}
         located = {}
         if dead_topic := index.topic_of(queue):
             with suppress(AyderError):  # the operations were applied, so an unreadable dead letter must not fail them
-                located = await index.locate(queue, topic, dead_topic, refused, include_acknowledged=True)
+                located = await index.locate(queue, topic, dead_topic, rejected, include_acknowledged=True)
         return self.build(outcomes, set(located.values()))
 
     def failed(self, error: AyderError) -> None:
@@ -148,7 +148,7 @@ def _submit_batch(call: Call, queue: SqsQueue, entries: Mapping[str, Callable[[]
 
 # -- deleting -----------------------------------------------------------------------------------------------------
 def _deletion(call: Call, queue: SqsQueue, handle: str) -> _Change:
-    """Return the acknowledgement of a message. In a FIFO queue, a receipt handle ends with the visibility timeout."""
+    """Return the operation that deletes a message. In a FIFO queue, a receipt handle expires with the visibility timeout."""
     change = _change(queue, handle, QueueOpKind.ACK)
     if queue.is_fifo:
         state = _state_of(queue, change)
@@ -177,7 +177,10 @@ def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Answe
 
 # -- changing visibility ------------------------------------------------------------------------------------------
 def _extension(call: Call, queue: SqsQueue, handle: str, timeout_s: int | None) -> _Change:
-    """Return the operation that sets a lease's time. 0 becomes 1 ms, not a nack, after which the receipt could not delete."""
+    """Return the operation that changes a message's visibility timeout, by extending its lease.
+
+    A timeout of 0 becomes a lease of 1 ms. A nack would invalidate the receipt handle, which must still work for a delete.
+    """
     if timeout_s is None:
         raise missing_parameter("VisibilityTimeout")
     lease_ms = requests.check_range("VisibilityTimeout", timeout_s, 0, MAX_VISIBILITY_S) * 1000 or 1

@@ -22,7 +22,7 @@ from ayder.http.messages import Answer, Deferred, Response, Work
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue
-from ayder.http.sqs.errors import SqsError
+from ayder.http.sqs.errors import SqsError, invalid_value
 from ayder.http.sqs.message_attributes import (
     DEDUPLICATION_ID,
     TRACE_HEADER,
@@ -75,7 +75,7 @@ def receive_message(call: Call, body: requests.ReceiveMessage) -> Answer:
     if unknown := system_names - _SYSTEM_ATTRIBUTES:
         raise unknown_attribute(min(unknown))
     if len(body.message_attribute_names) > _MAX_NAMES:
-        raise SqsError("InvalidParameterValue", f"MessageAttributeNames can have at most {_MAX_NAMES} elements.")
+        raise invalid_value(f"MessageAttributeNames can have at most {_MAX_NAMES} elements.")
     if queue.queue.settings.order == BY_PARTITION:
         raise SqsError("UnsupportedOperation", "The queue's order was set to 'partition', which SQS clients cannot use.")
     if queue.is_fifo and queue.queue.settings.order != BY_KEY:
@@ -149,7 +149,10 @@ class _Receive(msgspec.Struct):
         page, partition = leased.page, partition_of(leased.page.uid)
         ids, prefix = MessageIds(self.call.context, self.queue.topic), handle_prefix(self.queue)
         values = [value for piece in page.slices for value in piece.cached.run.values(piece.first, piece.last)]
-        is_binary = [False] * len(values) if is_plain_text(b"".join(values)) else [as_text(value) is None for value in values]
+        if is_plain_text(b"".join(values)):
+            is_binary = [False] * len(values)
+        else:
+            is_binary = [as_text(value) is None for value in values]
         if any(is_binary):
             values = [base64.b64encode(value) if binary else value for value, binary in zip(values, is_binary, strict=True)]
         receipts = write_receipts(partition, page.start_offset, page.count, leased.lease)

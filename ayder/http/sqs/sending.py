@@ -23,7 +23,7 @@ from ayder.http.handlers.produce.submission import choose_partition
 from ayder.http.messages import Answer, Deferred, Response, Work
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs
-from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
+from ayder.http.sqs.errors import SqsError, invalid_parameter, invalid_value, missing_parameter
 from ayder.http.sqs.message_attributes import (
     DEDUPLICATION_ID,
     TRACE_HEADER,
@@ -93,13 +93,14 @@ def _size(message: requests.Message) -> int:
 
 def _require_fifo_parameters(queue: SqsQueue, messages: Sequence[requests.Message]) -> None:
     """Raise ``SqsError`` if a message for a FIFO queue lacks an id. As in Amazon SQS, this fails a whole batch."""
-    for message in messages if queue.is_fifo else ():
+    if not queue.is_fifo:
+        return
+    for message in messages:
         if message.message_group_id is None:
             error_name = "InvalidParameterValue" if isinstance(message, requests.SendEntry) else "MissingParameter"
             raise SqsError(error_name, "The request must contain the parameter MessageGroupId.")
         if message.message_deduplication_id is None and not queue.metadata.content_deduplication:
-            raise SqsError(
-                "InvalidParameterValue",
+            raise invalid_value(
                 "The queue should either have ContentBasedDeduplication enabled or MessageDeduplicationId provided explicitly",
             )
 
@@ -112,7 +113,7 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
     if (_size(message) if attributes else len(value)) > metadata.max_message_bytes:
         reason = f"Message must be shorter than {metadata.max_message_bytes} bytes."
         problem = "cannot be validated" if isinstance(message, requests.SendEntry) else "are invalid"
-        raise SqsError("InvalidParameterValue", f"One or more parameters {problem}. Reason: {reason}")
+        raise invalid_value(f"One or more parameters {problem}. Reason: {reason}")
     if has_invalid_characters(value):
         raise SqsError("InvalidMessageContents", "The message body contains a control character or a Unicode noncharacter.")
     outgoing = _Outgoing(value, {"MD5OfMessageBody": md5_hex(value)})
@@ -125,7 +126,8 @@ def _outgoing(call: Call, queue: SqsQueue, message: requests.Message) -> _Outgoi
         outgoing.result["MD5OfMessageSystemAttributes"] = attributes_md5(message.message_system_attributes)
     elif (trace_id := call.request.headers.get(b"x-amzn-trace-id")) and _TRACE_ID.fullmatch(trace_id):
         headers.append((TRACE_HEADER, trace_id))
-    if delay_s := metadata.delay_s if message.delay_seconds is None else _delay_s(queue, message.delay_seconds):
+    delay_s = metadata.delay_s if message.delay_seconds is None else _delay_s(queue, message.delay_seconds)
+    if delay_s:
         headers.append((DELIVER_AFTER_MS, b"%d" % (delay_s * 1000)))
     if message.message_group_id is not None:
         outgoing.key = _identifier("MessageGroupId", message.message_group_id)
@@ -170,10 +172,10 @@ def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object
         return _append(call, queue, messages, result)
 
     async def check_and_append() -> Response:
-        checked = None
-        while (schema := queue.topic.schema) not in (None, checked):
-            assert schema is not None
-            await call.context.schema_check.check_all(checked := schema, [message.value for message in messages])
+        checked_by = None
+        while queue.topic.schema is not None and queue.topic.schema != checked_by:  # it may change during a check
+            checked_by = queue.topic.schema
+            await call.context.schema_check.check_all(checked_by, [message.value for message in messages])
         require_ready(call.context)
         return await response_of(_append(call, queue, messages, result))
 
@@ -189,11 +191,10 @@ def _append(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: obje
     for partition, idempotency_key, group in _grouped(call, queue, messages):
         producer = _ANY_BODY + idempotency_key if idempotency_key else b""
         if producer and len(messages) == 1:  # it can share a run with the messages of other requests
-            pending.remaining, (message,) = 1, group
-            waiter, headers = _RunWaiter(pending, partition, group, deadline_ns), message.headers
-            broker.produce_idempotent_value(
-                topic.partitions[partition].uid, message.value, waiter, message.key, headers, producer
-            )
+            (message,) = group
+            pending.remaining = 1
+            uid, waiter = topic.partitions[partition].uid, _RunWaiter(pending, partition, group, deadline_ns)
+            broker.produce_idempotent_value(uid, message.value, waiter, message.key, message.headers, producer)
             return pending
         if any(message.key or message.headers for message in group):
             records = [Record(message.value, message.key, message.headers) for message in group]
@@ -210,7 +211,7 @@ def _append(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: obje
 
 
 def _grouped(call: Call, queue: SqsQueue, messages: list[_Outgoing]) -> list[tuple[int, bytes, list[_Outgoing]]]:
-    """Divide messages into runs, as (partition, idempotency key, messages).
+    """Divide messages into runs, which are stored as a unit in one partition. Each is (partition, idempotency key, messages).
 
     A topic that SQS created is written only in partition 0, even if partitions were added, because deduplication is per
     partition.
@@ -234,7 +235,7 @@ class _PendingSend(Deferred):
     queue: SqsQueue
     result: object
     duplicates: list[tuple[_RunWaiter, int]]
-    """The runs that were stored earlier, with their offsets. Their ids depend on when that was."""
+    """The runs that an earlier request stored, with their offsets. Their message ids need the time of that request."""
     remaining: int = 0
 
     def run_appended(self, deadline_ns: int) -> None:

@@ -2,7 +2,17 @@
 
 A delivery is ``concurrency`` ordinary queue workers, each of which leases one record, sends it, and acknowledges or nacks it.
 Ordering, backoff, attempts and dead letters are therefore those of the queue, and the backlog stays in the log.
-``receiver_health.py`` decides when the workers pause. Before the first lease, they take back those of earlier leaders.
+Before a delivery leases its first record, it releases the leases that earlier leaders granted.
+
+``receiver_health.py`` derives the receiver's state from its responses:
+
+* *Up*: all workers send, except during a pause that a failure has caused.
+* *Down*, after ten failures in a row: the workers take turns to send a *probe*, which is one record after each pause. The
+  receiver is up again as soon as it accepts or rejects a record.
+* *Gone*, after a 410: nothing is sent until a reload of the configuration replaces the delivery.
+
+Invariants: a record is acknowledged only after a 2xx response. A record whose request was cancelled or never sent is released,
+which does not use one of its attempts.
 """
 
 from __future__ import annotations
@@ -68,7 +78,7 @@ def _attempts(queue: Queue, held: Range) -> int:
 class Delivery:
     """The workers of one outbound hook, for one leadership term.
 
-    ``counts`` receives the number of requests by result. Leases up to ``last_inherited`` were granted by earlier leaders.
+    Requests are counted in ``counts``, by result. Leases numbered up to ``last_inherited`` were granted by earlier leaders.
     """
 
     def __init__(self, node: Node, hook: OutboundHook, counts: Counter[str], last_inherited: int) -> None:
@@ -108,6 +118,7 @@ class Delivery:
 
     @contextmanager
     def _until_stopped(self, grace_s: float = 0.0) -> Iterator[None]:
+        """Cancel the block ``grace_s`` seconds after ``stop`` is called, or immediately if it has been called already."""
         with trio.CancelScope() as scope:
             if self._is_stopping:
                 scope.cancel()
@@ -178,6 +189,7 @@ class Delivery:
         batch = await node.queues.receive(queue, topic, options, _PROBE_WAIT_MS if is_probe else _WAIT_MS)
         if not batch.leased:
             return None
+        # Keep the record with the fewest attempts and release the others. Only a probe leases more than one.
         leased = [(number, first + n, 1, lease) for number, first, count, lease in batch.ranges for n in range(count)]
         partition, offset, _, lease = chosen = min(leased, key=lambda held: _attempts(queue, held))
         uid = partition_uid(topic.topic_id, partition)
@@ -212,7 +224,7 @@ class Delivery:
         queues, queue, held = self._node.queues, lease.queue, lease.event.range
         if result is None or not self._record(result, lease.event):
             await queues.release(queue, lease.topic, [held])
-        elif result.error:
+        elif result.error:  # the last delay of the backoff is repeated
             backoff = queue.settings.backoff_ms or (0,)
             delay_ms = max(backoff[min(_attempts(queue, held), len(backoff)) - 1], int(result.retry_after_s * 1000))
             await queues.nack(queue, lease.topic, [held], delay_ms, result.error)

@@ -1,4 +1,6 @@
-"""Decides when a receiver is called, and whether a failure uses one of the record's attempts.
+"""Decides when an outbound webhook may send to its receiver, and whether a failure uses one of the record's attempts.
+
+A request can fail in four ways:
 
 * *Unavailable* (no connection, 429, 502 or 503): the hook pauses, and no attempt is used. Once the responses to one record have
   caused ``max_unavailable_s`` of pauses, they count as other failures, so that the record cannot block the rest forever.
@@ -21,7 +23,7 @@ _MAX_PAUSE_S: Final = 30.0
 _MAX_TRACKED_RECORDS: Final = 10_000
 _UNAVAILABLE: Final = (429, 502, 503)
 _REJECTED: Final = frozenset(range(400, 500)) - {401, 403, 404, 405, 407, 408, 410, 429}
-"""The exceptions concern the URL, the credentials or the connection, so every record would get them."""
+"""The statuses that concern one record. The other 4xx concern the URL, the credentials or the connection."""
 
 
 @attrs.frozen(slots=True)
@@ -31,6 +33,7 @@ class Result:
     status: int | None
     error: str = ""
     sent: bool = True
+    """False if the receiver cannot have acted on the request, for example because the connection failed."""
     retry_after_s: float = 0.0
 
 
@@ -73,7 +76,11 @@ class ReceiverHealth:
         return result.sent and not is_unavailable and not self.is_gone
 
     def _pause(self, now: float, at_least_s: float) -> float:
-        """Pause the hook and return for how long. Requests that fail during a pause were concurrent, and do not double it."""
+        """Pause the hook, and return the length of the pause.
+
+        Each pause is twice as long as the one before. A request that fails during a pause was sent before it began, and so does
+        not double it again.
+        """
         if now >= self.paused_until:
             self._pause_s = min(2 * self._pause_s, _MAX_PAUSE_S)
         self._pause_s = max(self._pause_s, _FIRST_PAUSE_S)

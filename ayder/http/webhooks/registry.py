@@ -1,4 +1,9 @@
-"""A node's webhooks: their current settings, their counters, and the deliveries that run while the node leads."""
+"""A node's webhooks: their current settings, their counters, and the deliveries that run while the node leads.
+
+An *inbound* hook stores the events that are posted to it in a topic. An *outbound* hook posts the records of a queue to a URL,
+and is identified by the queue's topic and group. ``Webhooks.run`` keeps one ``Delivery`` running for each outbound hook, and
+replaces it when the hook's settings or the Raft term change. A new delivery starts only after the old one has finished.
+"""
 
 from __future__ import annotations
 
@@ -44,8 +49,8 @@ class Webhooks:
         self._is_stopping = False
         self._last_led_term = self._last_inherited_lease = -1
         self.use(hooks)
-        node.role_listeners.append(self._poke)
-        node.driver.answerable_listeners.append(self._poke)
+        node.role_listeners.append(self._wake)
+        node.driver.answerable_listeners.append(self._wake)
         node.warning_sources.append(self.warnings)
         self._supply_metrics()
 
@@ -60,7 +65,7 @@ class Webhooks:
         for delivery in self._deliveries.values():
             if delivery.health.is_gone:
                 delivery.stop()
-        self._poke()
+        self._wake()
         return is_changed
 
     async def run(self) -> None:
@@ -82,7 +87,7 @@ class Webhooks:
             for delivery in deliveries:
                 await delivery.finished.wait()
 
-    def _poke(self) -> None:
+    def _wake(self) -> None:
         self._changed.set()
 
     def _reconcile(self, nursery: trio.Nursery) -> None:
@@ -104,13 +109,14 @@ class Webhooks:
 
     async def _deliver(self, key: tuple[str, str]) -> None:
         node, delivery = self._node, self._deliveries[key]
+        _, group = key
         try:
             # The group counts as being read during an outage too, or its queue could expire.
-            with node.supervisor.contain(WEBHOOKS_TASK, subject_of(delivery.hook)), node.broker.group_activity.reading(key[1]):
+            with node.supervisor.contain(WEBHOOKS_TASK, subject_of(delivery.hook)), node.broker.group_activity.reading(group):
                 await delivery.run()
         finally:
             self._deliveries.pop(key).finished.set()
-            self._poke()
+            self._wake()
 
     def status(self) -> dict[str, object]:
         """Return the JSON fields that describe all hooks."""
@@ -126,7 +132,7 @@ class Webhooks:
         return self._hooks.outbound.keys()
 
     def queue_status(self, topic: str, group: str, *, with_error: bool) -> dict[str, object]:
-        """Return the field that a queue's description gains if the queue is delivered to a URL."""
+        """Return the ``webhook`` field of a queue's description, or no fields if the queue has no outbound hook."""
         if (topic, group) not in self._hooks.outbound:
             return {}
         status = self._delivery_status((topic, group))
@@ -134,10 +140,18 @@ class Webhooks:
 
     def _inbound_status(self, inbound: Inbound) -> dict[str, object]:
         config = inbound.hook.config
-        counts = {"stored": inbound.accepted["stored"], "duplicates": inbound.accepted["duplicate"], "rejected": inbound.rejected}
-        names = {"name": config.name, "topic": config.topic, "scheme": config.scheme}
-        hint = {"hint": _FORM_HINT} if inbound.stores_forms and not config.form_as_json else {}
-        return {**names, **counts, "error": self._topic_error(inbound), **hint}
+        status = {
+            "name": config.name,
+            "topic": config.topic,
+            "scheme": config.scheme,
+            "stored": inbound.accepted["stored"],
+            "duplicates": inbound.accepted["duplicate"],
+            "rejected": inbound.rejected,
+            "error": self._topic_error(inbound),
+        }
+        if inbound.stores_forms and not config.form_as_json:
+            status["hint"] = _FORM_HINT
+        return status
 
     def _topic_error(self, inbound: Inbound) -> str | None:
         topic = self._node.broker.state.catalogue.by_name.get(inbound.hook.config.topic)
@@ -160,22 +174,27 @@ class Webhooks:
 
     def _delivery_status(self, key: tuple[str, str]) -> dict[str, object]:
         delivery = self._deliveries.get(key)
-        last = None if delivery is None else delivery.health.last
-        error = "" if delivery is None else delivery.problem or ("" if last is None else last.error)
-        last_status = None if last is None else last.status
+        last_status, error = None, ""
+        if delivery is not None:
+            error = delivery.problem
+            if (last := delivery.health.last) is not None:
+                last_status, error = last.status, error or last.error
         return {"state": self._state(key), **self._counts[key], "last_status": last_status, "last_error": error or None}
 
     def _state(self, key: tuple[str, str]) -> str:
         delivery = self._deliveries.get(key)
         if delivery is None or not self._node.driver.ready:
             return "standby"
-        if (topic := self._node.broker.state.catalogue.by_name.get(key[0])) is None:
+        name, group = key
+        if (topic := self._node.broker.state.catalogue.by_name.get(name)) is None:
             return "no_topic"
-        if (queue := self._node.queues.find(topic, key[1])) is not None and queue.is_paused:
+        if (queue := self._node.queues.find(topic, group)) is not None and queue.is_paused:
             return "paused"
         health = delivery.health
-        if delivery.problem or health.is_gone:
-            return "gone" if health.is_gone else "error"
+        if health.is_gone:
+            return "gone"
+        if delivery.problem:
+            return "error"
         if health.is_down:
             return "down"
         return "retrying" if health.last is not None and health.last.error else "active"

@@ -41,7 +41,7 @@ class Event:
 
     @property
     def range(self) -> tuple[int, int, int, int]:
-        """The record as a range for the queue coordinator."""
+        """The record as the queue coordinator identifies it: partition, first offset, count and lease."""
         return self.record.partition, self.record.offset, 1, self.record.lease
 
 
@@ -50,7 +50,8 @@ def event_of(cluster_name: str, page: Page, lease: int) -> Event:
 
     The timestamp is part of the id because a restored or recreated cluster reuses topic ids and offsets for other records.
     """
-    (record,), piece = leased_records(page, lease), page.slices[0]
+    (record,) = leased_records(page, lease)
+    piece = page.slices[0]
     parts = (cluster_name, topic_of(page.uid), record.partition, record.offset, piece.cached.identifying_ms(piece.first))
     return Event(record, b"msg_" + hashlib.blake2b("/".join(map(str, parts)).encode(), digest_size=16).hexdigest().encode())
 

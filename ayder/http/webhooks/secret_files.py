@@ -53,15 +53,15 @@ def secret_paths(config: WebhooksConfig) -> list[str]:
 
 def read_hooks(config: WebhooksConfig) -> Hooks:
     """Read the secrets of all hooks. Blocks, and raises ``ConfigError`` with every unusable file."""
-    hooks, mistakes = Hooks(), list[str]()
+    hooks, problems = Hooks(), list[str]()
 
     def read(setting: str, path: str, parse: Callable[[str], bytes]) -> bytes:
         try:
             return parse(_read_line(path))
         except OSError as error:
-            mistakes.append(f"{setting}: the file cannot be read: {error.strerror}")
+            problems.append(f"{setting}: the file cannot be read: {error.strerror}")
         except ValueError as error:
-            mistakes.append(f"{setting}: {error}")
+            problems.append(f"{setting}: {error}")
         return b""
 
     def keys(entry: str, paths: tuple[str, ...], scheme: str) -> tuple[bytes, ...]:
@@ -77,8 +77,8 @@ def read_hooks(config: WebhooksConfig) -> Hooks:
             headers[b"authorization"] = read(f"{entry}.authorization_file", path, _authorization)
         hook = OutboundHook(outbound, keys(entry, outbound.secret_files, "standard"), headers)
         hooks.outbound[outbound.topic, outbound.group] = hook
-    if mistakes:
-        raise ConfigError(mistakes)
+    if problems:
+        raise ConfigError(problems)
     return hooks
 
 

@@ -67,9 +67,9 @@ def _header(message: Message, name: bytes) -> bytes:
 
 
 def _require_match(expected: Iterable[bytes], given: Sequence[bytes], what: str = "the signature") -> None:
-    for right in expected:
+    for valid in expected:
         for candidate in given:
-            if hmac.compare_digest(right, candidate):
+            if hmac.compare_digest(valid, candidate):
                 return
     raise Unverified("bad_signature", f"{what} does not match any secret of this hook")
 
@@ -128,7 +128,9 @@ def _url(keys: Sequence[bytes], message: Message) -> bytes:
     source, event_id = message.headers.get(b"ce-source"), message.headers.get(b"ce-id")
     if message.headers.get(b"content-type", b"").lower().startswith(b"application/cloudevents+json"):
         event = _event(message.body)
-        source, event_id = event.source.encode() if isinstance(event.source, str) else None, event.id.encode()
+        source = event.source.encode() if isinstance(event.source, str) else None
+        event_id = event.id.encode()
+    # A CloudEvent is identified by its source and id together. The length keeps different pairs from giving the same bytes.
     return b"%d:%b%b" % (len(source), source, event_id) if source and event_id else b""
 
 

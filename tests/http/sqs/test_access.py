@@ -94,7 +94,7 @@ async def test_the_dev_key_pair_works_exactly_where_the_dev_token_does(toml, acc
             assert (native.status == 200, signed.status == 200) == (expected, expected), headers
 
 
-async def test_other_requests_to_the_root_get_an_answer_that_their_sender_can_read(sqs):
+async def test_other_requests_to_the_root_get_a_response_that_their_sender_can_read(sqs):
     old = await sqs.post(b"Action=ListQueues&Version=2012-11-05", {"Content-Type": "application/x-www-form-urlencoded"})
     assert old.status == 403 and b"<Code>MissingAuthenticationToken</Code>" in old.body
     for method in ("POST", "GET"):

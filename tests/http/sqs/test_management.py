@@ -163,7 +163,7 @@ async def test_attributes_tags_and_deduplication_survive_a_restart(tmp_path):
         assert await sqs.ok("ListQueueTags", "q.fifo") == {"Tags": {"a": "b"}}
 
 
-async def test_a_fifo_queue_whose_order_was_turned_off_refuses_receives(sqs):
+async def test_a_fifo_queue_whose_order_was_turned_off_rejects_receives(sqs):
     await sqs.create("q.fifo")
     await sqs.client.call("PUT", "/broker/queue/q.fifo/sqs", {"backoff_ms": [1000]}, ok=200)
     assert await sqs.error("ReceiveMessage", "q.fifo") == "UnsupportedOperation"

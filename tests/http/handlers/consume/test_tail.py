@@ -222,7 +222,7 @@ async def test_a_slow_subscriber_buffers_one_chunk_and_catches_up_later(mock_clo
         assert max(map(len, slow.sent)) < 2 * ayder.http.handlers.consume.tail.MAX_PIECE_BYTES
 
 
-async def test_a_slow_subscriber_is_told_which_records_it_missed(mock_clock: trio.testing.MockClock) -> None:
+async def test_a_slow_subscriber_gets_an_event_for_the_records_it_missed(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         slow = await t.subscribe(stalled=True)
         await t.produce(*(b"%d" % number for number in range(10)))

@@ -58,7 +58,7 @@ async def test_too_many_waiting_records_stop_only_their_own_partition(monkeypatc
         assert (await client.post(f"{QUEUE}/receive", ok=429))["error"] == "queue_full"
 
 
-async def test_a_scan_that_stops_early_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_scan_that_stops_early_is_reported_as_incomplete(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(dispatcher, "_MAX_SKIPPED", 10)
     monkeypatch.setattr(coordinator, "_MAX_SCAN_S", 0)
     async with running() as client:
