@@ -163,7 +163,7 @@ MOVED_NAMES: Final = {
         "LendingSender=GroupSender OffloadingSender=GroupSender Portion=FeedChunk"
     ),
     ("ayder.http.fan_out.keys", "ayder.http.fan_out.keys"): "Piece=EventBatch",
-    ("ayder.http.fan_out.pacing", "ayder.http.fan_out.pacing"): "PieceCache=BatchCache",
+    ("ayder.http.fan_out.pacing", "ayder.http.fan_out.pacing"): "Encoded=EventBatch PieceCache=BatchCache",
     ("ayder.http.fan_out.places", "ayder.http.fan_out.limiter"): "Place=StreamSlot StreamPlaces=StreamLimiter",
     ("ayder.http.fan_out.records", "ayder.http.fan_out.records"): "MAX_PIECE_RECORDS=MAX_BATCH_RECORDS Piece=EventBatch",
     ("ayder.http.field_faults", "ayder.http.parsing.field_errors"): "plain_fault=describe_field_error",
@@ -187,7 +187,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.near_topics", "ayder.http.parsing.suggestions"): "with_near_topic=with_topic_suggestion",
     ("ayder.http.openapi", "ayder.http.openapi.builder"): "DESCRIBED=OPERATIONS",
     ("ayder.http.openapi", "ayder.http.routes"): "ROUTES=DOCUMENT_ROUTES golden=formatted_document table",
-    ("ayder.http.pacing", "ayder.http.fan_out.pacing"): "MEMO_BYTES=CACHE_BYTES Memo=BatchCache",
+    ("ayder.http.pacing", "ayder.http.fan_out.pacing"): "Encoded=EventBatch MEMO_BYTES=CACHE_BYTES Memo=BatchCache",
     ("ayder.http.parser", "ayder.http.connection.head_reader"): "Refusal=RequestError",
     ("ayder.http.produce_request", "ayder.http.handlers.produce.options"): "out_of_place=most_extreme_partition",
     ("ayder.http.rate_limits", "ayder.http.auth"): "Limits=Principal",

@@ -14,6 +14,7 @@ import time
 from collections.abc import Callable, Iterator
 from typing import Final, TypeVar
 
+import attrs
 import trio
 
 from ayder.http.messages import ReservedMemory
@@ -90,13 +91,11 @@ class _TooSlow(Exception):
     """The parser has used up the time it may spend on the event loop."""
 
 
+@attrs.define(eq=False)
 class _InlineMeter(WorkMeter):
     """Stops a parser that runs on the event loop for too long."""
 
-    __slots__ = ("_spent_us",)
-
-    def __init__(self) -> None:
-        self._spent_us = 0
+    _spent_us: int = 0
 
     def spend(self, microseconds: int) -> None:
         self._spent_us += microseconds
@@ -116,17 +115,15 @@ class _Abandoned(Exception):
     """The request was cancelled while its parser ran."""
 
 
+@attrs.define(eq=False)
 class _ThreadMeter(WorkMeter):
     """Pauses a parser's thread regularly, stops it when its request is cancelled, and reserves the memory that it reports."""
 
-    __slots__ = ("_is_stopped", "_next_pause", "_reservation", "_unchecked_us", "_unreserved")
-
-    def __init__(self, reservation: ReservedMemory | None) -> None:
-        self._reservation = reservation
-        self._unreserved = 0
-        self._unchecked_us = 0
-        self._next_pause = 0.0
-        self._is_stopped = False
+    _reservation: ReservedMemory | None
+    _unreserved: int = 0  # bytes reported since the reservation last grew
+    _unchecked_us: int = 0  # work reported since the clock was last read
+    _next_pause: float = 0.0  # on the thread's CPU clock
+    _is_stopped: bool = False
 
     async def stop_when_cancelled(self) -> None:
         try:

@@ -17,7 +17,7 @@ import msgspec
 import trio
 
 from ayder.broker.broker import Broker
-from ayder.http.fan_out.pacing import HEARTBEAT_S, BatchCache, Pacer
+from ayder.http.fan_out.pacing import HEARTBEAT_S, BatchCache, EventBatch, Pacer
 from ayder.kv.api import KvApi, KvChange
 from ayder.kv.watches import Watch
 
@@ -45,18 +45,6 @@ def change_json(change: KvChange, correction_ms: int) -> bytes:
     return b'{%b,"cas":%d%b,"value":"%b"}' % (head, change.revision, expiry, b2a_base64(change.value, newline=False))
 
 
-class EventBatch:
-    """All matching changes from the requested revision up to ``reached``, encoded as events."""
-
-    __slots__ = ("count", "data", "reached")
-
-    def __init__(self, changes: list[KvChange], reached: int, correction_ms: int) -> None:
-        events = [b"id: %d\ndata: %b\n\n" % (change.revision, change_json(change, correction_ms)) for change in changes]
-        self.data = b"".join(events)
-        self.count = len(changes)
-        self.reached = reached
-
-
 _Target = tuple[str, bytes, bool]
 """A watch target: the namespace, the prefix, and whether the prefix is an exact key."""
 
@@ -70,7 +58,7 @@ class Watchers:
         self._broker = broker
         self._kv = kv
         self._hubs: dict[_Target, Hub] = {}
-        self._cache: BatchCache[tuple[_Target, int], EventBatch] = BatchCache()
+        self._cache: BatchCache[tuple[_Target, int], int] = BatchCache()
         broker.erased.histories.append(self._forget)
 
     def _forget(self) -> None:
@@ -94,7 +82,7 @@ class Watchers:
             del self._hubs[hub.target]
             hub.close()
 
-    def batch(self, hub: Hub, since: int) -> EventBatch:
+    def batch(self, hub: Hub, since: int) -> EventBatch[int]:
         """Return the encoded changes after ``since``. The batch is empty if none of the scanned changes matches the watch.
 
         Raises ``AyderError``: revision_compacted, invalid_request (``since`` is in the future) or storage_damaged.
@@ -105,7 +93,9 @@ class Watchers:
         namespace, prefix, one_key = hub.target
         changes = self._kv.changes(namespace, since, prefix, limit=MAX_BATCH_CHANGES, max_bytes=MAX_BATCH_BYTES)
         chosen = [change for change in changes.changes if not one_key or change.key == prefix]
-        batch = EventBatch(chosen, changes.reached, self._broker.state.timestamps.correction_ms)
+        correction_ms = self._broker.state.timestamps.correction_ms
+        events = [b"id: %d\ndata: %b\n\n" % (change.revision, change_json(change, correction_ms)) for change in chosen]
+        batch = EventBatch(b"".join(events), len(events), changes.reached)
         if batch.reached > since:
             self._cache.add((hub.target, since), batch)
         return batch

@@ -14,6 +14,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable
 from typing import Any, Final, Generic, Protocol, TypeVar
 
+import attrs
 import trio
 
 HEARTBEAT_S: Final = 10.0
@@ -99,28 +100,32 @@ class Pacer(Generic[T]):
         await trio.sleep_until(max(trio.current_time(), self._woken_at + max(own, offloaded)))
 
 
-class Encoded(Protocol):
-    """An object that holds bytes ready to be sent to clients."""
+K = TypeVar("K", bound=Hashable)
+S = TypeVar("S", bound=Hashable)
+"""The position of a subscriber."""
+
+
+@attrs.define(eq=False)
+class EventBatch(Generic[S]):
+    """``count`` records or KV changes encoded as events, and the position after them."""
 
     data: bytes
+    count: int
+    reached: S
 
 
-K = TypeVar("K", bound=Hashable)
-P = TypeVar("P", bound=Encoded)
-
-
-class BatchCache(Generic[K, P]):
+class BatchCache(Generic[K, S]):
     """A cache of encoded batches, limited by total size. The oldest entries are evicted first."""
 
     def __init__(self) -> None:
-        self._batches: dict[K, P] = {}
+        self._batches: dict[K, EventBatch[S]] = {}
         self._bytes = 0
 
-    def get(self, key: K) -> P | None:
+    def get(self, key: K) -> EventBatch[S] | None:
         """Return the cached batch for ``key``, or ``None``."""
         return self._batches.get(key)
 
-    def add(self, key: K, batch: P) -> None:
+    def add(self, key: K, batch: EventBatch[S]) -> None:
         """Cache a batch, unless ``key`` is already cached."""
         if key in self._batches:
             return

@@ -12,7 +12,6 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Hashable
 from typing import Any, Final, Generic, NamedTuple, TypeVar
 
-import attrs
 import trio
 
 from ayder.broker.broker import Broker
@@ -22,25 +21,13 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.topic_reader import TopicPage, TopicRead, end_of
 from ayder.http.encoding.large_pages import is_slow, join_messages
 from ayder.http.encoding.pages import encode_messages
-from ayder.http.fan_out.pacing import BatchCache, Pacer, T
+from ayder.http.fan_out.pacing import BatchCache, EventBatch, Pacer, S, T
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.model.records import TopicPosition, partition_of, whole_topic
 
 MAX_BATCH_RECORDS: Final = 1000
 _MAX_ID_BYTES: Final = 256 << 10
 """Maximum total size of the event ids in a batch. With 1,000 partitions, a cursor is longer than most records."""
-
-S = TypeVar("S", bound=Hashable)
-"""The position of a subscriber."""
-
-
-@attrs.define(eq=False)
-class EventBatch(Generic[S]):
-    """Records encoded as events, and the position after them. ``count`` is 0 if retention has deleted the records."""
-
-    data: bytes
-    count: int
-    reached: S
 
 
 class Skip(NamedTuple, Generic[S]):
@@ -130,7 +117,7 @@ class FanOut:
     def __init__(self) -> None:
         self.subscribers = 0
         self._hubs: dict[int, Hub[Any, Any]] = {}
-        self._cache: BatchCache[_BatchKey, EventBatch[Any]] = BatchCache()
+        self._cache: BatchCache[_BatchKey, Any] = BatchCache()
         self._reading: dict[_BatchKey, trio.Event] = {}
 
     def join(self, hub: H) -> H:
@@ -155,7 +142,7 @@ class FanOut:
         self._cache = BatchCache()
 
     async def batch(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> EventBatch[S]:
-        """Return the encoded records from ``start`` up to the frontier.
+        """Return the encoded records from ``start`` up to the frontier. The batch is empty if retention has deleted them.
 
         Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """

@@ -16,7 +16,8 @@ import trio
 
 from ayder.http.context import Context
 from ayder.http.fan_out.feeds import Feed, FeedChunk, event, event_stream
-from ayder.http.fan_out.records import Hub, S
+from ayder.http.fan_out.pacing import S
+from ayder.http.fan_out.records import Hub
 from ayder.http.messages import Request, Response
 from ayder.http.parsing.params import invalid
 from ayder.model.errors import AyderError
