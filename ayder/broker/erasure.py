@@ -13,19 +13,23 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.erasure_streams import are_clean, have_read
 from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.log_cleaner import LogCleaner
+from ayder.broker.proposer import Proposer
 from ayder.broker.state.erasure import ErasureBegun
+from ayder.broker.state.machine import StateMachine
 from ayder.kv.backend import KvDamaged
 from ayder.model.clocks import next_wake
 from ayder.model.commands import ERASE_LEVEL, Erase
 from ayder.model.entries import LogIndex, NodeId
 from ayder.model.erasure import Erasure, digest_of, digest_of_stored
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import erases_records
 from ayder.storage.erasure import forget_erased, load_erased, save_erased
+from ayder.storage.interface import LogStore
 from ayder.storage.snapshots.install import has_received
 from ayder.storage.snapshots.snapshot_set import pinned_files
 
@@ -47,7 +51,11 @@ class Eraser:
 
     def __init__(
         self,
-        broker: Broker,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        proposer: Proposer,
+        erased: ErasedRecords,
         cleaner: LogCleaner,
         levels: FeatureLevels,
         peer_progress: Callable[[], Mapping[NodeId, LogIndex]],
@@ -55,7 +63,11 @@ class Eraser:
         new_salt: Callable[[], bytes],
         directory: str,
     ) -> None:
-        self._broker = broker
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._proposer = proposer
+        self._erased = erased
         self._cleaner = cleaner
         self._levels = levels
         self._peer_progress = peer_progress
@@ -77,15 +89,15 @@ class Eraser:
     async def load(self) -> None:
         """Read how far erasures had got before the node was restarted. Call this once, before ``run``."""
         if self._directory:
-            self._broker.erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
-            self._broker.erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
+            self._erased.has_stale_partial_snapshot = await trio.to_thread.run_sync(has_received, self._directory)
+            self._erased.reach(await trio.to_thread.run_sync(load_erased, self._directory))
 
     async def run(self) -> None:
         """Complete pending erasures until cancelled."""
         noop_entries_left = _ENTRIES_FOR_FOLLOWERS
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _POLL_INTERVAL_S))
-            known, erased = self._broker.state.erasures.known, self._broker.erased
+            known, erased = self._state.erasures.known, self._erased
             for free_some in erased.leftovers:
                 has_more = free_some()
                 while has_more:
@@ -105,7 +117,7 @@ class Eraser:
 
     def _gone_from_state(self, index: LogIndex) -> LogIndex:
         """Return the log index up to which an erasure must rewrite files, or 0 if a query may still hold erased data."""
-        erased, state = self._broker.erased, self._broker.state
+        erased, state = self._erased, self._state
         if self._state_gone[:2] != (index, erased.replacements):
             try:
                 if not are_clean(state, erased.done_index):
@@ -119,14 +131,14 @@ class Eraser:
 
     def _is_awaited(self) -> bool:
         """Return whether this node leads followers that are still erasing, and so need new entries to write checkpoints."""
-        driver, known = self._broker.driver, self._broker.state.erasures.known
+        driver, known = self._driver, self._state.erasures.known
         return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
 
     async def _check_partial_snapshot(self, index: LogIndex) -> None:
         """Check for an interrupted snapshot transfer, which may contain data that its sender had not yet erased."""
-        now, snapshots = trio.current_time(), self._broker.driver.snapshots
+        now, snapshots = trio.current_time(), self._driver.snapshots
         if snapshots is None:
-            self._broker.erased.has_stale_partial_snapshot = False
+            self._erased.has_stale_partial_snapshot = False
         if snapshots is None or now < self._next_parts_check:
             return
         self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
@@ -135,9 +147,9 @@ class Eraser:
             self._parts_since, self._sent_after = None, others_done
         elif self._parts_since is None:
             self._parts_since = now
-        elif now - self._parts_since > _KEPT_PARTS_S and self._broker.erased.has_stale_partial_snapshot:
+        elif now - self._parts_since > _KEPT_PARTS_S and self._erased.has_stale_partial_snapshot:
             snapshots.receiver.discard_partial()
-        self._broker.erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
+        self._erased.has_stale_partial_snapshot = self._parts_since is not None and self._sent_after < index
 
     async def _older_copies_released(self) -> None:
         """Wait until backups, the archive and snapshot transfers have released the files that predate the erasure."""
@@ -148,7 +160,7 @@ class Eraser:
 
     async def _reach(self, index: LogIndex, replacements: int) -> bool:
         """Record that erasures up to ``index`` are complete. Return False if the files were replaced in the meantime."""
-        erased = self._broker.erased
+        erased = self._erased
         if self._directory:
             await self._older_copies_released()
             try:
@@ -172,9 +184,9 @@ class Eraser:
 
     def prepare(self) -> None:
         """Raise the feature level; call this before starting an erasure. Raises ``AyderError`` (not_supported)."""
-        if not erases_records(self._broker.store):
+        if not erases_records(self._store):
             raise AyderError(ErrorCode.NOT_SUPPORTED, "this node's log store cannot erase records")
-        self._broker.proposals.put_first(self._levels.require(ERASE_LEVEL))
+        self._levels.propose(ERASE_LEVEL)
 
     async def begin(
         self,
@@ -189,19 +201,19 @@ class Eraser:
         ``deleted`` maps KV keys to the log index of the entry that deleted them. ``with_downstream`` adds the topics that
         hold copies. It is called at the last moment, because a dead-letter topic can be created and written at any time.
         """
-        known = self._broker.state.erasures.known
+        known = self._state.erasures.known
         salt = known[-1].salt if known else self._new_salt()  # sharing one salt lets a reader hash each key only once
         digests = [digest_of(salt, key) for key in keys] + [digest_of_stored(salt, key, at) for key, at in deleted.items()]
         async with self.suspend_queries():
             topic_ids = with_downstream(topic_ids)
-            has_deleted = bool(deleted) or have_read(self._broker.state, topic_ids)
+            has_deleted = bool(deleted) or have_read(self._state, topic_ids)
             command = Erase(tuple(topic_ids), salt, tuple(digests), has_deleted, min(self.reached().values()))
-            result, _ = await self._broker.execute(command)
+            result, _ = await self._proposer.execute(command)
         assert isinstance(result, ErasureBegun), result
         return result.erasure
 
     def reached(self) -> dict[NodeId, LogIndex]:
         """Return, for each member, the log index of the newest erasure that it is known to have completed, or 0."""
-        consensus, peer_progress = self._broker.driver.consensus, self._peer_progress()
+        consensus, peer_progress = self._driver.consensus, self._peer_progress()
         found = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
-        return {**found, consensus.node_id: self._broker.erased.clean_index}
+        return {**found, consensus.node_id: self._erased.clean_index}

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import LEVEL_3, Command, RaiseLevel, RequireLevel
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
@@ -18,10 +20,21 @@ class FeatureLevels:
     """Raises the feature level on demand.
 
     ``member_levels()`` returns the highest level that each other member supports, or ``None`` where that is unknown.
+    ``exclude_older(level)`` keeps nodes that do not support a level from connecting.
     """
 
-    def __init__(self, broker: Broker, member_levels: Callable[[], Mapping[NodeId, int | None]]) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        state: StateMachine,
+        proposals: Proposals,
+        proposer: Proposer,
+        member_levels: Callable[[], Mapping[NodeId, int | None]],
+        exclude_older: Callable[[int], None],
+    ) -> None:
+        self._exclude_older = exclude_older
+        self._state = state
+        self._proposals = proposals
+        self._proposer = proposer
         self._member_levels = member_levels
         self.markers: dict[int, Command] = {}
         """By feature level, a command that is written whenever that level is reached or passed.
@@ -31,7 +44,7 @@ class FeatureLevels:
 
     def members_below(self, level: int) -> list[NodeId]:
         """Return the members that prevent feature level ``level``, because their release is older or unknown."""
-        if self._broker.state.level >= level:
+        if self._state.level >= level:
             return []
         return [name for name, known in self._member_levels().items() if known is None or known < level]
 
@@ -41,7 +54,7 @@ class FeatureLevels:
         Raises ``AyderError``: not_supported if a member runs an older release, or no_quorum, which clients retry, if the only
         obstacle is a member that has not connected yet.
         """
-        if self._broker.state.level >= level:
+        if self._state.level >= level:
             return ()
         blocking = {name: known for name, known in self._member_levels().items() if known is None or known < level}
         if blocking:
@@ -52,18 +65,23 @@ class FeatureLevels:
                 "release first",
                 nodes=list(blocking),
             )
-        self._broker.level_listener(level)  # refuse older nodes before the first new command is sent
-        passed = range(self._broker.state.level + 1, level + 1)
+        self._exclude_older(level)  # before the first new command is sent
+        passed = range(self._state.level + 1, level + 1)
         markers = [self.markers[number] for number in passed if number in self.markers]
         if level < LEVEL_3:
             return RaiseLevel(level), *markers
         return *markers, RequireLevel(level)  # last, so that the level implies the markers even if they are appended one by one
 
+    def propose(self, level: int) -> None:
+        """Raise the feature level ahead of all unproposed commands, unless it is that high already. Raises like ``require``."""
+        if commands := self.require(level):
+            self._proposals.put_first(commands)
+
     async def raise_to(self, level: int) -> None:
         """Raise the feature level unless it is that high already, and wait until that is applied. Raises ``AyderError``."""
         if commands := self.require(level):
-            applied = self._broker.propose(commands[-1])
-            self._broker.proposals.put_first(commands[:-1])
+            applied = self._proposer.propose(commands[-1])
+            self._proposals.put_first(commands[:-1])
             await applied.result()
 
     def put_first(self, level: int, command: Command) -> None:
@@ -72,4 +90,4 @@ class FeatureLevels:
         Raises the same errors as ``require``.
         """
         required = self.require(level)
-        self._broker.proposals.put_first(required if command in required else (*required, command))
+        self._proposals.put_first(required if command in required else (*required, command))

@@ -17,15 +17,19 @@ from typing import Final
 
 import attrs
 
-from ayder.broker.broker import Broker
+from ayder.broker.group_activity import GroupActivity
 from ayder.broker.record_times import Place, append_times
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.rocket_topics import ROCKET, RocketTopics
+from ayder.broker.skipped_copies import SkippedCopies
 from ayder.broker.state.groups import AT_START
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import topic_of
+from ayder.raft.driver import Driver
+from ayder.storage.interface import LogStore
 
 _UIDS_AT_ONCE: Final = 4096
 _REST: Final = 20_000
@@ -57,8 +61,20 @@ class Lag:
 class GroupLag:
     """Computes lag by consumer group and topic."""
 
-    def __init__(self, broker: Broker, rocket: RocketTopics) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        group_activity: GroupActivity,
+        skipped_copies: SkippedCopies,
+        rocket: RocketTopics,
+    ) -> None:
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._group_activity = group_activity
+        self._skipped_copies = skipped_copies
         self._rocket = rocket
         self._seen = 0
         """Number of groups, among those not reported individually, visited since their total lag was last published."""
@@ -67,13 +83,13 @@ class GroupLag:
 
     def names(self) -> list[str]:
         """Return the groups that have committed, and then those that have only read."""
-        sealed, rocket = self._broker.state.groups.committed, self._rocket.committed().committed
-        return list({**sealed, **rocket, **self._broker.group_activity.uncommitted})
+        sealed, rocket = self._state.groups.committed, self._rocket.committed().committed
+        return list({**sealed, **rocket, **self._group_activity.uncommitted})
 
     async def commits_by_topic(self, group: str, time_slice: TimeSlice) -> dict[int, int]:
         """Return the number of partitions in which the group has committed, for the id of each topic that it reads."""
-        counts = dict.fromkeys(self._broker.group_activity.uncommitted.get(group, ()), 0)
-        uids = [*self._broker.state.groups.committed.get(group, ()), *self._rocket.committed().committed.get(group, ())]
+        counts = dict.fromkeys(self._group_activity.uncommitted.get(group, ()), 0)
+        uids = [*self._state.groups.committed.get(group, ()), *self._rocket.committed().committed.get(group, ())]
         for start in range(0, len(uids), _UIDS_AT_ONCE):
             for topic_id in map(topic_of, uids[start : start + _UIDS_AT_ONCE]):
                 counts[topic_id] = counts.get(topic_id, 0) + 1
@@ -83,12 +99,12 @@ class GroupLag:
 
     def measure(self, group: str, topic: Topic, partitions: Sequence[Partition]) -> Lag:
         """Return the group's lag in these partitions of ``topic``. For a rocket topic, they must be the live ones."""
-        state = self._broker.state
+        state = self._state
         offsets = (self._rocket.groups if topic.storage == ROCKET else state.groups).committed.get(group, {})
         lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in state.queues.by_name)
         for partition in partitions:
             committed = offsets.get(partition.uid, AT_START)
-            records = self._broker.skipped_copies.lag(group, partition, committed)
+            records = self._skipped_copies.lag(group, partition, committed)
             lag.records += records
             if lag.is_queue:
                 continue
@@ -96,7 +112,7 @@ class GroupLag:
             if records:
                 first = max(committed + 1, partition.log_start_offset)
                 if isinstance(partition, RocketPartition):
-                    lag.ms = max(lag.ms, self._broker.driver.clock_ms() - partition.log_time_of(first))
+                    lag.ms = max(lag.ms, self._driver.clock_ms() - partition.log_time_of(first))
                 else:
                     lag.oldest.append(Place(partition.uid, first))
         return lag
@@ -108,8 +124,8 @@ class GroupLag:
             places.update(lag.oldest)
             if time_slice.is_over:
                 await time_slice.next()
-        times = await append_times(self._broker.store.find_run, places)
-        now_ms = self._broker.driver.clock_ms()
+        times = await append_times(self._store.find_run, places)
+        now_ms = self._driver.clock_ms()
         for lag in pending:
             lag.ms = max(lag.ms, now_ms - min(times.get(place, now_ms) for place in lag.oldest))
             lag.oldest = []
@@ -155,7 +171,7 @@ class GroupLag:
         """Return the group's lag by topic name."""
         lags = {}
         for topic_id in await self.commits_by_topic(group, time_slice):
-            topic = self._broker.state.catalogue.by_id.get(topic_id)
+            topic = self._state.catalogue.by_id.get(topic_id)
             if topic is not None:
                 lags[topic.name] = self.measure(group, topic, self._live_partitions(topic))
             if time_slice.is_over:

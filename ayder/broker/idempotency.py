@@ -17,20 +17,20 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.proposer import Proposer
 from ayder.broker.state.key_window import KEY_BYTES, CompactWindow
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.config.settings import Config
 from ayder.config.topics_settings import DEFAULT_WINDOW_ENTRIES
-from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
-from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import KvExpired
 from ayder.kv.idempotency import HEADS, Window, can_forget, encode_forget, held_keys
 from ayder.model.clocks import next_wake
 from ayder.model.commands import IDEMPOTENCY_LEVEL, KV_CLOCK_TICK, KV_FORGET, SetIdempotencyPolicy
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 from ayder.supervision import Policy, Task
 
 logger = logging.getLogger("ayder.idempotency")
@@ -45,7 +45,7 @@ The ordinary window is 16 times as large, so the minimum lifetime applies long b
 _PROPOSE_INTERVAL_NS: Final = 50_000_000
 _CHECK_INTERVAL_S: Final = 1.0
 _TICK_INTERVAL_MS: Final = 100
-_COMMAND_TIMEOUT_NS: Final = 5_000_000_000
+_COMMAND_TIMEOUT_MS: Final = 5_000
 _NAMESPACES_AT_ONCE: Final = 500
 _KV_KEYS_AT_ONCE: Final = 500
 _KV_KEY_BYTES: Final = 300
@@ -69,39 +69,45 @@ def configured_policy(config: Config) -> SetIdempotencyPolicy:
 class IdempotencyKeeper:
     """Proposes the idempotency policy and cleans up after bursts of keys. ``clock_ms`` returns log time."""
 
-    def __init__(self, broker: Broker, levels: FeatureLevels, kv: KvApi, clock_ms: Callable[[], int]) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        levels: FeatureLevels,
+        clock_ms: Callable[[], int],
+    ) -> None:
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
         self._levels = levels
         self._clock_ms = clock_ms
-        self._policy = policy = configured_policy(broker.config)
+        self.policy = policy = configured_policy(config)
         self._next_proposal_ns = 0
         self._writes = 0
-        topics = broker.config.topics
+        topics = config.topics
         self._ordinary_window = Window(topics.idempotency_window_entries, topics.idempotency_window_ms)
         has_minimum = topics.idempotency_window_entries == policy.window_entries
         self._kv_window = self._ordinary_window._replace(minimum_s=policy.minimum_ms // 1000 if has_minimum else 0)
-        self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, broker.config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
+        self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
         self._full_namespaces: frozenset[bytes] = frozenset()
         self._watched: set[bytes] = set()
         """KV namespaces that may hold more idempotency keys than their fixed-size window allows."""
         self._scanned_term = 0
-        levels.markers[IDEMPOTENCY_LEVEL] = policy
-        broker.before_idempotent_write = self.propose_policy
-        kv.idempotency_window = self.kv_window
 
     def propose_policy(self) -> None:
         """Insert this leader's policy ahead of an idempotent write, if it is due and every member supports it."""
-        broker = self._broker
-        if broker.state.catalogue.key_limits.policy == self._policy or not broker.driver.ready:
+        if self._state.catalogue.key_limits.policy == self.policy or not self._driver.ready:
             return
         self._writes += 1
-        if self._writes <= WRITES_BEFORE_LEVEL_2 and broker.state.level < IDEMPOTENCY_LEVEL:
+        if self._writes <= WRITES_BEFORE_LEVEL_2 and self._state.level < IDEMPOTENCY_LEVEL:
             return
-        now_ns = broker.clock_ns()
-        if now_ns >= self._next_proposal_ns and not broker.driver.refuse_until_ns:
+        now_ns = self._proposer.clock_ns()
+        if now_ns >= self._next_proposal_ns and not self._driver.refuse_until_ns:
             self._next_proposal_ns = now_ns + _PROPOSE_INTERVAL_NS
             with suppress(AyderError):
-                self._levels.put_first(IDEMPOTENCY_LEVEL, self._policy)
+                self._levels.put_first(IDEMPOTENCY_LEVEL, self.policy)
 
     async def raise_level(self) -> None:
         """Raise the feature level to 2 for another feature, unless it is that high already. Raises ``AyderError``.
@@ -109,7 +115,7 @@ class IdempotencyKeeper:
         The policy raises the level. Release 0.2.0 refuses a log that contains it, but would accept ``RaiseLevel``.
         """
         if self._levels.require(IDEMPOTENCY_LEVEL):
-            await self._broker.execute(self._policy)
+            await self._proposer.execute(self.policy)
 
     def kv_window(self, namespace: bytes, is_new: bool) -> Window:
         """Return the idempotency window (how long and how many keys are remembered) for a KV write or transaction.
@@ -124,9 +130,9 @@ class IdempotencyKeeper:
                 "topics.idempotency_memory_bytes and kv.map_bytes",
                 max_keys=self._max_kv_excess,
             )
-        if self._broker.state.level < IDEMPOTENCY_LEVEL:
+        if self._state.level < IDEMPOTENCY_LEVEL:
             return self._ordinary_window
-        if self._broker.driver.ready:
+        if self._driver.ready:
             self._watched.add(namespace)
         return self._kv_window
 
@@ -134,7 +140,7 @@ class IdempotencyKeeper:
         self, supply: Callable[[str, Callable[[], float]], None], rocket_partitions: Callable[[], Iterable[Partition]]
     ) -> None:
         """Register the gauges, which are read at each scrape."""
-        state = self._broker.state
+        state = self._state
 
         def memory_bytes() -> int:
             sealed = (partition for _, partition in state.catalogue.partitions())
@@ -147,7 +153,7 @@ class IdempotencyKeeper:
 
         supply("ayder_idempotency_memory_bytes", memory_bytes)
         supply("ayder_idempotency_excess_bytes", excess_bytes)
-        supply("ayder_idempotency_excess_limit_bytes", lambda: (state.catalogue.key_limits.policy or self._policy).memory_bytes)
+        supply("ayder_idempotency_excess_limit_bytes", lambda: (state.catalogue.key_limits.policy or self.policy).memory_bytes)
         supply("ayder_feature_level", lambda: state.level)
 
     # -- after a burst --------------------------------------------------------------------------------------------
@@ -160,24 +166,24 @@ class IdempotencyKeeper:
 
     async def _repeat(self, step: Callable[[], Awaitable[bool]]) -> None:
         """Run ``step`` every second, and again at once while it reports progress."""
-        broker, has_more = self._broker, False
+        has_more = False
         self._scanned_term = 0  # a step that raised may have lost track of some namespaces
         while True:
             await trio.sleep_until(trio.current_time() if has_more else next_wake(trio.current_time(), _CHECK_INTERVAL_S))
             has_more = False
-            if not broker.driver.ready or broker.state.level < IDEMPOTENCY_LEVEL:
+            if not self._driver.ready or self._state.level < IDEMPOTENCY_LEVEL:
                 self._full_namespaces = frozenset()
                 continue
             try:
                 has_more = await step()
             except KvDamaged as damage:
-                broker.state.kv.report(damage)
+                self._state.kv.report(damage)
             except AyderError as error:
                 logger.info("cannot free idempotency keys now; retrying", extra={"reason": error.message})
 
     async def _release_partition_keys(self) -> bool:
         """Append an entry if the log is idle: partitions free keys as log time advances, which it does only with entries."""
-        state, now_ms = self._broker.state, self._clock_ms()
+        state, now_ms = self._state, self._clock_ms()
         if not state.catalogue.has_forgotten_keys(now_ms):
             return False
         if now_ms - state.log_time_ms >= _TICK_INTERVAL_MS:
@@ -193,14 +199,14 @@ class IdempotencyKeeper:
         has_removed = False
         for namespace in excess:
             await trio.lowlevel.checkpoint()
-            if can_forget(self._broker.state.kv, namespace, self._kv_window, self._clock_ms()):
+            if can_forget(self._state.kv, namespace, self._kv_window, self._clock_ms()):
                 result = await self._execute(KV_FORGET, encode_forget(namespace, self._kv_window, _KV_KEYS_AT_ONCE))
                 has_removed |= result == KvExpired(_KV_KEYS_AT_ONCE)
         return has_removed
 
     async def _kv_excess(self) -> dict[bytes, int]:
         """Return the number of idempotency keys held beyond the fixed-size window, by KV namespace."""
-        store, term = self._broker.state.kv, self._broker.driver.consensus.current_term
+        store, term = self._state.kv, self._driver.consensus.current_term
         if store.damage:
             return {}
         if term != self._scanned_term:
@@ -220,13 +226,10 @@ class IdempotencyKeeper:
         """Watch every namespace, because a previous leader may have left excess keys in any of them."""
         after: bytes | None = b""
         while after is not None:
-            page = self._broker.state.kv.page(HEADS, after, _NAMESPACES_AT_ONCE, 1 << 20)
+            page = self._state.kv.page(HEADS, after, _NAMESPACES_AT_ONCE, 1 << 20)
             self._watched.update(head.key[len(HEADS) :] for head in page.entries)
             after = page.next_after
             await trio.lowlevel.checkpoint()
 
     async def _execute(self, tag: int, body: bytes) -> object:
-        waiter = CommandWaiter(self._broker.clock_ns() + _COMMAND_TIMEOUT_NS)
-        self._broker.submit(tag, body, waiter)
-        result, _ = await waiter.result()
-        return result
+        return await self._proposer.execute_encoded(tag, body, timeout_ms=_COMMAND_TIMEOUT_MS)

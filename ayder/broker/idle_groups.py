@@ -18,19 +18,22 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
-from ayder.broker.group_activity import UNCOMMITTED_MS
+from ayder.broker.group_activity import UNCOMMITTED_MS, GroupActivity
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.dead_letters import SQS_GROUP, is_redrive_queue
 from ayder.broker.rocket_topics import RocketTopics
+from ayder.broker.skipped_copies import SkippedCopies
 from ayder.broker.state.groups import AT_START
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
+from ayder.config.settings import Config
 from ayder.kv.command_waiter import CommandWaiter
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset, CommitOffsets, DeleteQueue
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.records import partition_of, topic_of
+from ayder.raft.driver import Driver
 from ayder.runtime import clocks
 from ayder.supervision import Supervisor
 
@@ -57,16 +60,16 @@ def removal(group: str, committed: Mapping[int, int]) -> Iterator[CommitOffset]:
             yield CommitOffset(topic_of(uid), partition_of(uid), group, AT_START, True)
 
 
-async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
+async def remove_groups(state: StateMachine, proposer: Proposer, names: Iterable[str]) -> LogIndex:
     """Remove the groups' committed offsets and queues, using as many entries as needed, and return the last log index.
 
     Raises ``AyderError``, whose outcome is "unknown" if the removal is partly done.
     """
     log_index, submitted = 0, deque[CommandWaiter]()
     try:
-        for commands in _removal_steps(broker.state, names):
+        for commands in _removal_steps(state, names):
             for command in commands:
-                submitted.append(broker.propose(command))
+                submitted.append(proposer.propose(command))
             while submitted:
                 _, log_index = await submitted.popleft().result()
     except AyderError as error:
@@ -75,7 +78,7 @@ async def remove_groups(broker: Broker, names: Iterable[str]) -> LogIndex:
             message = f"the removal stopped partway ({error.message}); send the request again"
             raise AyderError(ErrorCode.COMMIT_TIMEOUT, message) from error
         raise
-    return log_index or broker.applied_index
+    return log_index or state.applied_index
 
 
 def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[CommitOffsets | DeleteQueue]]:
@@ -104,12 +107,11 @@ def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[C
     yield step()
 
 
-def obsolete_groups(broker: Broker, limit: int) -> dict[str, dict[int, int]]:
+def obsolete_groups(state: StateMachine, activity: GroupActivity, limit: int) -> dict[str, dict[int, int]]:
     """Return up to ``limit`` unused groups, with their offsets, whose processed records have all been removed by retention.
 
     Such a group reads exactly like a new one. Groups with a queue are excluded so that the queue settings are kept.
     """
-    state, activity = broker.state, broker.group_activity
     found: dict[str, dict[int, int]] = {}
     kept = {queue.group for queue in state.queues.by_id.values()} | activity.with_pending_commits()
     for group, offsets in islice(state.groups.committed.items(), _MAX_SEARCHED):
@@ -129,13 +131,25 @@ def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
 class IdleGroups:
     """Removes the groups that this leader has seen unused for ``topics.group_idle_ms`` (0 disables this)."""
 
-    def __init__(self, broker: Broker, rocket: RocketTopics, supervisor: Supervisor) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        group_activity: GroupActivity,
+        skipped_copies: SkippedCopies,
+        rocket: RocketTopics,
+        supervisor: Supervisor,
+    ) -> None:
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
+        self._skipped_copies = skipped_copies
         self._rocket = rocket
         self._supervisor = supervisor
-        self._activity = broker.group_activity
-        self._idle_ms = 0 if broker.config.storage.pause_expiry else broker.config.topics.group_idle_ms
-        broker.driver.answerable_listeners.append(self._activity.became_leader)
+        self._activity = group_activity
+        self._idle_ms = 0 if config.storage.pause_expiry else config.topics.group_idle_ms
 
     async def run(self) -> None:
         """Sweep once a minute until cancelled."""
@@ -156,37 +170,37 @@ class IdleGroups:
         """
         self._activity.forget_deleted(self._exists)
         self._activity.forget_uncommitted(self._is_uncommitted, min(self._idle_ms or UNCOMMITTED_MS, UNCOMMITTED_MS))
-        self._broker.state.removed_records.forget_deleted(self._reads_partition)
-        self._broker.skipped_copies.forget_deleted(self._broker.state)
+        self._state.removed_records.forget_deleted(self._reads_partition)
+        self._skipped_copies.forget_deleted(self._state)
         if not self._idle_ms:
             return
-        idle = list(filter(self._is_idle, {**self._broker.state.groups.committed, **self._rocket.committed().committed}))
+        idle = list(filter(self._is_idle, {**self._state.groups.committed, **self._rocket.committed().committed}))
         for begin in range(0, len(idle), _MAX_GROUPS_PER_ROUND):
             removed: list[str] = []
-            await remove_groups(self._broker, self._expire(idle[begin : begin + _MAX_GROUPS_PER_ROUND], removed))
+            await remove_groups(self._state, self._proposer, self._expire(idle[begin : begin + _MAX_GROUPS_PER_ROUND], removed))
             if removed:
                 logger.info("removed idle consumer groups", extra={"groups": len(removed), "first": removed[:1]})
             await trio.lowlevel.checkpoint()
 
     def _exists(self, group: str) -> bool:
-        return group in self._broker.state.groups.committed or group in self._rocket.groups.committed
+        return group in self._state.groups.committed or group in self._rocket.groups.committed
 
     def _is_uncommitted(self, group: str, topic_id: int) -> bool:
-        topic = self._broker.state.catalogue.by_id.get(topic_id)
-        tables = (self._broker.state.groups.committed.get(group, {}), self._rocket.groups.committed.get(group, {}))
+        topic = self._state.catalogue.by_id.get(topic_id)
+        tables = (self._state.groups.committed.get(group, {}), self._rocket.groups.committed.get(group, {}))
         return topic is not None and not any(partition.uid in offsets for offsets in tables for partition in topic.partitions)
 
     def _reads_partition(self, group: str, uid: int) -> bool:
         is_known = self._exists(group) or group in self._activity.uncommitted
-        return is_known and topic_of(uid) in self._broker.state.catalogue.by_id
+        return is_known and topic_of(uid) in self._state.catalogue.by_id
 
     def _is_idle(self, group: str) -> bool:
-        return self._broker.driver.ready and group != SQS_GROUP and self._activity.idle_ms(group) > self._idle_ms
+        return self._driver.ready and group != SQS_GROUP and self._activity.idle_ms(group) > self._idle_ms
 
     def _expire(self, names: Sequence[str], removed: list[str]) -> Iterator[str]:
         """Yield the groups that are still idle, after removing their offsets in rocket topics and adding them to ``removed``."""
         queues = defaultdict[str, list[Queue]](list)
-        for queue in self._broker.state.queues.by_id.values():
+        for queue in self._state.queues.by_id.values():
             queues[queue.group].append(queue)
         for group in names:
             has_expired = False
@@ -202,5 +216,5 @@ class IdleGroups:
         """Return whether an unused group is paused, records redrives, has a pending commit or holds an unexpired lease."""
         if any(queue.is_paused or is_redrive_queue(queue) for queue in queues) or group in self._activity.with_pending_commits():
             return True
-        now_ms = self._broker.now_ms()
+        now_ms = self._proposer.now_ms()
         return any(records.busy(now_ms) for queue in queues for records in queue.in_flight.values())

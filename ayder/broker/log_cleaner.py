@@ -37,20 +37,27 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.erasing import SegmentEraser
 from ayder.broker.cleaning.full_disk import DiskSpace
-from ayder.broker.cleaning.packing import Packer
+from ayder.broker.cleaning.packing import Pacer, Packer
 from ayder.broker.cleaning.sealing import Sealer
+from ayder.broker.cleaning.segment_ends import SegmentEnds
 from ayder.broker.collection import TASK, SegmentCollector, neighbours_to_join
+from ayder.broker.erasure_mask import ErasedRecords
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.retention import RetentionEnforcer
 from ayder.broker.scrubber import Scrubber
+from ayder.broker.size_limits import SizeLimits
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import frees_space
 from ayder.storage.interface import CheckpointStore, LogStore, Scrub, SegmentInfo, StorageFull
 from ayder.storage.reserve import reserve_of, segment_limit
@@ -75,56 +82,56 @@ _FULL_LIVE_RATIO = 0.95
 class LogCleaner:
     """Maintains one node's log in the background: seals segments, enforces retention, frees space and verifies checksums.
 
-    ``clock_ms`` returns milliseconds since the Unix epoch, and ``keys`` is the KV store. ``scrub_sources`` list the files
+    ``clock_ms`` returns milliseconds since the Unix epoch, and ``kv`` is the KV store. ``scrub_sources`` list the files
     whose checksums are verified in addition to the log and the checkpoints.
     """
 
     def __init__(
         self,
         *,
-        broker: Broker,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        proposals: Proposals,
+        proposer: Proposer,
+        erased: ErasedRecords,
+        segment_ends: SegmentEnds,
+        size_limits: SizeLimits,
         checkpoints: CheckpointStore,
         collectable_index: LogIndex,
         clock_ms: Callable[[], int],
         supervisor: Supervisor,
-        keys: LogDependent | None = None,
+        kv: LogDependent | None = None,
         scrub_sources: Sequence[Callable[[], list[Scrub]]] = (),
     ) -> None:
-        self._broker = broker
-        self._store: LogStore = broker.store
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._proposals = proposals
+        self._erased = erased
         self._checkpoints = checkpoints
-        self._kv = keys
+        self._kv = kv
         self._supervisor = supervisor
         self._collecting = trio.Lock()
         self._seen_versions: tuple[object, ...] = ()
         self._seen_positions: tuple[object, ...] | None = None
         """The log start offsets, checkpoint index and other values that ``_has_moved`` compares between calls."""
-        self._disk = DiskSpace(broker)
-        self.sealer = Sealer(broker, checkpoints, keys, self._disk, collectable_index)
-        self.eligibility = Eligibility(broker, self.sealer, self._disk, keys)
+        self._disk = DiskSpace(driver, store)
+        self.sealer = Sealer(driver, store, proposer, segment_ends, checkpoints, kv, self._disk, collectable_index)
+        self.eligibility = Eligibility(config, state, driver, store, self.sealer, self._disk, kv)
         self.packer = Packer(
-            broker,
-            checkpoints,
-            keys,
-            sealer=self.sealer,
-            eligibility=self.eligibility,
-            disk=self._disk,
-            collecting=self._collecting,
-            clock_ms=clock_ms,
+            config, state, driver, store, erased, checkpoints, kv, sealer=self.sealer, eligibility=self.eligibility,
+            disk=self._disk, pacer=Pacer(state, store, proposals), collecting=self._collecting, clock_ms=clock_ms,
             supervisor=supervisor,
-        )
+        )  # fmt: skip
         self._eraser = SegmentEraser(
-            broker,
-            keys,
-            sealer=self.sealer,
-            eligibility=self.eligibility,
-            disk=self._disk,
-            packer=self.packer,
-            collecting=self._collecting,
-            supervisor=supervisor,
-        )
-        self.retention = RetentionEnforcer(broker, clock_ms, supervisor)
-        storage = broker.config.storage
+            driver, store, erased, kv, sealer=self.sealer, eligibility=self.eligibility, disk=self._disk, packer=self.packer,
+            collecting=self._collecting, supervisor=supervisor,
+        )  # fmt: skip
+        self.retention = RetentionEnforcer(config, state, store, proposer, size_limits, clock_ms, supervisor)
+        storage = config.storage
         self.scrubber = Scrubber(
             interval_s=storage.scrub_interval_hours * 3600,
             bytes_per_second=storage.scrub_bytes_per_second,
@@ -140,7 +147,7 @@ class LogCleaner:
 
     def _is_busy(self) -> bool:
         """Return whether the disk has more urgent work than scrubbing."""
-        return self._broker.proposals.queued_blocks > 1 or self.sealer.lock.locked() or self._collecting.locked()
+        return self._proposals.queued_blocks > 1 or self.sealer.lock.locked() or self._collecting.locked()
 
     def tasks(self) -> list[Task]:
         """Return the background tasks. A failure to seal or checkpoint stops the node, whichever task it happens in."""
@@ -209,13 +216,13 @@ class LogCleaner:
     def log_replaced(self, checkpoint_index: LogIndex) -> None:
         """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
         self.sealer.log_replaced(checkpoint_index)
-        self._broker.erased.reach(0)
+        self._erased.reach(0)
 
     # -- when to collect ------------------------------------------------------------------------------------------
     async def _collect_loop(self) -> None:
         """Make passes until cancelled. The loop may be started again after a failure, and always begins with a pass."""
         self._request_pass()
-        driver = self._broker.driver
+        driver = self._driver
         paused_until = 0.0
         last_index = noop_entries_left = 0
         has_resumed_writes = False
@@ -252,7 +259,7 @@ class LogCleaner:
 
     def _has_moved(self) -> bool:
         """Return whether a log start offset or a checkpoint has moved, or other segments are held, since the last call."""
-        state, held = self._broker.state, (self.eligibility.held_for_archive(), self.eligibility.pinned_index())
+        state, held = self._state, (self.eligibility.held_for_archive(), self.eligibility.pinned_index())
         versions = (state.trim_version, self.collectable_index, held)
         if versions == self._seen_versions:
             return False
@@ -280,8 +287,8 @@ class LogCleaner:
         if not self.sealer.awaits_checkpoints:
             if await self._uncovered_waste_bytes() < enough_bytes:
                 return freed
-            self.sealer.want_covered(self._broker.applied_index)
-        await self.sealer.cover_wanted(briefly=not self._broker.driver.ready)
+            self.sealer.want_covered(self._state.applied_index)
+        await self.sealer.cover_wanted(briefly=not self._driver.ready)
         return freed + await self.collect()
 
     async def compact(self) -> int:
@@ -296,7 +303,7 @@ class LogCleaner:
         async with self._collecting:  # the store's cached counts are lost if it sees older log starts after newer ones
             covered_index = self.sealer.covered_index
             uncovered = [info for info in self._store.segments() if info.end_index > covered_index]
-            export_bytes = self._broker.state.kv.live_bytes if self._disk.is_full() else None
+            export_bytes = self._state.kv.live_bytes if self._disk.is_full() else None
             return await trio.to_thread.run_sync(self._collector().waste_bytes, uncovered, export_bytes)
 
     async def collect(self) -> int:
@@ -350,12 +357,12 @@ class LogCleaner:
         return [infos[segment_id] for group in mixed for segment_id in group if not infos[segment_id].packed]
 
     def _max_merged_bytes(self) -> int:
-        segment_bytes, reserve = self._broker.config.storage.segment_bytes, reserve_of(self._store)
+        segment_bytes, reserve = self._config.storage.segment_bytes, reserve_of(self._store)
         return segment_bytes if reserve is None else segment_limit(segment_bytes, reserve.free_bytes)
 
     def _collector(self) -> SegmentCollector:
         self.packer.prepare_store()
-        storage = self._broker.config.storage
+        storage = self._config.storage
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._max_merged_bytes(), self._supervisor)
 
@@ -374,7 +381,7 @@ class LogCleaner:
 
         Otherwise those segments would wait for checkpoints that only new writes trigger, and new writes are being rejected.
         """
-        if await trio.to_thread.run_sync(self._collector().waste_bytes, held, self._broker.state.kv.live_bytes):
+        if await trio.to_thread.run_sync(self._collector().waste_bytes, held, self._state.kv.live_bytes):
             try:
                 self.sealer.want_covered(await kv.export_changes(self.collectable_index))
             except StorageFull as full:

@@ -26,17 +26,21 @@ from typing import NamedTuple
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.rocket import RocketPartition, require_epoch
 from ayder.broker.run_cache import RUN_OVERHEAD_BYTES, CachedRun, RunCache
+from ayder.broker.skipped_copies import SkippedCopies
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.timestamps import Stretch, correction_at, log_times_from
+from ayder.broker.wakeups import Wakeups
+from ayder.config.settings import Config
 from ayder.model.erasure import Mask
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.model.joined_runs import with_timestamps
 from ayder.model.records import topic_of
 from ayder.model.runs import Run, merge_runs
-from ayder.storage.interface import JoinedRead, RunEntry, RunRead
+from ayder.storage.interface import JoinedRead, LogStore, RunEntry, RunRead
 
 logger = logging.getLogger("ayder.fetch")
 
@@ -158,15 +162,33 @@ def average_size(partition: Partition) -> int:
 
 
 class Fetcher:
-    """Reads pages for all of a node's consumers. At most two disk reads run at a time."""
+    """Reads pages for all of a node's consumers. At most two disk reads run at a time.
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self.skipped_copies = broker.skipped_copies
-        self._read_cache = RunCache(broker.config.storage.read_cache_bytes)
-        self._reader_bytes = broker.config.storage.read_cache_bytes // _READERS_PER_CACHE
-        broker.erased.holders.append(self._read_cache.forget_all)
-        broker.erased.leftovers.append(self._read_cache.free_some)
+    ``tail`` caches the records that were written recently, and ``read_cache`` those read from disk. Create a fetcher with
+    ``Broker.new_fetcher``.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        store: LogStore,
+        tail: RunCache,
+        erased: ErasedRecords,
+        wakeups: Wakeups,
+        skipped_copies: SkippedCopies,
+        *,
+        may_lack_records: Callable[[], bool],
+    ) -> None:
+        self._may_lack_records = may_lack_records
+        self._state = state
+        self._store = store
+        self._tail = tail
+        self._erased = erased
+        self.wakeups = wakeups
+        self.skipped_copies = skipped_copies
+        self.read_cache = RunCache(config.storage.read_cache_bytes)
+        self._reader_bytes = config.storage.read_cache_bytes // _READERS_PER_CACHE
         self._limiter = trio.CapacityLimiter(_COLD_READERS)
         self.cold_reads = 0
         """Number of disk reads since startup, for metrics."""
@@ -183,7 +205,7 @@ class Fetcher:
         start = max(offset, partition.log_start_offset)
         end = partition.next_offset
         page = Page(partition.uid, start, start, partition.log_start_offset, end, [])
-        uid, tail, read = partition.uid, self._broker.tail, self._read_cache
+        uid, tail, read = partition.uid, self._tail, self.read_cache
         rocket = partition if isinstance(partition, RocketPartition) else None
         at, bytes_left = start, max_bytes
         stop = min(end, start + limit)
@@ -205,7 +227,7 @@ class Fetcher:
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
         """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
         uid = partition.uid
-        return self._broker.tail.find(uid, offset) or self._read_cache.find(uid, offset, touch=True)
+        return self._tail.find(uid, offset) or self.read_cache.find(uid, offset, touch=True)
 
     def one_from_memory(self, partition: Partition, offset: int) -> Page | None:
         """Return a page with only the record at ``offset``, which must exist, or ``None`` if it is not in memory."""
@@ -241,8 +263,8 @@ class Fetcher:
         removed the records.
         """
         self.cold_reads += 1
-        erased = self._broker.erased
-        mask, corrections = erased.mask, self._broker.state.timestamps.stretches
+        erased = self._erased
+        mask, corrections = erased.mask, self._state.timestamps.stretches
         calls = [self._with_read_ahead(read) for read in reads]
         results = await trio.to_thread.run_sync(_read_each, calls, mask, corrections, limiter=self._limiter)
         self.require_live(reads[0].partition)
@@ -260,7 +282,7 @@ class Fetcher:
                 raise self._missing(offset)
             held.add(partition.uid, result)
             for cached in result:
-                self._read_cache.add(partition.uid, cached)
+                self.read_cache.add(partition.uid, cached)
 
     def _with_read_ahead(self, read: Read) -> Callable[[], list[RunRead]]:
         """Return a function that reads the wanted records, and as many more as can stay cached until they are needed."""
@@ -268,7 +290,7 @@ class Fetcher:
         share = self.cache_share(partition)
         records = min(_READ_AHEAD_RECORDS, share // (average_size(partition) + RUN_OVERHEAD_BYTES))
         return partial(
-            self._broker.store.read_runs,
+            self._store.read_runs,
             partition.uid,
             read.offset,
             max_records=max(read.limit, records),
@@ -277,16 +299,16 @@ class Fetcher:
 
     def cache_share(self, partition: Partition) -> int:
         """Return how many bytes of a partition stay in the read cache while a reader visits all the topic's partitions."""
-        topic = self._broker.state.catalogue.by_id.get(topic_of(partition.uid))
+        topic = self._state.catalogue.by_id.get(topic_of(partition.uid))
         return self._reader_bytes // (1 if topic is None else len(topic.partitions))
 
     def is_oversized(self, partition: Partition, cached: CachedRun) -> bool:
         """Return whether a run from disk may be evicted if its reader visits all other partitions before finishing it."""
-        return cached.cache is self._read_cache and cached.length > self.cache_share(partition)
+        return cached.cache is self.read_cache and cached.length > self.cache_share(partition)
 
     def _missing(self, offset: int) -> AyderError:
         """Return the error for a record that should be retained but is not in the log."""
-        if self._broker.may_lack_records:
+        if self._may_lack_records():
             text = f"this node is still applying its log, and offset {offset} may have been deleted; retry, or use another node"
             return AyderError(ErrorCode.NO_QUORUM, text)
         return _lost(offset)
@@ -301,20 +323,20 @@ class Fetcher:
         The wait also ends when the topic is deleted, the node stops or ``deadline`` passes.
         """
         with trio.move_on_at(deadline):
-            while is_idle() and self.is_live(partition) and not self._broker.shutting_down:
-                await self._broker.grown(uid).wait()
+            while is_idle() and self.is_live(partition) and not self.wakeups.shutting_down:
+                await self.wakeups.grown(uid).wait()
 
     def is_live(self, partition: Partition) -> bool:
         """Return whether the partition's topic still exists or, for a rocket partition, whether its epoch is current."""
         if isinstance(partition, RocketPartition):
             return partition.live
-        return self._broker.state.catalogue.partition(partition.uid) is partition
+        return self._state.catalogue.partition(partition.uid) is partition
 
     def require_live(self, partition: Partition) -> None:
         """Raise ``AyderError`` (topic_not_found or epoch_changed) unless the partition is live."""
         if self.is_live(partition):
             return
-        if isinstance(partition, RocketPartition) and topic_of(partition.uid) in self._broker.state.catalogue.by_id:
+        if isinstance(partition, RocketPartition) and topic_of(partition.uid) in self._state.catalogue.by_id:
             require_epoch(partition.epoch, partition)
         raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted while it was being read")
 
@@ -324,13 +346,13 @@ class Fetcher:
         The result is accurate to one stored batch of records. Timestamps supplied by producers are ignored. Raises like
         ``load``.
         """
-        spans = list(log_times_from(self._broker.state.timestamps.stretches, time_ms))
+        spans = list(log_times_from(self._state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
             for first_ms, end_ms in spans:
                 found = partition.offset_at_time(first_ms)
                 if end_ms is None or found < partition.offset_at_time(end_ms):
                     return found
-        find = partial(_first_run_within, partial(self._broker.store.find_time, partition.uid), spans)
+        find = partial(_first_run_within, partial(self._store.find_time, partition.uid), spans)
         end = partition.next_offset  # before the look-up, so that a record appended during it is not skipped
         try:
             entry = await trio.to_thread.run_sync(find, limiter=self._limiter)
@@ -357,7 +379,7 @@ class Fetcher:
         def look_up() -> None:
             for number, uid, offset in uncached:
                 with suppress(CorruptLog):
-                    entry = self._broker.store.find_run(uid, offset)
+                    entry = self._store.find_run(uid, offset)
                     if entry is not None and entry.base_offset <= offset:
                         times[number] = entry.log_time_ms
 

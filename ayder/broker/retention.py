@@ -20,16 +20,19 @@ from contextlib import suppress
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
+from ayder.broker.size_limits import SizeLimits
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import merge_retention
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.commands import Retention, TrimPartition, TrimPartitions
 from ayder.model.errors import AyderError, CorruptLog
 from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import Run
 from ayder.model.sizes import RunSizes
-from ayder.storage.interface import RunEntry
+from ayder.storage.interface import LogStore, RunEntry
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.log_cleaner")
@@ -70,10 +73,22 @@ class _Excess(_Extent):
 class RetentionEnforcer:
     """Checks partitions against their retention policies and proposes trims. ``clock_ms`` returns log time."""
 
-    def __init__(self, broker: Broker, clock_ms: Callable[[], int], supervisor: Supervisor) -> None:
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        store: LogStore,
+        proposer: Proposer,
+        size_limits: SizeLimits,
+        clock_ms: Callable[[], int],
+        supervisor: Supervisor,
+    ) -> None:
         self._supervisor = supervisor
-        self._broker = broker
-        self._store = broker.store
+        self._config = config
+        self._state = state
+        self._store = store
+        self._proposer = proposer
+        self._size_limits = size_limits
         self._clock_ms = clock_ms
         self._policy_version = -1
         self._with_policy: dict[int, tuple[Partition, Retention]] = {}
@@ -87,23 +102,22 @@ class RetentionEnforcer:
 
     async def run(self) -> None:
         """Enforce retention at each interval, and as soon as a partition exceeds its size, until cancelled."""
-        interval_s = self._broker.config.topics.retention_check_ms / 1000
+        interval_s = self._config.topics.retention_check_ms / 1000
         measured_term, check_at = 0, next_wake(trio.current_time(), interval_s)
         while True:
             with trio.move_on_at(check_at) as waiting:
-                await self._broker.retention_due.wait()
-            self._broker.retention_due = trio.Event()
-            exceeded, self._broker.over_size_limit = self._broker.over_size_limit, set()
+                await self._size_limits.wait()
+            exceeded = self._size_limits.take_exceeded()
             self._near_limit |= exceeded  # in case the trim fails
             uids: set[int] | None = exceeded
             if waiting.cancelled_caught or trio.current_time() >= check_at:
                 check_at = next_wake(trio.current_time(), interval_s)
                 uids = self._near_limit if self._clock_ms() < self._full_check_at_ms else None
-            if self._broker.state.applied_term != measured_term:  # the previous leader may have run an earlier release
-                measured_term = self._broker.state.applied_term
+            if self._state.applied_term != measured_term:  # the previous leader may have run an earlier release
+                measured_term = self._state.applied_term
                 self._full_check_at_ms = 0  # the log clock may have been set back while this node was a follower
                 await self._measure_log_starts()
-            if not self._broker.driver.ready:
+            if not self._proposer.is_leading:
                 continue  # only the leader enforces retention
             try:
                 await self.enforce(uids)
@@ -113,7 +127,7 @@ class RetentionEnforcer:
 
     async def _measure_log_starts(self) -> None:
         """Set ``Partition.measured_start`` wherever the last trim may have ended in a run with erased records."""
-        state, found = self._broker.state, dict[int, Partition]()
+        state, found = self._state, dict[int, Partition]()
         for erasure in state.erasures.known:
             for uid, end in erasure.ends.items():
                 partition = state.catalogue.partition(uid)
@@ -130,7 +144,7 @@ class RetentionEnforcer:
 
         This is a full check if ``uids`` is ``None`` or a policy has changed.
         """
-        if uids is None or self._policy_version != self._broker.state.policy_version:
+        if uids is None or self._policy_version != self._state.policy_version:
             await self._find_near_limit()
             uids = self._near_limit
         limited = [self._with_policy[uid] for uid in sorted(uids) if uid in self._with_policy]
@@ -149,7 +163,7 @@ class RetentionEnforcer:
                 if (entry := self._with_policy.get(excess.uid)) and not self._may_exceed(*entry, self._full_check_at_ms)
             }
         for at in range(0, len(trims), _MAX_TRIMS):
-            await self._broker.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
+            await self._proposer.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
 
     async def _find_near_limit(self) -> None:
         """Schedule the next full check, and note the partitions that may exceed a limit before then."""
@@ -174,7 +188,7 @@ class RetentionEnforcer:
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
         """Return the partitions that have a retention limit."""
-        state = self._broker.state
+        state = self._state
         if state.policy_version != self._policy_version:
             self._policy_version = state.policy_version
             self._refresh_policies()
@@ -205,11 +219,11 @@ class RetentionEnforcer:
         return due
 
     def _name(self, partition: Partition) -> str:
-        topic = self._broker.state.catalogue.by_id.get(topic_of(partition.uid))
+        topic = self._state.catalogue.by_id.get(topic_of(partition.uid))
         return f"{topic_of(partition.uid) if topic is None else topic.name}/{partition_of(partition.uid)}"
 
     def _refresh_policies(self) -> None:
-        catalogue = self._broker.state.catalogue
+        catalogue = self._state.catalogue
         self._with_policy = {}
         for topic in catalogue.by_id.values():
             common = merge_retention(catalogue.default_retention, topic.retention)
@@ -223,7 +237,7 @@ class RetentionEnforcer:
         scaled_ms = _LOOKAHEAD_MS * len(self._with_policy) // _PARTITIONS_PER_LOOKAHEAD
         shortest_ms = min((retention.ttl_ms for _, retention in self._with_policy.values() if retention.ttl_ms), default=math.inf)
         self._lookahead_ms = int(max(_LOOKAHEAD_MS, min(scaled_ms, shortest_ms / 2)))  # or most would always be near the limit
-        self._broker.size_limits = {p.uid: r.max_bytes for p, r in self._with_policy.values() if r.max_bytes}
+        self._size_limits.replace({uid: limit.max_bytes for uid, (_, limit) in self._with_policy.items() if limit.max_bytes})
         for uid in self._oldest_run_ms.keys() - self._with_policy.keys():
             del self._oldest_run_ms[uid]
 

@@ -20,13 +20,19 @@ from typing import Protocol
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.group_activity import GroupActivity
 from ayder.broker.idempotency import configured_policy
+from ayder.broker.produced import Produced
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.rocket import AppendResult, RocketPartition, RocketTopic
 from ayder.broker.rocket_memory import RocketMemory
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.key_limits import KeyLimits
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.topics import Topic
+from ayder.broker.wakeups import Wakeups
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.commands import CommitOffset
 from ayder.model.errors import AyderError, ErrorCode
@@ -62,7 +68,13 @@ class RocketTopics:
     def __init__(
         self,
         *,
-        broker: Broker,
+        config: Config,
+        state: StateMachine,
+        proposals: Proposals,
+        proposer: Proposer,
+        wakeups: Wakeups,
+        group_activity: GroupActivity,
+        produced: Produced,
         call_at_end: Callable[[Callable[[], None]], None],
         clock_ms: Callable[[], int],
         new_epoch: Callable[[], str],
@@ -70,7 +82,13 @@ class RocketTopics:
     ) -> None:
         self._supervisor = supervisor
         self._call_at_end = call_at_end
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._proposals = proposals
+        self._proposer = proposer
+        self._wakeups = wakeups
+        self._group_activity = group_activity
+        self._produced = produced
         self._clock_ms = clock_ms
         self._new_epoch = new_epoch
         self._live: dict[int, RocketTopic] = {}
@@ -80,8 +98,8 @@ class RocketTopics:
         """When memory was last reclaimed."""
         self.groups = ConsumerGroups()
         """Offsets committed in current epochs. They are removed when their epoch ends."""
-        self.memory = RocketMemory(broker.config.topics.rocket_memory_bytes, self._reclaim)
-        self.key_limits = KeyLimits(configured_policy(broker.config))
+        self.memory = RocketMemory(config.topics.rocket_memory_bytes, self._reclaim)
+        self.key_limits = KeyLimits(configured_policy(config))
         """The idempotency key limits of rocket topics. They are not replicated, so they apply at any feature level."""
         self._held_responses: list[HeldResponse] = []
         self._delay_responses = trio.Event()
@@ -95,14 +113,13 @@ class RocketTopics:
 
         Raises ``AyderError`` (not_leader, no_quorum) if this node is not the leader.
         """
-        broker = self._broker
-        driver = broker.driver
+        driver = self._proposals.driver
         if not driver.ready:
-            raise broker.not_ready()
+            raise self._proposer.not_ready()
         if driver.consensus.current_term != self._term:
             self._end_all()
             self._term = driver.consensus.current_term
-        if broker.state.policy_version != self._policy_version:
+        if self._state.policy_version != self._policy_version:
             self._follow_catalogue()
         return self._live.get(topic.topic_id) or self._begin(topic)
 
@@ -126,7 +143,7 @@ class RocketTopics:
         return live
 
     def _follow_state(self, live: RocketTopic, topic: Topic) -> None:
-        state = self._broker.state
+        state = self._state
         live.grow(len(topic.partitions))
         live.set_retention(lambda number: state.catalogue.effective_retention(topic, number))
         live.correct_timestamps(state.timestamps.correction_ms)
@@ -134,7 +151,7 @@ class RocketTopics:
     def committed(self) -> ConsumerGroups:
         """Return the offsets committed in current epochs."""
         self.role_changed()
-        if self._broker.state.policy_version != self._policy_version:
+        if self._state.policy_version != self._policy_version:
             self._follow_catalogue()
         return self.groups
 
@@ -144,15 +161,12 @@ class RocketTopics:
 
         Raises ``AyderError``: shutting_down, memory_full, payload_too_large.
         """
-        broker = self._broker
-        if broker.shutting_down:
+        if self._proposals.is_stopping:
             raise _stopping()
         partition = live.partitions[number]
         offset = partition.append_value(value, self._clock_ms())
-        topic_id, records_in, bytes_in = topic.topic_id, broker.records_in, broker.bytes_in
-        records_in[topic_id] = records_in.get(topic_id, 0) + 1
-        bytes_in[topic_id] = bytes_in.get(topic_id, 0) + len(value)
-        broker.wake(partition.uid)
+        self._produced.add(topic.topic_id, 1, len(value))
+        self._wakeups.wake(partition.uid)
         return offset
 
     def append_runs(self, topic: Topic, live: RocketTopic, runs: Sequence[tuple[int, bytes]], producer: bytes) -> AppendResult:
@@ -160,25 +174,20 @@ class RocketTopics:
 
         Raises ``AyderError``: shutting_down, memory_full, payload_too_large, idempotency_key_reused.
         """
-        if self._broker.shutting_down:
+        if self._proposals.is_stopping:
             raise _stopping()
         if producer and self.key_limits.is_reached(topic.idempotency_window_entries):
             self._reclaim()  # the periodic sweep frees keys more slowly than they can arrive
-        taken = live.append(runs, producer, self._clock_ms(), self._broker.applied_index + 1)
+        taken = live.append(runs, producer, self._clock_ms(), self._state.applied_index + 1)
         if not taken.duplicate:
-            self._count(topic, sum(count for _, _, count in taken.parts), sum(len(run) for _, run in runs))
+            self._produced.add(topic.topic_id, sum(count for _, _, count in taken.parts), sum(len(run) for _, run in runs))
             for number, _, _ in taken.parts:
-                self._broker.wake(live.partitions[number].uid)
+                self._wakeups.wake(live.partitions[number].uid)
         return taken
-
-    def _count(self, topic: Topic, records: int, size_bytes: int) -> None:
-        broker, topic_id = self._broker, topic.topic_id
-        broker.records_in[topic_id] = broker.records_in.get(topic_id, 0) + records
-        broker.bytes_in[topic_id] = broker.bytes_in.get(topic_id, 0) + size_bytes
 
     def commit(self, commits: Sequence[CommitOffset]) -> list[bool]:
         """Apply validated commits. Return a flag for each, which is False if it would move backwards and was ignored."""
-        self._broker.group_activity.committing({one.group for one in commits})
+        self._group_activity.committing({one.group for one in commits})
         commit, now_ms = self.groups.commit, self._clock_ms()
         return [
             commit(one.group, partition_uid(one.topic_id, one.partition), one.offset, now_ms, reset=one.reset) for one in commits
@@ -192,7 +201,7 @@ class RocketTopics:
         self._held_responses.append(response)
 
     def _iteration_ended(self) -> None:
-        if len(self._held_responses) > _MAX_UNDELAYED_RESPONSES and self._broker.proposals.queued_blocks:
+        if len(self._held_responses) > _MAX_UNDELAYED_RESPONSES and self._proposals.queued_blocks:
             self._delay_responses.set()
         else:
             self._release()
@@ -222,7 +231,7 @@ class RocketTopics:
         ]
 
     async def _sweep_loop(self) -> None:
-        interval_s = self._broker.config.topics.retention_check_ms / 1000
+        interval_s = self._config.topics.retention_check_ms / 1000
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), interval_s))
             self.sweep()
@@ -241,7 +250,7 @@ class RocketTopics:
 
     def role_changed(self) -> None:
         """Handle a change of term, role or leader: end every epoch unless this node is still the leader in the same term."""
-        consensus = self._broker.driver.consensus
+        consensus = self._proposals.driver.consensus
         if self._live and (consensus.role is not Role.LEADER or consensus.current_term != self._term):
             self._end_all()
 
@@ -256,7 +265,7 @@ class RocketTopics:
         return None if live is None or number >= len(live.partitions) else live.partitions[number]
 
     def _follow_catalogue(self) -> None:
-        state = self._broker.state
+        state = self._state
         self._policy_version = state.policy_version
         for topic_id, live in list(self._live.items()):
             topic = state.catalogue.by_id.get(topic_id)
@@ -274,7 +283,7 @@ class RocketTopics:
         live.end()
         self.groups.forget_topic(live.topic_id)
         for partition in live.partitions:
-            self._broker.wake(partition.uid)
+            self._wakeups.wake(partition.uid)
 
     def _reclaim(self) -> None:
         now_ms = self._clock_ms()

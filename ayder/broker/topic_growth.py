@@ -54,7 +54,7 @@ async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, p
         if partitions < len(topic.partitions):
             raise topic.refuse_fewer()
         return TopicChanged(topic, False)
-    broker.proposals.put_first(levels.require(PARTITIONS_LEVEL))
+    levels.propose(PARTITIONS_LEVEL)
     growth = _Growth(broker, topic.topic_id)
     broker.submit(*encode_command(GrowTopic(topic.topic_id, partitions)), growth)
     broker.growing[topic.topic_id] = trio.Event()

@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from importlib import import_module
 from importlib.machinery import ModuleSpec, PathFinder
+from operator import attrgetter
 from types import ModuleType
 from typing import Any, Final
 
@@ -60,7 +61,7 @@ def _resolve(module: str, name: str) -> Any:
         if old_module == module:
             for entry in names.split():
                 if entry.partition("=")[0] == name:
-                    return getattr(import_module(new_module), entry.rpartition("=")[2])
+                    return attrgetter(entry.rpartition("=")[2])(import_module(new_module))  # the name may be a method's
     if name in REMOVED_NAMES.get(module, "").split():
         return import_module("ayder.deprecated_imports.removed").RemovedName(f"{module}.{name}")
     if module in MOVED_MODULES and name == "__all__":

@@ -23,7 +23,9 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.archive.reader", "ayder.archive.reader"): "FoundCopy=SnapshotRef entries_behind=entries_after",
     ("ayder.archive.survey", "ayder.archive.catalog"): "Archived=ArchiveCatalog copies_of=snapshots_of lines_of=histories_of",
-    ("ayder.broker", "ayder.broker.broker"): "Broker SegmentEnd",
+    ("ayder.broker", "ayder.broker.broker"): "Broker",
+    ("ayder.broker", "ayder.broker.cleaning.segment_ends"): "SegmentEnd",
+    ("ayder.broker.broker", "ayder.broker.cleaning.segment_ends"): "SegmentEnd",
     ("ayder.broker.erased_streams", "ayder.broker.erasure_streams"): "owed_by=pending_erasures",
     ("ayder.broker.every_copy", "ayder.broker.ack_all"): "EveryCopy=AckAllWaiters",
     ("ayder.broker.idle_groups", "ayder.broker.idle_groups"): "outlived_groups=obsolete_groups",
@@ -33,7 +35,8 @@ MOVED_NAMES: Final = {
         "KEYS_MAKE_ROOM=FREES_DISK_KV_TAGS MAKES_ROOM=FREES_DISK_COMMANDS"
     ),
     ("ayder.broker.queues.dead_letters", "ayder.broker.queues.dead_letters"): (
-        "Letter=LeasedRecord addressed=build_dead_letters bury=move_to_dead_letter letters=leased_records revive=move_to_origin"
+        "Letter=LeasedRecord addressed=DeadLetterWriter.build_dead_letters bury=DeadLetterWriter.move_to_dead_letter "
+        "letters=leased_records revive=DeadLetterWriter.move_to_origin"
     ),
     ("ayder.broker.queues.delays", "ayder.broker.queues.delays"): "MOST_DELAY_MS=MAX_DELAY_MS",
     ("ayder.broker.queues.desk", "ayder.broker.queues.coordinator"): (
@@ -49,8 +52,8 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.broker.queues.lane", "ayder.broker.queues.exclusive_partition"): "Lane=ExclusivePartition",
     ("ayder.broker.queues.last_attempts", "ayder.broker.queues.last_attempts"): (
-        "GivenBack=NackResult LastLetters=NackPlan bury_exhausted=dead_letter_exhausted by_attempts=split_by_last_attempt "
-        "give_back=nack last_letters=plan_nack taken=submit_and_wait"
+        "GivenBack=NackResult LastLetters=NackPlan bury_exhausted=LastAttempts.dead_letter_exhausted taken=submit_and_wait "
+        "by_attempts=LastAttempts.split_by_last_attempt give_back=LastAttempts.nack last_letters=LastAttempts.plan_nack"
     ),
     ("ayder.broker.queues.line", "ayder.broker.queues.dispatcher"): "Cold=CacheMiss Line=Dispatcher",
     ("ayder.broker.queues.open_steps", "ayder.broker.queues.op_batcher"): (

@@ -62,11 +62,14 @@ class ServedNode:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._fan_out = FanOut()
-        node.broker.erased.holders.append(self._fan_out.forget)
+        broker = node.broker
+        self._watchers = Watchers(broker.state, broker.wakeups, node.kv)
+        broker.erased.holders.append(self._fan_out.forget)
+        broker.erased.histories.append(self._watchers.forget)
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics, node.supervisor)
         self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
-        self._follower_reads = FollowerReads(node.broker)
+        self._follower_reads = FollowerReads(node.config, broker.state, node.driver, broker.group_activity, node.directory)
         self._leader_probe = LeaderProbe(self._followed_leader)
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
@@ -96,13 +99,14 @@ class ServedNode:
         exposed = prefix_warnings(config.auth.skip_prefixes, table)
         for warning in exposed:
             logger.warning("%s", warning)
-        queue_lag = QueueLag(broker)
+        queue_lag = QueueLag(broker.state, node.driver, broker.store)
+        group_lag = GroupLag(broker.state, node.driver, broker.store, broker.group_activity, broker.skipped_copies, node.rocket)
         context = Context(
             config=config, broker=broker, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
-            group_lag=GroupLag(broker, node.rocket), cleaner=node.cleaner,
-            queue_lag=queue_lag, queue_sampler=QueueSampler(broker, queue_lag),
+            group_lag=group_lag, cleaner=node.cleaner,
+            queue_lag=queue_lag, queue_sampler=QueueSampler(broker.state, node.driver, queue_lag),
             claims=DurabilityClaims(survives_restart=broker.store.survives_restart),
-            kv=node.kv, watchers=Watchers(broker, node.kv), streams=node.streams, schedules=node.schedules,
+            kv=node.kv, watchers=self._watchers, streams=node.streams, schedules=node.schedules,
             schemas=node.schemas, schema_check=SchemaCheck(node.schemas),
             backups=node.backups,
             authenticator=authenticator, prefix_warnings=exposed,
@@ -132,13 +136,13 @@ class ServedNode:
 
     def _leader_changed(self) -> None:
         leader_id = self._node.driver.consensus.leader_id
-        self.application.forwarder.leader_changed(self._node.broker.client_urls.get(leader_id or ""))
+        self.application.forwarder.leader_changed(self._node.directory.client_urls.get(leader_id or ""))
         self.application.isolation.leader_changed()
 
     def _followed_leader(self) -> Leader | None:
         consensus = self._node.driver.consensus
         leader_id = consensus.leader_id or ""
-        url = self._node.broker.client_urls.get(leader_id)
+        url = self._node.directory.client_urls.get(leader_id)
         is_following = leader_id != consensus.node_id and consensus.hears_leader
         return Leader(leader_id, url) if is_following and url else None
 

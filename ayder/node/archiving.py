@@ -20,11 +20,15 @@ from ayder.archive.uploader import SnapshotUploader
 from ayder.archive.writer import ArchiveWriter
 from ayder.broker.broker import Broker
 from ayder.broker.erasure import Eraser
+from ayder.broker.erasure_mask import ErasedRecords
+from ayder.broker.state.machine import StateMachine
 from ayder.config.archive_settings import archive_url
 from ayder.config.loading import ConfigError
-from ayder.config.settings import ArchiveConfig
+from ayder.config.settings import ArchiveConfig, Config
 from ayder.model.entries import LogIndex
 from ayder.node.backup import Backups
+from ayder.raft.driver import Driver
+from ayder.storage.interface import LogStore
 from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from ayder.supervision import Supervisor
@@ -35,43 +39,56 @@ _MISSING = "archives need {}, which is not installed; run: pip install cryptogra
 class _Archived:
     """Implementation of ``ArchivedNode`` for a running node."""
 
-    def __init__(self, broker: Broker, backups: Backups, eraser: Eraser) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        erased: ErasedRecords,
+        backups: Backups,
+        eraser: Eraser,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._erased = erased
         self._backups = backups
         self._eraser = eraser
 
     @property
     def node_id(self) -> str:
-        return self._broker.config.raft.node_id
+        return self._config.raft.node_id
 
     @property
     def leads(self) -> bool:
-        return self._broker.driver.ready
+        return self._driver.ready
 
     def position(self) -> Position:
-        state = self._broker.state
+        state = self._state
         mark = EntryId(state.applied_index, state.applied_term, state.log_time_ms)
         return Position(
             mark,
             state.timestamps.correction_ms,
-            self._broker.driver.clock_ms(),
-            self._broker.store.cluster_id,
+            self._driver.clock_ms(),
+            self._store.cluster_id,
             state.timestamps.stretches,
         )
 
     @property
     def is_following(self) -> bool:
-        driver = self._broker.driver
+        driver = self._driver
         return not driver.alone and driver.consensus.leader_id != driver.consensus.node_id
 
     @property
     def is_erasing(self) -> bool:
-        known = self._broker.state.erasures.known
-        return bool(known) and known[-1].index > self._broker.erased.done_index
+        known = self._state.erasures.known
+        return bool(known) and known[-1].index > self._erased.done_index
 
     def oldest_held(self) -> LogIndex:
-        remaining = self._broker.config.archive.max_lag_bytes
-        for info in reversed(self._broker.store.segments()):
+        remaining = self._config.archive.max_lag_bytes
+        for info in reversed(self._store.segments()):
             remaining -= info.size_bytes
             if remaining < 0:
                 return info.end_index
@@ -116,7 +133,10 @@ def node_archive(
             [f"archive.url: archiving needs snapshots, which the log store {broker.config.storage.log!r} does not support"]
         )
     archived = open_archive(config.url, config)
-    node, new_nonce = _Archived(broker, backups, eraser), partial(secrets.token_hex, 4)
+    node, new_nonce = (
+        _Archived(broker.config, broker.state, broker.driver, broker.store, broker.erased, backups, eraser),
+        partial(secrets.token_hex, 4),
+    )
     limits = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(
         archived, broker.store, limits, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known

@@ -23,13 +23,15 @@ import attrs
 import trio
 
 from ayder import __version__
-from ayder.broker.broker import Broker
 from ayder.broker.log_cleaner import LogCleaner
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.kv.flusher import KvFlusher
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.node.snapshots import NodeSnapshots
-from ayder.storage.interface import StorageFull
+from ayder.raft.driver import Driver
+from ayder.storage.interface import LogStore, StorageFull
 from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
 
@@ -58,9 +60,20 @@ class Backups:
     """
 
     def __init__(
-        self, broker: Broker, cleaner: LogCleaner, keys: KvFlusher, snapshots: NodeSnapshots | None, clock_ms: Callable[[], int]
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        cleaner: LogCleaner,
+        keys: KvFlusher,
+        snapshots: NodeSnapshots | None,
+        clock_ms: Callable[[], int],
     ) -> None:
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
         self._cleaner = cleaner
         self._keys = keys
         self._snapshots = snapshots
@@ -87,7 +100,7 @@ class Backups:
                 await self._while_committing(self._wait_until_current)
                 async with self._taking:
                     kv_index = await self._keys.export_changes(self._cleaner.collectable_index)
-                    await self._while_committing(partial(self._cleaner.seal_until, self._broker.applied_index))
+                    await self._while_committing(partial(self._cleaner.seal_until, self._state.applied_index))
                     index, size = await trio.to_thread.run_sync(snapshots.measure)
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
@@ -99,8 +112,8 @@ class Backups:
 
     async def _wait_until_current(self) -> None:
         """Wait until this member follows a leader or has applied its whole log. Neither is true right after a restart."""
-        broker, driver = self._broker, self._broker.driver
-        while not (driver.alone or driver.consensus.hears_leader or broker.applied_index >= broker.store.last_index):
+        driver = self._driver
+        while not (driver.alone or driver.consensus.hears_leader or self._state.applied_index >= self._store.last_index):
             with trio.move_on_after(_LEADER_POLL_S):
                 await driver.wait_moved()
 
@@ -125,8 +138,8 @@ class Backups:
 
     async def _stalled(self) -> AyderError:
         """Wait until this node has had uncommitted entries and no leader for several election timeouts; return the error."""
-        consensus, store = self._broker.driver.consensus, self._broker.store
-        wait_s = max(_LEADER_WAIT_S, 3 * self._broker.config.raft.election_timeout_ms / 1000)
+        consensus, store = self._driver.consensus, self._store
+        wait_s = max(_LEADER_WAIT_S, 3 * self._config.raft.election_timeout_ms / 1000)
         deadline = trio.current_time() + wait_s
         while trio.current_time() < deadline:
             await trio.sleep(_LEADER_POLL_S)
@@ -142,8 +155,8 @@ class Backups:
     def _require_snapshots(self) -> NodeSnapshots:
         if self._snapshots is None:
             reason = "this node keeps its log in memory, so it cannot take snapshots or backups"
-            if self._broker.store.survives_restart:
-                reason = f"the log store {self._broker.config.storage.log!r} does not support snapshots"
+            if self._store.survives_restart:
+                reason = f"the log store {self._config.storage.log!r} does not support snapshots"
             raise AyderError(ErrorCode.NOT_SUPPORTED, reason)
         return self._snapshots
 
@@ -184,7 +197,7 @@ class Backups:
             raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is in progress; retry when it has finished")
 
     def _backup_manifest(self, manifest: Manifest) -> BackupManifest:
-        driver = self._broker.driver
+        driver = self._driver
         return make_backup_manifest(
             manifest,
             release=__version__,

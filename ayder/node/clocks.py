@@ -13,16 +13,18 @@ from functools import partial
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.timekeeping import DAY_MS, STEP_MS, Timekeeper
 from ayder.model.clocks import ClockReading, LogClock, log_time_at_start, next_wake
 from ayder.model.commands import CLOCK_LEVEL, CorrectClock
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError
+from ayder.raft.driver import Driver
 from ayder.raft.peers.network import PeerClocks, PeerNetwork
 from ayder.runtime import clocks as system_clocks
 from ayder.storage.clock_file import save_clock
+from ayder.storage.interface import LogStore
 
 logger = logging.getLogger("ayder.clocks")
 
@@ -61,7 +63,9 @@ class NodeClocks:
 
     def __init__(
         self,
-        broker: Broker,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
         levels: FeatureLevels,
         clock: LogClock,
         network: PeerNetwork | None,
@@ -70,7 +74,9 @@ class NodeClocks:
         counts_all: bool,
         saved: ClockReading | None = None,
     ) -> None:
-        self._broker = broker
+        self._state = state
+        self._driver = driver
+        self._store = store
         self._levels = levels
         self._log_clock = clock
         self._network = network
@@ -87,7 +93,7 @@ class NodeClocks:
         self._corrections = 0
         self._followed: PeerClocks | None = None
         """The leader's clock report that was last used to set log time."""
-        self._had_entries = broker.driver.consensus.last_time_ms > 0
+        self._had_entries = driver.consensus.last_time_ms > 0
         """Whether the log has had an entry. Until then, log time comes only from the local wall clock."""
 
     def connected(self, network: PeerNetwork) -> None:
@@ -105,12 +111,12 @@ class NodeClocks:
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
         """Register the clock gauges, which are read at each scrape."""
         supply("ayder_log_clock_behind_seconds", lambda: self.behind_ms / 1000)
-        supply("ayder_clock_uncounted_seconds", lambda: max(0, self._broker.state.timestamps.uncounted_ms or 0) / 1000)
+        supply("ayder_clock_uncounted_seconds", lambda: max(0, self._state.timestamps.uncounted_ms or 0) / 1000)
         supply("ayder_clock_corrections", lambda: self._corrections)
 
     def timestamp_ms(self) -> int:
         """Return the timestamp that a record would get if it were stored now."""
-        return self._log_clock.now_ms() + self._broker.state.timestamps.correction_ms
+        return self._log_clock.now_ms() + self._state.timestamps.correction_ms
 
     @property
     def behind_ms(self) -> int:
@@ -125,8 +131,8 @@ class NodeClocks:
             await self._save_if_due()
             with trio.move_on_at(next_wake(trio.current_time(), _CHECK_INTERVAL_S)):
                 # A restored cluster corrects its timestamps as soon as it has a leader, ahead of the first records.
-                if self._keeper.resuming and not self._broker.driver.ready:
-                    await self._broker.driver.wait_ready()
+                if self._keeper.resuming and not self._driver.ready:
+                    await self._driver.wait_ready()
                     self.check()
                 await trio.sleep_forever()
 
@@ -138,7 +144,7 @@ class NodeClocks:
             self._note_expected_correction()
 
     def _compare_clocks(self) -> None:
-        driver, timestamps = self._broker.driver, self._broker.state.timestamps
+        driver, timestamps = self._driver, self._state.timestamps
         voters = driver.consensus.membership.voters
         clocks = [system_clocks.wall_clock_ms(), *self._peer_clocks(voters)]
         if not driver.ready:
@@ -159,17 +165,17 @@ class NodeClocks:
         if self._keeper.resuming:
             return 0
         self._note_expected_correction()
-        return self._keeper.count(self._broker.state.timestamps, self._oldest_ms())
+        return self._keeper.count(self._state.timestamps, self._oldest_ms())
 
     def _note_expected_correction(self) -> None:
-        timestamps = self._broker.state.timestamps
+        timestamps = self._state.timestamps
         is_pending = self._keeper.resuming or timestamps.uncounted_ms is not None
         if self._expects_correction and not is_pending and timestamps.stretches:
             self._explained_until_ms = timestamps.stretches[-1].since_ms
         self._expects_correction = is_pending
 
     def _follow_leader(self) -> None:
-        leader_id = self._broker.driver.consensus.leader_id
+        leader_id = self._driver.consensus.leader_id
         reports = [clocks for name, clocks in self._recent_reports() if name == leader_id]
         if reports and reports[0] is not self._followed:
             self._followed = reports[0]
@@ -186,10 +192,10 @@ class NodeClocks:
         return [(name, clocks) for name, clocks in reports if _age_ms(clocks) < _PEER_CLOCK_MAX_AGE_MS]
 
     def _oldest_ms(self) -> int:
-        return min((segment.first_time_ms for segment in self._broker.store.segments()), default=0)
+        return min((segment.first_time_ms for segment in self._store.segments()), default=0)
 
     def _propose(self, command: CorrectClock) -> None:
-        before = self._broker.state.timestamps
+        before = self._state.timestamps
         self._levels.put_first(CLOCK_LEVEL, command)
         self._corrections += 1
         logger.log(
@@ -202,7 +208,7 @@ class NodeClocks:
         )
 
     async def _save_if_due(self) -> None:
-        is_known = self._had_entries or self._broker.driver.alone  # otherwise log time is only a wall-clock guess
+        is_known = self._had_entries or self._driver.alone  # otherwise log time is only a wall-clock guess
         log_time_ms = self._log_clock.now_ms() if is_known else 0
         now = ClockReading.stopped_at(log_time_ms) if self._log_clock.paused else _reading(self._boot_id, log_time_ms)
         now = attrs.evolve(now, resuming=self._keeper.resuming, explained_until_ms=self._explained_until_ms)
@@ -218,7 +224,7 @@ class NodeClocks:
     # -- warnings -------------------------------------------------------------------------------------------------
     def warnings(self) -> Iterator[str]:
         """Yield the clock warnings for ``/ready``."""
-        timestamps, behind_ms = self._broker.state.timestamps, self.behind_ms
+        timestamps, behind_ms = self._state.timestamps, self.behind_ms
         if self._log_clock.paused:
             yield (
                 "storage.pause_expiry is on: records do not age, and keys, leases and delays do not expire. To resume, restart "
@@ -228,7 +234,7 @@ class NodeClocks:
             yield f"timestamps of new records are off by {_duration(behind_ms)} and cannot be corrected: {self._refusal}"
         if self._keeper.resuming:
             return
-        if not self._refusal and not self._broker.driver.alone and abs(behind_ms) > 2 * STEP_MS:
+        if not self._refusal and not self._driver.alone and abs(behind_ms) > 2 * STEP_MS:
             side = "ahead of" if behind_ms > 0 else "behind"
             yield f"this node's clock is {_duration(behind_ms)} {side} the cluster's; check its time synchronisation"
         if (timestamps.uncounted_ms or 0) >= STEP_MS:
@@ -242,10 +248,10 @@ class NodeClocks:
             yield f"the clock was set {side} by {_duration(set_by)} within the last day; check that it is correct"
 
     def _recent_step_ms(self) -> int:
-        stretches = self._broker.state.timestamps.stretches
+        stretches = self._state.timestamps.stretches
         if not stretches or stretches[-1].since_ms <= max(self._explained_until_ms, self._log_clock.now_ms() - DAY_MS):
             return 0
-        if self._expects_correction and self._broker.state.timestamps.uncounted_ms is None:  # applied since the last check
+        if self._expects_correction and self._state.timestamps.uncounted_ms is None:  # applied since the last check
             return 0
         before_ms = stretches[-2].correction_ms if len(stretches) > 1 else 0
         return stretches[-1].correction_ms - before_ms

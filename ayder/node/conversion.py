@@ -17,18 +17,19 @@ import attrs
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.config.settings import Config
 from ayder.model.errors import AyderError, ErrorCode, LostBytes
 from ayder.node.joining import ClusterIdLearner
 from ayder.node.member_directory import MemberDirectory
 from ayder.node.members import PeerEndpoint, with_known_addresses
 from ayder.node.snapshots import NodeSnapshots
+from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.network import PeerNetwork, PeerTls
 from ayder.storage.capabilities import can_join_cluster, serves_member
 from ayder.storage.files import NO_SPACE
-from ayder.storage.interface import MemberLogStore, StorageFull
+from ayder.storage.interface import LogStore, MemberLogStore, StorageFull
 from ayder.storage.member_file import MemberFile, OtherMember, save_member
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
@@ -49,7 +50,9 @@ class ClusterConversion:
 
     def __init__(
         self,
-        broker: Broker,
+        config: Config,
+        driver: Driver,
+        store: LogStore,
         directory: MemberDirectory,
         snapshots: NodeSnapshots | None,
         kept: MemberFile | None,
@@ -57,12 +60,14 @@ class ClusterConversion:
         supervisor: Supervisor,
     ) -> None:
         self._supervisor = supervisor
-        self._broker = broker
+        self._config = config
+        self._driver = driver
+        self._store = store
         self._directory = directory
         self._snapshots = snapshots
         self._kept = kept
         self._connected = connected
-        self._data_directory = broker.config.storage.data_dir
+        self._data_directory = config.storage.data_dir
         self._nursery: trio.Nursery | None = None
         self._files = ExitStack()
         self._begins = trio.Lock()
@@ -78,7 +83,7 @@ class ClusterConversion:
     def address(self) -> MemberAddress | None:
         """This node's addresses according to its ``member`` file, or ``None`` if it has no such file."""
         kept = self._kept
-        return None if kept is None else MemberAddress(self._broker.config.raft.node_id, kept.advertise_addr, kept.http_url)
+        return None if kept is None else MemberAddress(self._config.raft.node_id, kept.advertise_addr, kept.http_url)
 
     async def start(self, nursery: trio.Nursery, files: ExitStack) -> None:
         """Start the member tasks in ``nursery`` if this node is a cluster member.
@@ -87,13 +92,13 @@ class ClusterConversion:
         """
         self._nursery, self._files = nursery, files
         if self._directory.network is not None:
-            learner = ClusterIdLearner(self._broker, self._directory)
+            learner = ClusterIdLearner(self._config, self._driver, self._store, self._directory)
             self._supervisor.start_soon(nursery, Task("cluster_id", Policy.FATAL, learner.run))
             await self._supervisor.start(nursery, Task("peer_network", Policy.FATAL, self._directory.network.run))
             self._start_tasks(nursery)
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:
-        log = self._broker.store
+        log = self._store
         assert serves_member(log), log
         self._supervisor.start_soon(
             nursery,
@@ -101,7 +106,7 @@ class ClusterConversion:
             Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, log)),
         )
         if self._kept is not None:
-            self._broker.driver.membership_listeners.append(self._members_changed)
+            self._driver.membership_listeners.append(self._members_changed)
             self._supervisor.start_soon(nursery, Task("member_file", Policy.RESTART, self._maintain_member_file))
 
     # -- becoming a member ------------------------------------------------------------------------------------------
@@ -126,12 +131,12 @@ class ClusterConversion:
 
     def _require_convertible(self) -> None:
         """Raise ``AyderError`` if this node's storage is unsuitable for a cluster member."""
-        store, driver = self._broker.store, self._broker.driver
+        store, driver = self._store, self._driver
         if not store.survives_restart:
             reason = "it keeps its log in memory, so after a restart it would come back as an empty standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if self._snapshots is None or not can_join_cluster(store):
-            reason = f"the log store {self._broker.config.storage.log!r} does not support converting a standalone node"
+            reason = f"the log store {self._config.storage.log!r} does not support converting a standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
         if driver.refuse_until_ns:
             raise AyderError(ErrorCode.STORAGE_FULL, "the disk is full: free some space before adding nodes")
@@ -143,7 +148,7 @@ class ClusterConversion:
         try:
             if endpoint.tls is not None:
                 files = PeerTls(**attrs.asdict(endpoint.tls))
-                await trio.to_thread.run_sync(files.verified_contexts, self._broker.config.raft.node_id)
+                await trio.to_thread.run_sync(files.verified_contexts, self._config.raft.node_id)
             network = self._directory.new_network(endpoint)
         except (OSError, ProtocolError) as error:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"this node's certificate files cannot be used: {error}") from error
@@ -156,7 +161,7 @@ class ClusterConversion:
 
     async def _prepare(self, endpoint: PeerEndpoint, address: MemberAddress) -> tuple[StartRecord, StartFile | None]:
         """Write the files that a member needs at its next start. They are ignored until the log names another member."""
-        store, tls = self._broker.store, endpoint.tls
+        store, tls = self._store, endpoint.tls
         assert can_join_cluster(store), store
         kept = MemberFile(
             cluster_id=store.cluster_id,
@@ -169,7 +174,7 @@ class ClusterConversion:
         run_id = int.from_bytes(os.urandom(8), "little")
         begin = partial(begin_start, self._data_directory, incarnation=store.incarnation, run_id=run_id)
         try:
-            await self._broker.driver.between_writes(partial(store.record_founders, self._broker.config.raft.node_id))
+            await self._driver.between_writes(partial(store.record_founders, self._config.raft.node_id))
             await trio.to_thread.run_sync(save_member, self._data_directory, kept)
             record, starts = await trio.to_thread.run_sync(begin)
         except StorageFull as full:
@@ -188,7 +193,7 @@ class ClusterConversion:
         self, endpoint: PeerEndpoint, network: PeerNetwork, incoming: IncomingSet, record: StartRecord, starts: StartFile | None
     ) -> None:
         """Connect all components to the peer network. This is synchronous, so no task sees a partly converted node."""
-        driver, nursery = self._broker.driver, self._nursery
+        driver, nursery = self._driver, self._nursery
         assert nursery is not None and self._snapshots is not None
         if starts is not None:
             self._files.callback(starts.close)
@@ -206,8 +211,8 @@ class ClusterConversion:
         self._changed.set()
 
     def _others(self) -> tuple[OtherMember, ...]:
-        consensus = self._broker.driver.consensus
-        known = with_known_addresses(self._broker.config, consensus.membership).addresses
+        consensus = self._driver.consensus
+        known = with_known_addresses(self._config, consensus.membership).addresses
         return tuple(OtherMember(*attrs.astuple(one)[:3]) for one in known if one.node_id != consensus.node_id)
 
     async def _maintain_member_file(self) -> None:
@@ -215,14 +220,14 @@ class ClusterConversion:
 
         The file lists the other members and says whether any of them votes, and could therefore repair this node's log.
         """
-        consensus, store = self._broker.driver.consensus, self._broker.store
+        consensus, store = self._driver.consensus, self._store
         assert self._kept is not None and can_join_cluster(store)
         self._members_changed()
         while True:
             await self._changed.wait()
             self._changed = trio.Event()
             while consensus.membership.is_joint or consensus.membership_index > consensus.commit_index:
-                await self._broker.driver.wait_moved()
+                await self._driver.wait_moved()
             others_vote = any(name != consensus.node_id for name in consensus.voters)
             kept = msgspec.structs.replace(self._kept, others_vote=others_vote, others=self._others())
             if kept == self._kept or not consensus.membership.members:

@@ -12,11 +12,12 @@ from functools import partial
 
 import trio
 
-from ayder.broker.broker import Broker
-from ayder.config.settings import ClusterConfig
+from ayder.config.settings import ClusterConfig, Config
 from ayder.model.entries import NodeId
 from ayder.node.member_directory import MemberDirectory
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import can_join_cluster
+from ayder.storage.interface import LogStore
 
 logger = logging.getLogger("ayder.node")
 
@@ -24,18 +25,19 @@ logger = logging.getLogger("ayder.node")
 class ClusterIdLearner:
     """Adopts and stores the cluster id on a new node."""
 
-    def __init__(self, broker: Broker, directory: MemberDirectory) -> None:
-        self._broker = broker
+    def __init__(self, config: Config, driver: Driver, store: LogStore, directory: MemberDirectory) -> None:
+        self._driver = driver
+        self._store = store
         self._directory = directory
         self._learnt = b""
         self._called = trio.Event()
-        if broker.config.cluster.name == ClusterConfig().name:  # an explicit name determines the cluster id
+        if config.cluster.name == ClusterConfig().name:  # an explicit name determines the cluster id
             directory.foreign_cluster = self._called_by
 
     def _called_by(self, peer: NodeId, cluster_id: bytes) -> None:
         """Handle a peer from ``cluster.nodes`` that addressed this node correctly but has a different cluster id."""
-        consensus, network = self._broker.driver.consensus, self._directory.network
-        if self._learnt or not consensus.is_blank or network is None or not can_join_cluster(self._broker.store):
+        consensus, network = self._driver.consensus, self._directory.network
+        if self._learnt or not consensus.is_blank or network is None or not can_join_cluster(self._store):
             return
         if any(one.connected or one.connected_to_us for one in network.status().peers.values()):
             return
@@ -47,6 +49,6 @@ class ClusterIdLearner:
     async def run(self) -> None:
         """Wait until this node adopts another cluster's id, then store the id before any entry from that cluster is written."""
         await self._called.wait()
-        store = self._broker.store
+        store = self._store
         assert can_join_cluster(store), store
-        await self._broker.driver.between_writes(partial(store.join_cluster, self._learnt.hex()))
+        await self._driver.between_writes(partial(store.join_cluster, self._learnt.hex()))

@@ -19,11 +19,14 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.proposals import Proposals
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.peer_releases import PeerReleases
+from ayder.raft.driver import Driver
 from ayder.storage.peers_file import Upgrade
 
 logger = logging.getLogger("ayder.node")
@@ -34,12 +37,22 @@ _CHECK_INTERVAL_S: Final = 1.0
 class LevelRaiser:
     """Decides when the leader raises the feature level by itself. Create it before the node writes to its log."""
 
-    def __init__(self, broker: Broker, levels: FeatureLevels, releases: PeerReleases) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposals: Proposals,
+        levels: FeatureLevels,
+        releases: PeerReleases,
+    ) -> None:
+        self._state = state
+        self._driver = driver
+        self._proposals = proposals
         self._levels = levels
         self._releases = releases
-        self._settings = broker.config.cluster
-        self._may_be_new = broker.driver.consensus.last_index == 0
+        self._settings = config.cluster
+        self._may_be_new = driver.consensus.last_index == 0
         self._is_new = False
         self.has_proposed = False
         """Whether this node has proposed the newest level since it started."""
@@ -49,7 +62,7 @@ class LevelRaiser:
 
         On a cluster member, release 0.3.0 removes ``saved`` from the file. On a standalone node it only starts a new term.
         """
-        driver = self._broker.driver
+        driver = self._driver
         if saved is not None and (not driver.alone or saved.term == driver.consensus.current_term):
             self._releases.upgrade = saved
 
@@ -57,21 +70,21 @@ class LevelRaiser:
     def remaining_ms(self) -> int | None:
         """The time until the delay has passed on this node, or ``None`` if it is not running."""
         upgrade = self._releases.upgrade
-        if upgrade is None or self._broker.state.level >= NEWEST_LEVEL or self._settings.raise_feature_level == "manual":
+        if upgrade is None or self._state.level >= NEWEST_LEVEL or self._settings.raise_feature_level == "manual":
             return None
-        return max(0, upgrade.since_ms + self._settings.feature_level_delay_ms - self._broker.now_ms())
+        return max(0, upgrade.since_ms + self._settings.feature_level_delay_ms - self._proposals.now_ms())
 
     async def run(self) -> None:
         """Check every second for as long as there is a level to raise."""
-        while self._broker.state.level < NEWEST_LEVEL and self._settings.raise_feature_level != "manual":
+        while self._state.level < NEWEST_LEVEL and self._settings.raise_feature_level != "manual":
             await trio.sleep_until(next_wake(trio.current_time(), _CHECK_INTERVAL_S))
             self.check()
         await trio.sleep_forever()
 
     def check(self) -> None:
         """Update the state, and propose the newest level if it is due. Also called when this node becomes ready to lead."""
-        broker, mode = self._broker, self._settings.raise_feature_level
-        if broker.state.level >= NEWEST_LEVEL or mode == "manual":
+        mode = self._settings.raise_feature_level
+        if self._state.level >= NEWEST_LEVEL or mode == "manual":
             self._record(None)
             return
         known_levels = self._releases.member_levels().values()
@@ -79,22 +92,22 @@ class LevelRaiser:
             self._may_be_new = self._is_new = False
             self._record(None)
             return
-        if self._may_be_new and broker.driver.ready and broker.state.is_unused:
+        if self._may_be_new and self._driver.ready and self._state.is_unused:
             self._is_new = True
         if None in known_levels:
             return
-        if not self._is_new and not broker.state.is_unused:
+        if not self._is_new and not self._state.is_unused:
             self._run_delay()
         is_due = self._is_new or mode == "now" or self.remaining_ms == 0
-        if is_due and broker.driver.ready and not broker.driver.refuse_until_ns and not broker.shutting_down:
-            broker.proposals.put_first(self._levels.require(NEWEST_LEVEL))
+        if is_due and self._driver.ready and not self._driver.refuse_until_ns and not self._proposals.is_stopping:
+            self._levels.propose(NEWEST_LEVEL)
             if not self.has_proposed and not self._is_new:
                 logger.info("raising the feature level; older releases can no longer run", extra={"feature_level": NEWEST_LEVEL})
             self.has_proposed = True
 
     def _run_delay(self) -> None:
-        driver, upgrade = self._broker.driver, self._releases.upgrade
-        since_ms = self._broker.now_ms() if upgrade is None else upgrade.since_ms
+        driver, upgrade = self._driver, self._releases.upgrade
+        since_ms = self._proposals.now_ms() if upgrade is None else upgrade.since_ms
         self._record(Upgrade(since_ms, driver.consensus.current_term if driver.alone else 0))
 
     def _record(self, upgrade: Upgrade | None) -> None:

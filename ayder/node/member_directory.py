@@ -19,7 +19,9 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.erasure_mask import ErasedRecords
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.entries import EntryKind, LogIndex, NodeId
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
@@ -32,6 +34,7 @@ from ayder.node.members import (
     with_known_addresses,
 )
 from ayder.node.missing_quorum import missing_quorum
+from ayder.raft.driver import Driver
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
@@ -50,18 +53,31 @@ logger = logging.getLogger("ayder.node")
 class MemberDirectory:
     """A node's peer network and the addresses that it uses.
 
-    The broker must already have its driver. ``endpoint`` is ``None`` for a standalone node. ``kept`` lists the other members
+    ``endpoint`` is ``None`` for a standalone node. ``kept`` lists the other members
     for a node whose log no longer names any. Raises ``OSError`` if a certificate cannot be used.
     """
 
-    def __init__(self, broker: Broker, endpoint: PeerEndpoint | None, kept: tuple[MemberAddress, ...] = ()) -> None:
-        self._broker = broker
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        erased: ErasedRecords,
+        endpoint: PeerEndpoint | None,
+        kept: tuple[MemberAddress, ...] = (),
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._erased = erased
         self.endpoint = endpoint
         """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
         """Called when a peer addresses this node by its id but has a different cluster id."""
         self._kept = kept
-        self._takes_snapshots = has_segment_files(broker.store)
+        self._takes_snapshots = has_segment_files(store)
         self._refused_snapshot_at: LogIndex | None = None
         """This log's last index when a leader last offered a snapshot that the log store cannot install, or ``None``."""
         self._newest_reply: MembersReply | None = None
@@ -72,16 +88,17 @@ class MemberDirectory:
         self.network = None if endpoint is None else self.new_network(endpoint)
         """The peer network, or ``None`` while this node is standalone."""
         if endpoint is not None:
-            _mark_stored_entries(broker.driver.consensus.log, broker.store)
+            _mark_stored_entries(driver.consensus.log, store)
+        self.client_urls: dict[str, str] = {}
+        """The URL at which each member serves clients, by node id."""
         self.renew()
-        broker.removal = self.removal
 
     def new_network(self, endpoint: PeerEndpoint) -> PeerNetwork:
         """Create a peer network with no peers yet. Raises ``OSError`` or ``ValueError``, as ``PeerNetwork`` does."""
-        config, driver = self._broker.config, self._broker.driver
+        config, driver = self._config, self._driver
         return PeerNetwork(
             node_id=config.raft.node_id,
-            cluster_id=bytes.fromhex(self._broker.store.cluster_id),
+            cluster_id=bytes.fromhex(self._store.cluster_id),
             addresses={},
             bind=endpoint.bind,
             tls=PeerTls(**attrs.asdict(endpoint.tls)) if endpoint.tls else None,
@@ -93,7 +110,7 @@ class MemberDirectory:
             greet=self._greet,
             unreachable=self._cannot_reach,
             log_time_ms=driver.clock_ms,
-            erased_index=lambda: self._broker.erased.clean_index,
+            erased_index=lambda: self._erased.clean_index,
             foreign_cluster=self._on_foreign_cluster,
             poller=driver.poller,
         )
@@ -109,16 +126,16 @@ class MemberDirectory:
         return {name: status.erased_index for name, status in peers.items()}
 
     def _cannot_reach(self, peer: NodeId) -> None:
-        self._broker.driver.consensus.rollback.cannot_reach(peer)
+        self._driver.consensus.rollback.cannot_reach(peer)
         if self.network is not None and not self.network.is_connected_to_us(peer):
-            self._broker.driver.peer_gone(peer)
+            self._driver.peer_gone(peer)
 
     def _on_foreign_cluster(self, peer: NodeId, cluster_id: bytes) -> None:
         self.foreign_cluster(peer, cluster_id)
 
     def _greet(self, peer: NodeId, version: int) -> PeerReport | None:
         """Return the report that opens a connection to ``peer``, or ``None`` if its protocol version has no reports."""
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         if version >= FIRST_WITH_REPORTS:
             return consensus.report_to(peer)
         consensus.rollback.knows_nothing(peer)
@@ -126,13 +143,13 @@ class MemberDirectory:
 
     def renew(self) -> None:
         """Recompute the peer addresses and client URLs after a membership change or a peer's ``MembersReply``."""
-        config, consensus = self._broker.config, self._broker.driver.consensus
+        config, consensus = self._config, self._driver.consensus
         *before, membership = consensus.possible_memberships
         # A leader that removes itself needs responses from the others until the change is committed.
         leaving = [one for older in before for one in older.addresses if one.node_id not in membership.members]
         self._knows_leaving = bool(leaving)
         told = (*leaving, *self._told_addresses())
-        self._broker.client_urls = client_urls(config, membership, told)
+        self.client_urls = client_urls(config, membership, told)
         if self.network is not None:
             self.network.set_addresses(peer_addresses(config, membership, told))
 
@@ -141,13 +158,13 @@ class MemberDirectory:
 
         If the peers' information is no newer than this node's log, only addresses of current members are included.
         """
-        reply, members = self._newest_reply, self._broker.driver.consensus.membership.members
+        reply, members = self._newest_reply, self._driver.consensus.membership.members
         if reply is None:
             return () if members else self._kept
         return tuple(one for one in reply.membership.addresses if self._is_newer_than_log(reply) or one.node_id in members)
 
     def _is_newer_than_log(self, reply: MembersReply) -> bool:
-        return reply.index > self._broker.state.membership_index
+        return reply.index > self._state.membership_index
 
     def reasons(self) -> list[str]:
         """Return the known reasons why this node has no leader, for ``/ready``."""
@@ -157,7 +174,7 @@ class MemberDirectory:
         status = self.network.status().peers if self.network is not None else {}
         refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(status.items()) if one.refusal]
         connected = [name for name, one in status.items() if one.connected and one.connected_to_us]
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         if unrelated := ", ".join(sorted(consensus.rollback.unrelated.intersection(connected))):
             refusals.append(
                 f"the logs of this node and of {unrelated} belong to different histories, so they do not vote for each other: "
@@ -171,12 +188,12 @@ class MemberDirectory:
         The error includes the URL of a current member, so that clients can continue there. A node with an empty log is
         waiting to be added and does not count as removed.
         """
-        consensus, reply = self._broker.driver.consensus, self._newest_reply
+        consensus, reply = self._driver.consensus, self._newest_reply
         if reply is None or consensus.hears_leader or not consensus.last_index:
             return None
-        if reply.index < self._broker.state.membership_index or consensus.node_id in reply.membership.members:
+        if reply.index < self._state.membership_index or consensus.node_id in reply.membership.members:
             return None
-        urls, members = self._broker.client_urls, reply.membership.members
+        urls, members = self.client_urls, reply.membership.members
         told = [reply.sender] if reply.sender in members else []  # prefer the sender, which is known to be up
         where = next((urls[name] for name in (*told, *members) if name in urls), None)
         text = f"this node was removed from the cluster, according to {reply.sender}; send requests to {where or 'another node'}"
@@ -185,7 +202,7 @@ class MemberDirectory:
     @property
     def needs_snapshot(self) -> bool:
         """Whether this node can catch up only from a snapshot, which its log store cannot install."""
-        return self._refused_snapshot_at == self._broker.driver.consensus.last_index
+        return self._refused_snapshot_at == self._driver.consensus.last_index
 
     # -- messages -------------------------------------------------------------------------------------------------
     def receive(self, peer: NodeId, message: Message) -> Callable[[], Awaitable[None]] | None:
@@ -195,19 +212,19 @@ class MemberDirectory:
         elif isinstance(message, MembersReply):
             self._learn(message)
         elif not self._takes_snapshots and isinstance(message, InstallSnapshot):
-            self._refused_snapshot_at = self._broker.driver.consensus.last_index
+            self._refused_snapshot_at = self._driver.consensus.last_index
         elif isinstance(message, PeerReport):
             assert self.network is not None
             self.network.reported(message)
-            self._broker.driver.receive(peer, message)
+            self._driver.receive(peer, message)
             self._log_findings()
         else:
-            return self._broker.driver.receive(peer, message)
+            return self._driver.receive(peer, message)
         return None
 
     def _reply(self, peer: NodeId) -> None:
-        state, consensus = self._broker.state, self._broker.driver.consensus
-        members = with_known_addresses(self._broker.config, consensus.membership_at(state.applied_index))
+        state, consensus = self._state, self._driver.consensus
+        members = with_known_addresses(self._config, consensus.membership_at(state.applied_index))
         assert self.network is not None
         self.network.send(peer, MembersReply(consensus.current_term, consensus.node_id, state.membership_index, members))
 
@@ -226,14 +243,14 @@ class MemberDirectory:
             message = attrs.evolve(message, membership=_merged(before.membership, message.membership))
         self._newest_reply = message
         self.renew()
-        self._broker.driver.became_answerable()
+        self._driver.became_answerable()
 
     async def run(self) -> None:
         """Send the peers periodic reports, and query them every second while a leader or an address is missing.
 
         Runs until cancelled.
         """
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         report_at = 0.0
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _QUERY_INTERVAL_S))
@@ -250,17 +267,17 @@ class MemberDirectory:
     def _report(self) -> None:
         assert self.network is not None
         for name in self.network.peers:
-            self.network.send(name, self._broker.driver.consensus.report_to(name))
+            self.network.send(name, self._driver.consensus.report_to(name))
 
     def _detect_duplicates(self) -> None:
         """Suspend this node's vote while any peer is connected to another process with the same node id."""
         assert self.network is not None
         refusing = frozenset(name for name, one in self.network.status().peers.items() if one.has_duplicate)
-        self._broker.driver.consensus.rollback.refused_by = refusing
+        self._driver.consensus.rollback.refused_by = refusing
 
     def _log_findings(self) -> None:
         """Log each detected loss of acknowledged data, on this node or in the cluster, once."""
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         together = (
             "a majority of the nodes were started on stale data directories; all nodes continue from the most complete "
             "log among them"
@@ -277,14 +294,14 @@ class MemberDirectory:
 
     def _ask(self) -> None:
         assert self.network is not None
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         for name in self.network.peers:
             self.network.send(name, MembersQuery(consensus.current_term, consensus.node_id))
 
     def _lacks_addresses(self) -> bool:
         """Return whether the address of any member is unknown."""
         assert self.network is not None
-        consensus = self._broker.driver.consensus
+        consensus = self._driver.consensus
         return not {consensus.node_id, *self.network.peers}.issuperset(consensus.membership.members)
 
 

@@ -35,6 +35,7 @@ from ayder.kv.expiry_loop import ExpiryLoop
 from ayder.kv.flusher import KvFlusher
 from ayder.kv.snapshots import KvSnapshots
 from ayder.model.clocks import ClockReading, LogClock
+from ayder.model.commands import IDEMPOTENCY_LEVEL
 from ayder.model.erasure import SALT_BYTES
 from ayder.model.errors import AyderError
 from ayder.node import members
@@ -321,33 +322,28 @@ def _assemble(
     broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None, supervisor: Supervisor
 ) -> Node:
     """Create the components of a node whose state has been restored, without starting any task."""
-    config, metrics, consensus = broker.config, Metrics(), _consensus(broker, data, start)
+    config, state, store, proposer, proposals = broker.config, broker.state, broker.store, broker.proposer, broker.proposals
+    metrics, consensus = Metrics(), _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics, supervisor)
     broker.attach(driver)
-    directory = MemberDirectory(broker, start.endpoint, members.saved_addresses(data.kept))
-    if directory.network is not None:
-        driver.connect(directory.network, has_polled_peers=directory.network.is_polled)
-    kept_in = config.storage.data_dir if data.log.survives_restart else ""
-    releases = PeerReleases(broker, directory.network, kept_in)
-    levels = FeatureLevels(broker, releases.member_levels)
-    clocks = NodeClocks(broker, levels, clock, directory.network, directory=kept_in, counts_all=counts_all, saved=saved)
-    driver.entry_received = clocks.entry_received
-    driver.membership_listeners.append(directory.renew)
+    directory = MemberDirectory(config, state, driver, store, broker.erased, start.endpoint, members.saved_addresses(data.kept))
+    network = directory.network
+    if network is not None:
+        driver.connect(network, has_polled_peers=network.is_polled)
+    data_dir = config.storage.data_dir if store.survives_restart else ""
+    releases = PeerReleases(state, driver, network, data_dir)
+    levels = FeatureLevels(state, proposals, proposer, releases.member_levels, releases.level_raised)
+    clocks = NodeClocks(state, driver, store, levels, clock, network, directory=data_dir, counts_all=counts_all, saved=saved)
     flusher = KvFlusher(broker, data.exports)
-    cleaner = _cleaner(broker, data, start, clock, flusher, supervisor)
-    snapshots = _snapshots(broker, data, start, cleaner, flusher, directory.network)
-    fetcher, kv = Fetcher(broker), KvApi(broker, supervisor.callbacks)
-    kv.was_erased = broker.erased.includes_kv_key
-    schemas = SchemaRegistry(broker, kv, new_token=partial(secrets.token_bytes, 12))
-    kept = data.kept if start.endpoint else None
-    rocket = RocketTopics(
-        broker=broker,
-        call_at_end=driver.poller.call_at_end,
-        clock_ms=clock.now_ms,
-        new_epoch=partial(secrets.token_hex, 8),
-        supervisor=supervisor,
-    )
+    cleaner = _cleaner(broker, data, start, clock, supervisor, flusher)
+    snapshots = _snapshots(broker, data, start, cleaner, flusher, network)
+    fetcher, kv = broker.new_fetcher(), KvApi(broker, supervisor.callbacks)
+    schemas = SchemaRegistry(config, state, driver, proposer, kv, new_token=partial(secrets.token_bytes, 12))
+    rocket = _rocket_topics(broker, clock, supervisor)
+    idempotency = IdempotencyKeeper(config, state, driver, proposer, levels, clock.now_ms)
+    member_file, on_conversion = data.kept if start.endpoint else None, (clocks.connected, releases.connected)
+    activity, schema_check = broker.group_activity, SchemaCheck(schemas)
     return Node(
         config=config,
         supervisor=supervisor,
@@ -358,38 +354,105 @@ def _assemble(
         kv_expiry=ExpiryLoop(broker, clock.now_ms),
         rocket=rocket,
         metrics=metrics,
-        traffic=TrafficRecorder(broker, metrics),
+        traffic=TrafficRecorder(state, store, broker.produced, metrics),
         directory=directory,
-        growth=ClusterConversion(broker, directory, snapshots, kept, (clocks.connected, releases.connected), supervisor),
-        eraser=Eraser(broker, cleaner, levels, directory.erased_by_peers, new_salt=_new_salt, directory=kept_in),
+        growth=ClusterConversion(config, driver, store, directory, snapshots, member_file, on_conversion, supervisor),
+        eraser=_eraser(broker, cleaner, levels, directory, data_dir),
         clocks=clocks,
         releases=releases,
         levels=levels,
-        level_raiser=LevelRaiser(broker, levels, releases),
-        idempotency=(idempotency := IdempotencyKeeper(broker, levels, kv, clock.now_ms)),
-        streams=StreamSupervisor(broker, fetcher, kv, schemas, clock.now_ms, idempotency.raise_level, memory_limit(), supervisor),
-        schedules=Schedules(broker, kv, levels, SchemaCheck(schemas), clocks.timestamp_ms, supervisor),
-        idle_groups=IdleGroups(broker, rocket, supervisor),
+        level_raiser=LevelRaiser(config, state, driver, proposals, levels, releases),
+        idempotency=idempotency,
+        streams=_continuous_queries(broker, fetcher, kv, schemas, clock, idempotency, supervisor),
+        schedules=Schedules(
+            config, state, driver, proposer, proposals, kv, levels, schema_check, clocks.timestamp_ms, supervisor
+        ),
+        idle_groups=IdleGroups(config, state, driver, proposer, activity, broker.skipped_copies, rocket, supervisor),
         kv=kv,
         fetcher=fetcher,
-        queues=QueueCoordinator(broker, fetcher, levels, supervisor),
+        queues=QueueCoordinator(config, state, driver, store, proposer, proposals, activity, fetcher, levels, supervisor),
         schemas=schemas,
         snapshots=snapshots,
-        backups=Backups(broker, cleaner, flusher, snapshots, wall_clock_ms),
+        backups=Backups(config, state, driver, store, cleaner, flusher, snapshots, wall_clock_ms),
     )
 
 
 def _cleaner(
-    broker: Broker, data: DataDirectory, start: StartingPoint, clock: LogClock, flusher: KvFlusher, supervisor: Supervisor
+    broker: Broker, data: DataDirectory, start: StartingPoint, clock: LogClock, supervisor: Supervisor, flusher: KvFlusher
 ) -> LogCleaner:
     return LogCleaner(
-        broker=broker,
+        config=broker.config,
+        state=broker.state,
+        driver=broker.driver,
+        store=broker.store,
+        proposals=broker.proposals,
+        proposer=broker.proposer,
+        erased=broker.erased,
+        segment_ends=broker.segment_ends,
+        size_limits=broker.size_limits,
         checkpoints=data.checkpoints,
         collectable_index=start.collectable_index,
         clock_ms=clock.now_ms,
         supervisor=supervisor,
-        keys=flusher,
+        kv=flusher,
         scrub_sources=() if data.exports is None else (data.exports.scrubs,),
+    )
+
+
+def _rocket_topics(broker: Broker, clock: LogClock, supervisor: Supervisor) -> RocketTopics:
+    return RocketTopics(
+        config=broker.config,
+        state=broker.state,
+        proposals=broker.proposals,
+        proposer=broker.proposer,
+        wakeups=broker.wakeups,
+        group_activity=broker.group_activity,
+        produced=broker.produced,
+        call_at_end=broker.driver.poller.call_at_end,
+        clock_ms=clock.now_ms,
+        new_epoch=partial(secrets.token_hex, 8),
+        supervisor=supervisor,
+    )
+
+
+def _continuous_queries(
+    broker: Broker,
+    fetcher: Fetcher,
+    kv: KvApi,
+    schemas: SchemaRegistry,
+    clock: LogClock,
+    idempotency: IdempotencyKeeper,
+    supervisor: Supervisor,
+) -> StreamSupervisor:
+    return StreamSupervisor(
+        config=broker.config,
+        state=broker.state,
+        driver=broker.driver,
+        proposer=broker.proposer,
+        proposals=broker.proposals,
+        erased=broker.erased,
+        fetcher=fetcher,
+        kv=kv,
+        schemas=schemas,
+        now_ms=clock.now_ms,
+        raise_level=idempotency.raise_level,
+        available_bytes=memory_limit(),
+        supervisor=supervisor,
+    )
+
+
+def _eraser(broker: Broker, cleaner: LogCleaner, levels: FeatureLevels, directory: MemberDirectory, data_dir: str) -> Eraser:
+    return Eraser(
+        broker.state,
+        broker.driver,
+        broker.store,
+        broker.proposer,
+        broker.erased,
+        cleaner,
+        levels,
+        directory.erased_by_peers,
+        new_salt=_new_salt,
+        directory=data_dir,
     )
 
 
@@ -399,16 +462,34 @@ def _new_salt() -> bytes:
 
 def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Register the listeners and callbacks that connect the node's components."""
-    cleaner, flusher = node.cleaner, node.kv_flusher
-    node.driver.role_listeners += [node.role_changed, node.releases.save_soon]
-    node.driver.answerable_listeners.append(node.level_raiser.check)
+    broker, driver, cleaner, flusher = node.broker, node.driver, node.cleaner, node.kv_flusher
+    broker.proposer.members = node.directory
+    broker.level_listener = node.releases.level_raised
+    broker.before_idempotent_write = node.idempotency.propose_policy
+    broker.erased.holders.append(node.queues.forget_records)
+    node.levels.markers[IDEMPOTENCY_LEVEL] = node.idempotency.policy
+    node.kv.idempotency_window = node.idempotency.kv_window
+    node.kv.was_erased = broker.erased.includes_kv_key
     node.releases.assume(peer_versions)
-    node.driver.membership_listeners.append(node.releases.save_soon)
-    node.warning_sources += [cleaner.scrubber.damages.values, flusher.warnings, node.clocks.warnings]
-    node.warning_sources.append(node.streams.health.warnings)
-    node.warning_sources.append(node.queues.monitor.warnings)
-    node.warning_sources.append(node.schedules.scheduler.warnings)
-    node.driver.answerable_listeners.append(node.schedules.scheduler.wake)
+
+    driver.entry_received = node.clocks.entry_received
+    driver.role_listeners += [node.role_changed, node.releases.save_soon]
+    driver.membership_listeners += [node.directory.renew, node.releases.save_soon]
+    driver.answerable_listeners += [
+        broker.group_activity.became_leader,
+        node.queues.move_tasks.wake,
+        node.level_raiser.check,
+        node.schedules.scheduler.wake,
+    ]
+
+    node.warning_sources += [
+        cleaner.scrubber.damages.values,
+        flusher.warnings,
+        node.clocks.warnings,
+        node.streams.health.warnings,
+        node.queues.monitor.warnings,
+        node.schedules.scheduler.warnings,
+    ]
     node.eraser.suspend_queries = node.streams.suspended
     if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)) is not None:
         node.archive, cleaner.eligibility.archived_index = archive, archive.reach

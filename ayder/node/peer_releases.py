@@ -14,12 +14,13 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.state.machine import StateMachine
 from ayder.config.settings import Config
 from ayder.model.clocks import next_wake
 from ayder.model.entries import NodeId
 from ayder.node import members
 from ayder.node.data_directory import DataDirectory
+from ayder.raft.driver import Driver
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerNetwork
 from ayder.storage.capabilities import serves_member
@@ -53,8 +54,9 @@ class PeerReleases:
     ``network`` is ``None`` on a standalone node. Nothing is saved if ``directory`` is empty.
     """
 
-    def __init__(self, broker: Broker, network: PeerNetwork | None, directory: str = "") -> None:
-        self._broker = broker
+    def __init__(self, state: StateMachine, driver: Driver, network: PeerNetwork | None, directory: str = "") -> None:
+        self._state = state
+        self._driver = driver
         self._network = network
         self._versions: dict[NodeId, int] = {}
         self._directory = directory
@@ -62,9 +64,8 @@ class PeerReleases:
         """Since when every member has run this release. ``LevelRaiser`` sets it, and it is saved with the versions."""
         self._saved: tuple[dict[NodeId, int], Upgrade | None] = {}, None
         self._save_due = trio.Event()
-        broker.level_listener = self.level_raised
-        if broker.state.level:
-            self.level_raised(broker.state.level)
+        if state.level:
+            self.level_raised(state.level)
 
     def assume(self, versions: Mapping[NodeId, int]) -> None:
         """Use these versions, from ``versions_at_start``, for members that have not connected yet."""
@@ -73,14 +74,14 @@ class PeerReleases:
     def connected(self, network: PeerNetwork) -> None:
         """Start using ``network`` after this standalone node has become a cluster member."""
         self._network = network
-        if self._broker.state.level:
-            self.level_raised(self._broker.state.level)
+        if self._state.level:
+            self.level_raised(self._state.level)
 
     def member_levels(self) -> dict[NodeId, int | None]:
         """Return the highest feature level of each other member, including learners; ``None`` if it has never connected."""
         if self._network is None:
             return {}
-        consensus, versions = self._broker.driver.consensus, self._current_versions()
+        consensus, versions = self._driver.consensus, self._current_versions()
         others = [name for name in consensus.membership.members if name != consensus.node_id]
         return {name: max(versions[name] - _VERSION_OF_LEVEL_0, 0) if name in versions else None for name in others}
 

@@ -7,10 +7,12 @@ from collections import deque
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.produced import Produced
+from ayder.broker.state.machine import StateMachine
 from ayder.model.clocks import next_wake
 from ayder.node.metrics import Metrics
 from ayder.node.traffic_history import INTERVAL_S, MAX_INTERVALS, Totals, TrafficHistory
+from ayder.storage.interface import LogStore
 
 _MIN_REQUESTS_PER_S = 500
 """An interval with fewer requests was busy with something else, such as replaying the log."""
@@ -19,9 +21,11 @@ _MIN_REQUESTS_PER_S = 500
 class TrafficRecorder:
     """Adds an interval to ``history`` every ten seconds while ``run`` is running."""
 
-    def __init__(self, broker: Broker, metrics: Metrics) -> None:
+    def __init__(self, state: StateMachine, store: LogStore, produced: Produced, metrics: Metrics) -> None:
         self.history = TrafficHistory()
-        self._broker = broker
+        self._state = state
+        self._store = store
+        self._produced = produced
         self._metrics = metrics
         self._loop_shares: deque[float] = deque(maxlen=MAX_INTERVALS)
         self._last_sample = self._sample()
@@ -48,19 +52,19 @@ class TrafficRecorder:
         return cpu_s / seconds if seconds >= 1 and requests >= _MIN_REQUESTS_PER_S * seconds else 0.0
 
     def _totals(self) -> Totals:
-        broker, metrics = self._broker, self._metrics
-        metrics.forget_topics(broker.state.catalogue.by_id)  # a node may never be scraped
+        metrics = self._metrics
+        metrics.forget_topics(self._state.catalogue.by_id)  # a node may never be scraped
         records_out, bytes_out = metrics.out_of_all()
         responses = metrics.responses_by_class()
         return Totals(
-            records_in=sum(broker.records_in.values()),
+            records_in=sum(self._produced.records.values()),
             records_out=records_out,
-            bytes_in=sum(broker.bytes_in.values()),
+            bytes_in=sum(self._produced.size_bytes.values()),
             bytes_out=bytes_out,
             requests=sum(responses.values()),
             refused=responses.get(4, 0),
             failed=responses.get(5, 0),
-            log_bytes=sum(segment.size_bytes for segment in broker.store.segments()),
+            log_bytes=sum(segment.size_bytes for segment in self._store.segments()),
             produces=metrics.durable_produces(),
             appends=metrics.appends(),
         )

@@ -2,25 +2,25 @@
 
 from __future__ import annotations
 
-from ayder.broker.broker import Broker
 from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.topics import partition_for_key
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schedules.schedule import Definition
 from ayder.schemas.value_check import SchemaCheck
 
 
-async def destination(broker: Broker, schema_check: SchemaCheck, name: str, definition: Definition) -> int:
+async def destination(state: StateMachine, schema_check: SchemaCheck, name: str, definition: Definition) -> int:
     """Return the uid of the partition. Raises ``AyderError`` if the topic is missing or would reject the record.
 
     The topic is looked up by name each time, so a schedule follows a topic that was deleted and recreated. Without a key, the
     schedule's name chooses the partition, so that its occurrences stay in order.
     """
-    topic, checked_by = broker.topic(definition.topic), None
+    topic, checked_by = state.catalogue.require(definition.topic), None
     while topic.schema is not None and topic.schema != checked_by:
         checked_by = topic.schema
         await schema_check.check_all(checked_by, [definition.value])
-        topic = broker.topic(definition.topic)
+        topic = state.catalogue.require(definition.topic)
     if topic.storage == ROCKET:
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,
@@ -30,4 +30,4 @@ async def destination(broker: Broker, schema_check: SchemaCheck, name: str, defi
     number = definition.partition
     if number is None:
         number = partition_for_key(definition.key or name.encode(), len(topic.partitions))
-    return broker.partition(topic, number).uid
+    return topic.require_partition(number).uid

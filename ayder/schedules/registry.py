@@ -13,12 +13,16 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.kv.api import KvApi
 from ayder.model.commands import LEVEL_3
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 from ayder.schedules.destinations import destination
 from ayder.schedules.schedule import Definition, Schedule, define
 from ayder.schedules.scheduler import Scheduler
@@ -45,20 +49,28 @@ class Schedules:
 
     def __init__(
         self,
-        broker: Broker,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        proposals: Proposals,
         kv: KvApi,
         levels: FeatureLevels,
         schema_check: SchemaCheck,
         now_ms: Callable[[], int],
         supervisor: Supervisor,
     ) -> None:
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
+        self._proposals = proposals
         self._kv = kv
         self._levels = levels
         self._schema_check = schema_check
         self.now_ms = now_ms
-        self.store = ScheduleStore(broker, kv)
-        self.scheduler = Scheduler(broker, self.store, schema_check, now_ms, supervisor)
+        self.store = ScheduleStore(proposals, proposer, kv)
+        self.scheduler = Scheduler(state, driver, proposer, self.store, schema_check, now_ms, supervisor)
 
     async def put(self, name: str, definition: Definition, authorize: Authorize) -> PutResult:
         """Create or replace a schedule, and its topic if needed. An identical definition writes nothing.
@@ -82,12 +94,12 @@ class Schedules:
 
     async def _confirm_leadership(self) -> None:
         """Make sure that an answer which needs no write, such as "unchanged", does not come from a deposed leader."""
-        if not self._broker.driver.alone:
-            await self._broker.read_barrier()
+        if not self._driver.alone:
+            await self._proposer.read_barrier()
 
     def _check_size(self, definition: Definition) -> None:
         size_bytes = len(encode_schedule(definition))
-        max_bytes = min(MAX_DEFINITION_BYTES, self._broker.config.kv.max_value_bytes)
+        max_bytes = min(MAX_DEFINITION_BYTES, self._config.kv.max_value_bytes)
         if size_bytes > max_bytes:
             message = f"the schedule, with its value, key and headers, is {size_bytes} bytes; the maximum is {max_bytes}"
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_bytes=max_bytes)
@@ -107,20 +119,16 @@ class Schedules:
 
         Older releases can store schedules, but would not fire them as the leader, hence the feature level.
         """
-        broker, settings = self._broker, self._broker.config.topics
-        if settings.auto_create and definition.topic not in broker.state.catalogue.by_name:
+        settings = self._config.topics
+        if settings.auto_create and definition.topic not in self._state.catalogue.by_name:
             if definition.partition is not None and definition.partition >= settings.default_partitions:
                 message = f"topic {definition.topic!r} would be created with partitions 0 to {settings.default_partitions - 1}"
                 raise AyderError(ErrorCode.PARTITION_NOT_FOUND, message, topic=definition.topic, partition=definition.partition)
-            creation = broker.creation_of(definition.topic, settings.default_partitions, storage="sealed")
+            creation = self._proposer.creation_of(definition.topic, settings.default_partitions, storage="sealed")
             self._kv.check_capacity()
             await self._levels.raise_to(LEVEL_3)
-            try:
-                await broker.execute(creation)
-            except AyderError as error:
-                if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with other settings
-                    raise
-        await destination(broker, self._schema_check, name, definition)
+            await self._proposer.ensure_topic(creation)
+        await destination(self._state, self._schema_check, name, definition)
         await self._levels.raise_to(LEVEL_3)
 
     async def delete(self, name: str, authorize: Authorize) -> LogIndex | None:
@@ -131,14 +139,14 @@ class Schedules:
                 authorize(old.schedule.definition)
                 write = Write(partial(self.scheduler.written, name))
                 self.store.delete(old, write)
-                self._broker.proposals.fence()  # an erasure covers the whole entry, so no later write may share it
+                self._proposals.fence()  # an erasure covers the whole entry, so no later write may share it
                 if (log_index := await _applied_at(write)) is not None:
                     return log_index
         return None
 
     async def delete_for_erasure(self, topic_ids: Collection[int], keys: Collection[bytes]) -> dict[bytes, LogIndex]:
         """Delete the schedules that would produce erased keys again, and return the log index of each deleted KV key."""
-        topics = self._broker.state.catalogue.by_id
+        topics = self._state.catalogue.by_id
         topic_names = {topics[topic_id].name for topic_id in topic_ids if topic_id in topics}
         erased_keys, deleted = set(keys) - {b""}, {}
         for name in await self.store.names(lambda definition: definition.topic in topic_names and definition.key in erased_keys):
@@ -150,7 +158,7 @@ class Schedules:
     @contextmanager
     def _changing(self, name: str) -> Iterator[None]:
         """Keep a schedule from firing during the block, and limit the block's duration."""
-        timeout_s = self._broker.config.http.default_produce_timeout_ms / 1000
+        timeout_s = self._config.http.default_produce_timeout_ms / 1000
         try:
             with self.scheduler.hold(name), trio.fail_after(timeout_s):
                 yield

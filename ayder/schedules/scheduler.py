@@ -27,10 +27,12 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.clocks import next_wake
 from ayder.model.errors import AyderError
+from ayder.raft.driver import Driver
 from ayder.schedules.destinations import destination
 from ayder.schedules.schedule import Step, advance
 from ayder.schedules.store import ScheduleStore, Stored, Write, is_conflict
@@ -61,9 +63,18 @@ class Scheduler:
     """Fires the schedules while this node leads. ``now_ms`` returns the timestamp that a record would get now."""
 
     def __init__(
-        self, broker: Broker, store: ScheduleStore, schema_check: SchemaCheck, now_ms: Callable[[], int], supervisor: Supervisor
+        self,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        store: ScheduleStore,
+        schema_check: SchemaCheck,
+        now_ms: Callable[[], int],
+        supervisor: Supervisor,
     ) -> None:
-        self._broker = broker
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
         self._store = store
         self._schema_check = schema_check
         self._now_ms = now_ms
@@ -133,7 +144,7 @@ class Scheduler:
     async def run(self) -> None:
         """Fire schedules whenever this node is the leader, until cancelled."""
         while True:
-            if self._broker.driver.ready:
+            if self._driver.ready:
                 try:
                     await self._lead()
                     continue
@@ -146,8 +157,8 @@ class Scheduler:
 
     def _standing(self) -> tuple[bool, int, int]:
         """Return the values on which the remembered due times depend."""
-        driver = self._broker.driver
-        return driver.ready, driver.consensus.current_term, self._broker.state.timestamps.correction_ms
+        driver = self._driver
+        return driver.ready, driver.consensus.current_term, self._state.timestamps.correction_ms
 
     async def _lead(self) -> None:
         """Read all schedules, and fire them until leadership changes or timestamps are corrected."""
@@ -175,7 +186,7 @@ class Scheduler:
     async def _work(self) -> None:
         """Read the changed schedules and fire those that are due."""
         time_slice = TimeSlice()
-        while self._broker.driver.ready:
+        while self._driver.ready:
             if self._changed:
                 self._track(self._changed.pop())
             elif self._heap and self._heap[0][0] <= self._now_ms() and len(self._firing) < _MAX_FIRING:
@@ -219,7 +230,7 @@ class Scheduler:
             self._mark_changed(name)
             return
         definition = stored.schedule.definition
-        partition_uid = await destination(self._broker, self._schema_check, name, definition)
+        partition_uid = await destination(self._state, self._schema_check, name, definition)
         step = advance(stored.schedule, now_ms, min(_MAX_OCCURRENCES, _MAX_TRANSACTION_BYTES // (1 + definition.record_bytes)))
         records = [definition.record(name, occurrence_ms) for occurrence_ms in step.occurrences_ms]
         write = Write(partial(self._fired, name, step))
@@ -243,7 +254,7 @@ class Scheduler:
                 )
 
     def _failed(self, name: str, reason: str) -> None:
-        is_leading = self._broker.driver.ready and not self._broker.shutting_down
+        is_leading = self._driver.ready and not self._proposer.shutting_down
         if is_leading:  # otherwise the next leader takes over, which is not a failure
             self.totals.failures += 1
             if self.problems.get(name) != reason:

@@ -14,8 +14,9 @@ from typing import Any, Final, NamedTuple
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.operations import Append, KeyChange, Operation
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.transactions import Transaction, decode_outcome
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
@@ -86,8 +87,9 @@ def key_of(name: str) -> bytes:
 class ScheduleStore:
     """Reads schedules from the applied state, and submits writes. If a method raises ``AyderError``, nothing was submitted."""
 
-    def __init__(self, broker: Broker, kv: KvApi) -> None:
-        self._broker = broker
+    def __init__(self, proposals: Proposals, proposer: Proposer, kv: KvApi) -> None:
+        self._proposals = proposals
+        self._proposer = proposer
         self._kv = kv
 
     def get(self, name: str) -> Stored | None:
@@ -135,11 +137,11 @@ class ScheduleStore:
             run = encode_records(topic_of(partition_uid), partition_of(partition_uid), records)
             runs.append((partition_uid, len(records), run))
             size_bytes += len(run)
-        self._broker.proposals.transact(Transaction(operations, runs, NO_USE, write, size_bytes))
+        self._proposals.transact(Transaction(operations, runs, NO_USE, write, size_bytes))
 
     def delete(self, stored: Stored, write: Write) -> None:
         """Delete a schedule if its key still has ``stored.version``. Unlike a transaction, this works on a full disk."""
-        self._broker.submit(KV_DELETE, encode_delete(key_of(stored.name), stored.version), write)
+        self._proposer.submit(KV_DELETE, encode_delete(key_of(stored.name), stored.version), write)
 
 
 def _decoded(entry: KvEntry) -> Stored:

@@ -21,13 +21,15 @@ import attrs
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
-from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 from ayder.schemas.codecs import compiled, run_schema_work
 from ayder.schemas.compatibility import Compatibility
 from ayder.schemas.decoding import Decode
@@ -75,11 +77,23 @@ class CompatibilityResult:
 
 
 class SchemaRegistry:
-    """One node's view of the registry. Reads use locally applied state; call ``broker.read_barrier()`` first for fresh data."""
+    """One node's view of the registry. Reads use locally applied state; call ``Proposer.read_barrier`` first for fresh data."""
 
-    def __init__(self, broker: Broker, kv: KvApi, *, new_token: Callable[[], bytes]) -> None:
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        kv: KvApi,
+        *,
+        new_token: Callable[[], bytes],
+    ) -> None:
         """Create the registry. ``new_token`` returns unique bytes, which become the KV key of a new version's schema."""
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
         self._kv = kv
         self._new_token = new_token
         self._change_lock = trio.Lock()
@@ -227,10 +241,10 @@ class SchemaRegistry:
 
     async def _read_barrier(self) -> None:
         """Wait until this node has applied all committed changes. Raises ``AyderError``: not_leader, no_quorum."""
-        if not self._broker.driver.ready:
-            raise self._broker.not_ready()
-        if not self._broker.driver.alone:
-            await self._broker.read_barrier()
+        if not self._driver.ready:
+            raise self._proposer.not_ready()
+        if not self._driver.alone:
+            await self._proposer.read_barrier()
 
     async def _try_register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration | None:
         """Attempt the registration once. Return ``None`` if a concurrent registry change means that it must be retried."""
@@ -281,7 +295,7 @@ class SchemaRegistry:
 
     def _require_unused(self, name: str) -> None:
         """Raise ``AyderError`` (schema_in_use) if a topic or a continuous query uses the schema."""
-        state = self._broker.state
+        state = self._state
         by_name = state.catalogue.by_name
         topics = sorted(topic.name for topic in by_name.values() if topic.schema is not None and topic.schema.name == name)
         streams = sorted(one.name for one in state.streams.by_name.values() if name in schemas_named(_decode_spec(one.spec)))
@@ -299,7 +313,7 @@ class SchemaRegistry:
         ``content``, if given, is the KV key and value of a new schema version, and is written first.
         """
         data = after.encode()
-        limit = self._broker.config.kv.max_value_bytes
+        limit = self._config.kv.max_value_bytes
         largest = max(len(data), 0 if content is None else len(content[1]))
         if largest > limit:
             raise AyderError(
@@ -319,14 +333,12 @@ class SchemaRegistry:
         return True
 
     async def _put(self, key: bytes, value: bytes, expected: int) -> None:
-        waiter = CommandWaiter(self._broker.clock_ns() + self._broker.config.http.default_produce_timeout_ms * 1_000_000)
-        self._broker.submit(KV_PUT, encode_put(key, value, expected, 0), waiter)
-        await waiter.result()
+        await self._proposer.execute_encoded(KV_PUT, encode_put(key, value, expected, 0))
 
     def _delete_content(self, key: bytes) -> None:
         """Propose deleting a schema that is no longer registered, without waiting. A failure only leaves an unused KV key."""
         try:
-            self._broker.submit(KV_DELETE, encode_delete(_CONTENT + key, ANY_VERSION), None)
+            self._proposer.submit(KV_DELETE, encode_delete(_CONTENT + key, ANY_VERSION), None)
         except AyderError:
             return
 

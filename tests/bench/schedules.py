@@ -39,7 +39,7 @@ async def measure(count, clocks):
             await client.call("DELETE", "/schedules/new", ok=200)
 
         async def fire(_number):
-            grown = client.node.broker.topic_grown(client.node.broker.topic("t").topic_id)
+            grown = client.node.broker.wakeups.topic_grown(client.node.broker.topic("t").topic_id)
             clocks.pass_ms(1000)
             scheduler.wake()
             await grown.wait()

@@ -161,7 +161,7 @@ async def measure(directory: Path, shape: str, partitions: int, names: list[str]
     async with running(storage__log="aof", storage__data_dir=str(directory), storage__tail_cache_bytes=0) as client:
         await load(client, shape, partitions)
         for read in (one for one in READS if one.__name__ in names):
-            cache = client.node.fetcher._read_cache
+            cache = client.node.fetcher.read_cache
             cache.forget_all([partition.uid for partition in client.node.broker.topic("t").partitions])
             while cache.free_some():
                 pass

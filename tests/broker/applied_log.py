@@ -10,7 +10,7 @@ import trio
 from hypothesis import strategies as st
 
 from ayder.broker.broker import Broker
-from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.record_reader import Page
 from ayder.broker.state.partition import Partition
 from ayder.config.loading import load_config
 from ayder.model.commands import (
@@ -55,7 +55,7 @@ class Log:
         }
         self.store = HookedStore(MemoryDisk(), MemoryOptions(segment_blocks=segment_blocks))
         self.broker = Broker(config=load_config(flags, {}, None), store=self.store)
-        self.fetcher = Fetcher(self.broker)
+        self.fetcher = self.broker.new_fetcher()
         self.records: list[tuple[Record, int]] = []
         self.block(encode_command(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9)))
 

@@ -138,7 +138,7 @@ async def test_a_backup_includes_sealed_segments_whose_checkpoint_was_skipped(tm
         broker.driver.request_maintenance()
         with trio.fail_after(30):
             while not broker.store.segments()[-2].sealed or broker.store.segments()[-1].last_index:
-                broker.segment_rolled()
+                broker.segment_ends.segment_rolled()
                 await client.node.cleaner.seal_ended()
         assert len(written) == 1
         archive = await download(client, tmp_path / "backup.tar")

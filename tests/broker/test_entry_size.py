@@ -53,10 +53,10 @@ async def test_every_way_into_the_log_rejects_an_oversized_entry():
             lambda: broker.produce_run(topic.partitions[0].uid, encode_values(topic.topic_id, 0, [large]), waiter()),
             lambda: broker.produce_batch([(topic.partitions[0].uid, bytes(KIB))] * 1300, [waiter()] * 1300),
             lambda: broker.submit(KV_CLOCK_TICK, large, waiter()),
-            lambda: broker.submit_open(KV_CLOCK_TICK, bytearray(large), waiter()),
+            lambda: broker.proposer.submit_open(KV_CLOCK_TICK, bytearray(large), waiter()),
             lambda: broker.execute(PutStream("s", 1, large)),
-            lambda: broker.execute_guarded(Guard((), len(commands)), commands),
-            lambda: broker.step(StreamStep("s", 1, 1, {}, b"", len(commands)), commands, timeout_ms=1000),
+            lambda: broker.proposer.execute_guarded(Guard((), len(commands)), commands),
+            lambda: broker.proposer.step(StreamStep("s", 1, 1, {}, b"", len(commands)), commands, timeout_ms=1000),
         ]
         for call in calls:
             with pytest.raises(EntryTooLarge):
@@ -93,7 +93,7 @@ async def test_commits_are_measured_after_cursors_are_expanded_and_a_large_group
 
         for one in commits:
             await client.post("/broker/transaction", {"operations": [{"commit": one}]})
-        await remove_groups(broker, [one["group"] for one in commits])
+        await remove_groups(broker.state, broker.proposer, [one["group"] for one in commits])
         assert broker.state.groups.committed == {}
 
 
@@ -110,7 +110,7 @@ async def test_a_removal_that_stops_partway_does_not_claim_that_nothing_happened
             yield "b"
 
         with pytest.raises(AyderError) as raised:
-            await remove_groups(broker, names())
+            await remove_groups(broker.state, broker.proposer, names())
         assert (raised.value.code, list(broker.state.groups.committed)) == (ErrorCode.COMMIT_TIMEOUT, ["b"])
 
 

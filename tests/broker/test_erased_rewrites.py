@@ -228,7 +228,7 @@ async def values(client, topic):
 @pytest.mark.parametrize("way", ["nack", "transaction", "redrive"])
 async def test_a_record_that_is_erased_while_it_is_copied_stays_erased(tmp_path, monkeypatch, way):
     async with living(tmp_path) as client:
-        receipts, move, write = await last_attempts(client), dead_letters._move, Plan.write_dead_letters
+        receipts, move, write = await last_attempts(client), dead_letters.DeadLetterWriter._move, Plan.write_dead_letters
 
         async def erase():
             await erased(client, (await client.post("/broker/erase", {"keys": [NAME], "topics": ["t"]}))["id"])
@@ -243,7 +243,7 @@ async def test_a_record_that_is_erased_while_it_is_copied_stays_erased(tmp_path,
 
         if way == "redrive":
             await client.post(f"{QUEUE}/nack", receipts)
-        monkeypatch.setattr(dead_letters, "_move", erase_and_move)
+        monkeypatch.setattr(dead_letters.DeadLetterWriter, "_move", erase_and_move)
         monkeypatch.setattr(Plan, "write_dead_letters", write_and_erase)
         if way == "transaction":
             own = {"produce": {"topic": "t.dead", "key": NAME, "value": "a later one"}}

@@ -164,7 +164,7 @@ async def test_segments_are_rechecked_if_the_log_is_replaced_during_erasure(
     async def replacing(eligibility: Eligibility, segments: list[SegmentInfo]) -> list[SegmentInfo]:
         found = await released(eligibility, segments)
         if "looked at" in done and "replaced" not in done:
-            eligibility._broker.erased.reach(0)  # as the installation of a snapshot does
+            client.node.broker.erased.reach(0)  # as the installation of a snapshot does
             done.append("replaced")
         return found
 
@@ -338,7 +338,7 @@ async def test_cached_encodings_are_dropped(tmp_path: Path) -> None:
         await client.call("PUT", f"/kv/app/{KEY.decode()}", VALUE, ok=200)
         context = client.application._context
         partition = context.broker.topic("t").partitions[0]
-        hub = context.fan_out.join(PartitionHub(context.broker, context.fetcher, partition))
+        hub = context.fan_out.join(PartitionHub(context.broker.driver, context.fetcher, partition))
         watched = context.watchers.join("app", b"", one_key=False)
         assert VALUE in (await context.fan_out.batch(hub, 0, 1 << 16, b64=False)).data
         assert KEY in context.watchers.batch(watched, 0).data

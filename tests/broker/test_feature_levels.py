@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
@@ -24,7 +24,6 @@ class Broker:
         consensus = SimpleNamespace(node_id="a", membership=SimpleNamespace(members=members))
         self.driver = SimpleNamespace(consensus=consensus)
         self.first: list[Any] = []
-        self.level_listener = lambda level: None
         self.proposals = self
 
     def put_first(self, commands: Any) -> None:
@@ -38,9 +37,9 @@ def network(**versions: int) -> Any:
 
 
 def levels_of(broker: Any, connections: Any, saved: Any = None) -> FeatureLevels:
-    releases = PeerReleases(broker, connections)
+    releases = PeerReleases(broker.state, broker.driver, connections)
     releases.assume(saved or {})
-    return FeatureLevels(broker, releases.member_levels)
+    return FeatureLevels(broker.state, broker.proposals, None, releases.member_levels, releases.level_raised)
 
 
 @pytest.mark.parametrize(
@@ -95,7 +94,7 @@ def test_level_3_includes_the_markers_of_the_levels_that_it_passes(start: int) -
 
 def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:
     connections = network(b=2)
-    PeerReleases(cast(Any, Broker(level=1)), connections)
+    PeerReleases(SimpleNamespace(level=1), None, connections)
     assert connections.oldest_version == 3
 
 

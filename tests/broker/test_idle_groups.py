@@ -218,7 +218,7 @@ async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
             broker.group_activity.read("reads")
             return propose(command)
 
-        monkeypatch.setattr(broker, "propose", read_and_propose)
+        monkeypatch.setattr(broker.proposer, "propose", read_and_propose)
         assert await swept(client) == ["commits", "reads"]
 
 
@@ -233,12 +233,12 @@ async def test_a_commit_during_a_sweep_is_not_undone_by_its_next_entry(clocks, m
         topic, propose = broker.topic("t"), broker.propose
 
         def propose_and_commit(command):
-            monkeypatch.setattr(broker, "propose", propose)
+            monkeypatch.setattr(broker.proposer, "propose", propose)
             waiter = propose(command)
             propose(CommitOffsets((CommitOffset(topic.topic_id, 2, "c", 1),)))
             return waiter
 
-        monkeypatch.setattr(broker, "propose", propose_and_commit)
+        monkeypatch.setattr(broker.proposer, "propose", propose_and_commit)
         await client.node.idle_groups.sweep()
         await client.produce("other", b"x")
         assert broker.state.groups.get("c", topic.partitions[2].uid) == 1

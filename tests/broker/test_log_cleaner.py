@@ -13,7 +13,6 @@ import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.broker.retention import RetentionEnforcer
 from ayder.broker.state.checkpoint import StateImage, decode_image
 from ayder.model.commands import Retention, SetRetention, TrimPartitions, encode_command
 from ayder.model.records import Record
@@ -21,6 +20,7 @@ from ayder.supervision import Supervisor
 from tests.broker.applied_log import Log, blocks, weight
 from tests.broker.segmented_node import live, living
 from tests.support.clocks import Clocks
+from tests.support.components import retention_of
 from tests.support.drawn import drawn
 from tests.support.in_process import Client
 from tests.support.lives import sealed
@@ -28,7 +28,7 @@ from tests.support.lives import sealed
 
 def enforce(log: Log, now_ms: int) -> list[Any]:
     """Run one retention check without waiting for the log."""
-    retention = RetentionEnforcer(log.broker, lambda: now_ms, Supervisor())
+    retention = retention_of(log.broker, lambda: now_ms, Supervisor())
     trims = retention._plan(retention._due(retention._limited(), now_ms))
     if trims:
         log.block(encode_command(TrimPartitions(tuple(trims))))
@@ -93,7 +93,7 @@ def test_the_oldest_run_lookup_is_cached_until_it_may_matter() -> None:
     log = Log(tail_bytes=0, read_bytes=0)
     log.take([Record(b"x")], "values")
     log.block(encode_command(SetRetention("t", 0, Retention(5000, None))))
-    retention = RetentionEnforcer(log.broker, lambda: 0, Supervisor())
+    retention = retention_of(log.broker, lambda: 0, Supervisor())
     assert retention._plan(retention._due(retention._limited(), 6000)) == []
     assert retention._due(retention._limited(), 6500) == []
     assert [trim.log_start_offset for trim in retention._plan(retention._due(retention._limited(), 7001))] == [1]

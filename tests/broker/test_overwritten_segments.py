@@ -10,7 +10,7 @@ from ayder.config.loading import load_config
 from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
-from ayder.supervision import Supervisor
+from tests.support.components import cleaner_of
 
 
 def noop(index: int, term: int) -> LogEntry:
@@ -32,7 +32,7 @@ def begin(path: Path) -> tuple[AofLogStore, Broker, LogCleaner]:
     return (
         store,
         broker,
-        LogCleaner(broker=broker, checkpoints=checkpoints, collectable_index=0, supervisor=Supervisor(), clock_ms=lambda: 0),
+        cleaner_of(broker, checkpoints),
     )
 
 

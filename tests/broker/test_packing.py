@@ -183,7 +183,9 @@ async def test_a_queues_lag_counts_from_each_records_own_time_in_a_chunk(delay_m
         await client.post("/admin/compact")
         clocks.pass_ms(100_000)
         broker = client.node.broker
-        (ages,) = (await QueueLag(broker).measure(list(broker.state.queues.by_id.values()))).values()
+        (ages,) = (
+            await QueueLag(broker.state, broker.driver, broker.store).measure(list(broker.state.queues.by_id.values()))
+        ).values()
         assert packed(client) and (ages.oldest_ms // 1000, ages.lag_ms // 1000) == (100, lag_s)
 
 

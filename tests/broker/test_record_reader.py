@@ -181,7 +181,7 @@ async def test_timed_out_waiters_leave_one_event_per_partition(autojump_clock: o
     log = cold_log(1)
     for _ in range(50):
         await log.fetcher.wait_for_records(log.partition, 1, trio.current_time() + 1)
-    assert len(log.broker._grown) == 1
+    assert len(log.broker.wakeups.events) == 1
 
 
 async def test_timestamp_lookup_is_accurate_to_one_run() -> None:

@@ -6,7 +6,6 @@ import random
 import pytest
 
 from ayder.broker import erasure
-from ayder.broker.retention import RetentionEnforcer
 from ayder.model.commands import CLOCK_LEVEL, CorrectClock, RaiseLevel, Retention, SetRetention, encode_command
 from ayder.model.records import Record
 from ayder.supervision import MAX_DELAY_S, Supervisor
@@ -15,6 +14,7 @@ from tests.broker.segmented_node import living
 from tests.broker.test_erasure import erased
 from tests.support.backups import download, restored
 from tests.support.clocks import Clocks
+from tests.support.components import retention_of
 from tests.support.in_process import running
 
 TYPED = {b"content-type": b"application/vnd.ayder.records+ndjson"}
@@ -133,7 +133,7 @@ def test_a_failure_in_one_partition_does_not_stop_the_trims_of_the_others(monkey
         log.take([Record(b"12345")], "values")
     log.block(encode_command(SetRetention("t", None, Retention(None, 5))))
     supervisor = Supervisor(lambda: now[0])
-    retention, find_bytes = RetentionEnforcer(log.broker, lambda: 0, supervisor), log.store.find_bytes
+    retention, find_bytes = retention_of(log.broker, lambda: 0, supervisor), log.store.find_bytes
 
     def trimmed():
         return [trim.uid for trim in retention._plan(retention._due(retention._limited(), 0))]

@@ -8,7 +8,6 @@ from typing import Any
 
 import pytest
 
-from ayder.broker.feature_levels import FeatureLevels
 from ayder.node.clocks import NodeClocks, start_log_clock
 from ayder.storage.clock_file import load_clock
 from tests.support.clocks import Clocks
@@ -19,9 +18,9 @@ MONTH_MS = 30 * 86_400_000
 def a_new_member(directory: Path) -> NodeClocks:
     """The node has no entries yet and is not the leader."""
     consensus: Any = SimpleNamespace(last_time_ms=0)
-    broker: Any = SimpleNamespace(driver=SimpleNamespace(consensus=consensus, alone=False))
+    driver: Any = SimpleNamespace(consensus=consensus, alone=False)
     clock, counts_all = start_log_clock(None, 0)
-    return NodeClocks(broker, FeatureLevels(broker, dict), clock, None, directory=str(directory), counts_all=counts_all)
+    return NodeClocks(None, driver, None, None, clock, None, directory=str(directory), counts_all=counts_all)
 
 
 async def test_log_time_from_the_wall_clock_alone_is_not_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,6 @@ import trio.testing
 
 from ayder.broker.broker import Broker
 from ayder.broker.log_cleaner import LogCleaner
-from ayder.broker.record_reader import Fetcher
 from ayder.config.loading import load_config
 from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 from ayder.node.snapshots import NodeSnapshots
@@ -28,9 +27,9 @@ from ayder.storage.aof import AofLogStore, AofOptions
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
-from ayder.supervision import Supervisor
 from tests.broker.segmented_node import live, living
 from tests.storage.model import make_entry
+from tests.support.components import cleaner_of
 from tests.support.in_process import Client
 from tests.support.lives import sealed
 
@@ -51,9 +50,7 @@ class Member:
         store = AofLogStore.open(directory / "log", AofOptions(), monotonic_ns=time.monotonic_ns, node_id="f")
         broker = Broker(config=config, store=store)
         checkpoints = FileCheckpointStore(directory / "checkpoints")
-        cleaner = LogCleaner(
-            broker=broker, checkpoints=checkpoints, collectable_index=0, supervisor=Supervisor(), clock_ms=lambda: 0
-        )
+        cleaner = cleaner_of(broker, checkpoints)
         snapshots = NodeSnapshots(
             broker=broker, cleaner=cleaner, store=store, checkpoints=checkpoints, data_directory=str(directory),
             founders=("a", "f"),
@@ -129,7 +126,7 @@ async def test_installing_a_snapshot_replaces_the_state_and_readers_continue(tmp
         broker, index = first.broker, pinned.manifest.index
         assert broker.applied_index == first.store.last_index == index
         held = broker.topic("kept").partitions[0]
-        fetcher = Fetcher(broker)
+        fetcher = broker.new_fetcher()
         page = await fetcher.fetch(held, 0, 5, 1 << 20)
         assert page.count == 5
         await client.produce("kept", *(b"%d" % n for n in range(30, 50)))
@@ -146,7 +143,7 @@ async def test_installing_a_snapshot_replaces_the_state_and_readers_continue(tmp
         assert (before, held.next_offset) == (30, 50)
         page = await fetcher.fetch(held, held.next_offset - 3, 3, 1 << 20)
         assert page.count == 3
-        leader_page = await Fetcher(client.node.broker).fetch(
+        leader_page = await client.node.broker.new_fetcher().fetch(
             client.node.broker.topic("kept").partitions[0], held.next_offset - 3, 3, 1 << 20
         )
         assert page.next_offset == leader_page.next_offset == 50
@@ -176,7 +173,7 @@ async def test_records_trimmed_after_the_checkpoint_are_not_reported_as_lost(tmp
 
     async def answer() -> ErrorCode:
         with pytest.raises(AyderError) as caught:
-            await Fetcher(first.broker).fetch(held, 0, 5, 1 << 20)
+            await first.broker.new_fetcher().fetch(held, 0, 5, 1 << 20)
         return caught.value.code
 
     assert await answer() is ErrorCode.NO_QUORUM, "no leader was heard: who knows what it trimmed"
@@ -299,4 +296,4 @@ def as_member(broker: Broker, snapshots: NodeSnapshots, kept: int) -> None:
     driver.network = object()
     driver.snapshots = SimpleNamespace(sender=SimpleNamespace(pinned_index=None))
     storage = attrs.evolve(broker.config.storage, follower_lag_bytes=kept)
-    broker.config = attrs.evolve(broker.config, storage=storage)
+    object.__setattr__(broker.config, "storage", storage)  # the components share this frozen object

@@ -208,7 +208,7 @@ async def test_an_exception_in_the_state_machine_stops_the_node(monkeypatch):
 
 
 async def test_the_monitor_examines_the_other_queues(monkeypatch):
-    def problems_of(_broker, queue):
+    def problems_of(_config, _state, queue, _now_ms):
         return raise_injected() if queue.group == "bad" else [health.Problem(health.STUCK, "")]
 
     async with running() as client:

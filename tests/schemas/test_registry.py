@@ -185,7 +185,17 @@ async def test_racing_registrations_get_different_versions() -> None:
     async with running() as client:
         node, taken = client.node, []
         tokens = iter(range(10_000))
-        registries = [SchemaRegistry(node.broker, client_kv(client), new_token=lambda: b"%d" % next(tokens)) for _ in range(4)]
+        registries = [
+            SchemaRegistry(
+                node.config,
+                node.broker.state,
+                node.driver,
+                node.broker.proposer,
+                client_kv(client),
+                new_token=lambda: b"%d" % next(tokens),
+            )
+            for _ in range(4)
+        ]
 
         async def register(registry: SchemaRegistry, number: int) -> None:
             content = SchemaContent("avro", record((f"f{number}", "long")), None)
@@ -374,7 +384,14 @@ async def test_metrics() -> None:
 async def test_missing_content_is_reported_as_damage() -> None:
     async with running() as client:
         await put(client, "order", V1)
-        registry = SchemaRegistry(client.node.broker, client_kv(client), new_token=lambda: b"t")
+        registry = SchemaRegistry(
+            client.node.config,
+            client.node.broker.state,
+            client.node.driver,
+            client.node.broker.proposer,
+            client_kv(client),
+            new_token=lambda: b"t",
+        )
         real = registry._get
         registry._get = lambda key: None if key != _DIRECTORY else real(key)  # type: ignore[method-assign]
         with pytest.raises(AyderError) as raised:

@@ -13,7 +13,6 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
-from ayder.broker.log_cleaner import LogCleaner
 from ayder.kv.exports import KvExports
 from ayder.kv.flusher import KvFlusher
 from ayder.kv.snapshots import KvSnapshots
@@ -21,9 +20,9 @@ from ayder.model.entries import LogIndex
 from ayder.node.snapshots import NodeSnapshots
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.snapshots.snapshot_set import PinnedSet
-from ayder.supervision import Supervisor
 from tests.storage.node_crashes import Life, NodeRecording, Opened, config_of, heard, opened, settings
 from tests.storage.recorded_disk import RecordedDisk
+from tests.support.components import cleaner_of
 from tests.support.in_process import running
 from tests.system.chaos.volatile_disk import Tree
 
@@ -78,9 +77,7 @@ def _follower(directory: Path) -> Iterator[tuple[Opened, NodeSnapshots]]:
     with opened(config) as found:
         exports = KvExports(f"{directory}/checkpoints")
         flusher = KvFlusher(found.broker, exports)
-        cleaner = LogCleaner(
-            broker=found.broker, checkpoints=found.checkpoints, collectable_index=0, supervisor=Supervisor(), clock_ms=lambda: 0
-        )
+        cleaner = cleaner_of(found.broker, found.checkpoints)
         snapshots = NodeSnapshots(
             broker=found.broker, cleaner=cleaner, store=found.store, checkpoints=found.checkpoints,
             data_directory=str(directory), founders=("a",),

@@ -122,7 +122,7 @@ async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Cli
     await produce(client, "r", {"k": 9, "at": 0})
     await put(client, "j", {**JOIN, "join": {"type": "inner"}})
     await until_read(client, "j")
-    step, steps_left, stuck = client.node.broker.step, [3], trio.Event()
+    step, steps_left, stuck = client.node.broker.proposer.step, [3], trio.Event()
 
     async def three_steps(*given: Any, **options: Any) -> bool:
         if not steps_left[0]:
@@ -131,13 +131,13 @@ async def test_pairing_resumes_at_the_right_partner_after_an_erasure(client: Cli
         steps_left[0] -= 1
         return await step(*given, **options)
 
-    monkeypatch.setattr(client.node.broker, "step", three_steps)
+    monkeypatch.setattr(client.node.broker.proposer, "step", three_steps)
     await produce(client, "r", {"k": 1, "n": "partner", "at": 0})
     with trio.fail_after(30):
         await stuck.wait()
     before = [row["left"]["n"] for row in await records(client, "joined")]
     assert 4 <= len(before) < 20
-    monkeypatch.setattr(client.node.broker, "step", step)
+    monkeypatch.setattr(client.node.broker.proposer, "step", step)
     await erase(client, "l")
     expected = before + [number for number, name in enumerate(names) if name != ANN and number > before[-1]]
     with trio.fail_after(30):

@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from ayder.broker.record_reader import Fetcher, Page, Slice, coalesce
+from ayder.broker.record_reader import Page, Slice, coalesce
 from ayder.broker.run_cache import CachedRun
 from ayder.model.records import Record
 from ayder.model.runs import encode_records
@@ -45,7 +45,7 @@ async def test_a_scan_reads_each_run_from_disk_once(monkeypatch: pytest.MonkeyPa
         broker, bases, values = client.node.broker, [], []
         read_runs = broker.store.read_runs
         monkeypatch.setattr(broker.store, "read_runs", recorded_read)
-        reader = PartitionReader(Fetcher(broker), broker.partition(broker.topic("t"), 0), 7500)
+        reader = PartitionReader(broker.new_fetcher(), broker.partition(broker.topic("t"), 0), 7500)
         while len(values) < 7500:
             values += (await reader.read(len(values), 1000, 1 << 20)).values
         assert values == [b"%d" % n for n in range(7500)]

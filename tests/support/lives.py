@@ -111,7 +111,7 @@ async def live(client: Client, seed: int, turns: int = 60) -> None:
 
 async def sealed(client: Client) -> None:
     with trio.fail_after(20):
-        while client.node.broker.segment_ends:
+        while client.node.broker.segment_ends.unsealed:
             await trio.sleep(0.002)
 
 

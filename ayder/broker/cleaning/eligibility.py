@@ -11,13 +11,15 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
-from ayder.broker.broker import Broker
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import LogStarts
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.model.entries import LogIndex
-from ayder.storage.interface import SegmentInfo
+from ayder.raft.driver import Driver
+from ayder.storage.interface import LogStore, SegmentInfo
 
 _MIN_LAG_BYTES = 1 << 20
 """A follower that lags by at most this many bytes is assumed to catch up faster from the log than from a snapshot."""
@@ -28,9 +30,20 @@ _LOG_OVERHEAD = 2
 class Eligibility:
     """The limits on cleaning one node's log."""
 
-    def __init__(self, broker: Broker, sealer: Sealer, disk: DiskSpace, kv: LogDependent | None) -> None:
-        self._broker = broker
-        self._store = broker.store
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        sealer: Sealer,
+        disk: DiskSpace,
+        kv: LogDependent | None,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
         self._sealer = sealer
         self._disk = disk
         self._kv = kv
@@ -44,7 +57,7 @@ class Eligibility:
     # -- records --------------------------------------------------------------------------------------------------
     def log_starts(self) -> LogStarts:
         """Return the offsets from which each partition's records must stay on disk."""
-        present = self._broker.state.catalogue.log_starts()
+        present = self._state.catalogue.log_starts()
         for topic_id, kept in self._kept_starts.items():
             present[topic_id] = (*kept, *present.get(topic_id, ())[len(kept) :])  # partitions may have been added since
         return present
@@ -62,7 +75,7 @@ class Eligibility:
     @property
     def may_collect(self) -> bool:
         """Whether garbage collection is allowed: not if a follower may need old entries and snapshots are unavailable."""
-        return self._broker.driver.alone or self._broker.driver.snapshots is not None
+        return self._driver.alone or self._driver.snapshots is not None
 
     def segments(self) -> list[SegmentInfo]:
         """Return the eligible segments, oldest first."""
@@ -79,7 +92,7 @@ class Eligibility:
 
     def limit(self) -> LogIndex:
         """Return the log index at or before which a segment must end to be eligible."""
-        if self._broker.driver.alone:
+        if self._driver.alone:
             return self.erasure_limit()
         return min(self.erasure_limit(), self._follower_limit(self._snapshot_bytes()))
 
@@ -94,7 +107,7 @@ class Eligibility:
         Packing can wait, so it never leaves a gap in the archive, and a leader keeps ``storage.follower_lag_bytes`` for a
         follower that needs them even if a snapshot would be smaller. It keeps nothing that every voter already has.
         """
-        limit, driver = self.erasure_limit(), self._broker.driver
+        limit, driver = self.erasure_limit(), self._driver
         if self.confirmed_in_archive is not None:
             limit = min(limit, self.confirmed_in_archive())
         if not driver.alone and driver.consensus.leadership is not None:
@@ -103,14 +116,14 @@ class Eligibility:
 
     def pinned_index(self) -> LogIndex | None:
         """Return the index of the snapshot that is being kept for a follower, which will need the entries after it."""
-        snapshots = self._broker.driver.snapshots
+        snapshots = self._driver.snapshots
         return None if snapshots is None else snapshots.sender.pinned_index
 
     def _follower_limit(self, snapshot_bytes: float) -> LogIndex:
         """Return the index that leaves ``storage.follower_lag_bytes`` of log to followers, or less if a snapshot is smaller."""
         kept_bytes = 0
         for info in reversed(self._store.segments()):
-            has_enough = kept_bytes >= self._broker.config.storage.follower_lag_bytes
+            has_enough = kept_bytes >= self._config.storage.follower_lag_bytes
             if has_enough or info.packed or kept_bytes + info.size_bytes > snapshot_bytes:
                 return info.end_index
             kept_bytes += info.size_bytes
@@ -120,7 +133,7 @@ class Eligibility:
         """Estimate how many bytes of log are as expensive to send to a follower as a snapshot. Return 0 on a full disk."""
         if self._disk.is_full():
             return 0
-        state = self._broker.state
+        state = self._state
         retained = state.kv.live_bytes + sum(partition.retained_bytes for _, partition in state.catalogue.partitions())
         return max(_MIN_LAG_BYTES, _LOG_OVERHEAD * retained)
 
@@ -133,7 +146,7 @@ class Eligibility:
         if archived is None or self._disk.is_full():
             return last
         waiting = sum(info.size_bytes for info in self._store.segments() if info.end_index > archived)
-        return archived if waiting <= self._broker.config.archive.max_lag_bytes else last
+        return archived if waiting <= self._config.archive.max_lag_bytes else last
 
     def held_for_archive(self) -> int:
         """Return the number of segments that are kept only because they are not archived yet."""

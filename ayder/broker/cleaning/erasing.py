@@ -17,18 +17,19 @@ from contextlib import contextmanager
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.packing import Packer
 from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import by_uid
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import erases_records
-from ayder.storage.interface import ErasingLogStore, SegmentInfo, StorageFull
+from ayder.storage.interface import ErasingLogStore, LogStore, SegmentInfo, StorageFull
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.log_cleaner")
@@ -41,10 +42,22 @@ class SegmentEraser:
     """Removes erased data from one node's files. ``collecting`` is the lock that is held while segments are changed."""
 
     def __init__(
-        self, broker: Broker, kv: LogDependent | None, *, sealer: Sealer, eligibility: Eligibility, disk: DiskSpace,
-        packer: Packer, collecting: trio.Lock, supervisor: Supervisor,
-    ) -> None:  # fmt: skip
-        self._broker = broker
+        self,
+        driver: Driver,
+        store: LogStore,
+        erased: ErasedRecords,
+        kv: LogDependent | None,
+        *,
+        sealer: Sealer,
+        eligibility: Eligibility,
+        disk: DiskSpace,
+        packer: Packer,
+        collecting: trio.Lock,
+        supervisor: Supervisor,
+    ) -> None:
+        self._driver = driver
+        self._store = store
+        self._erased = erased
         self._kv = kv
         self._sealer = sealer
         self._eligibility = eligibility
@@ -59,7 +72,7 @@ class SegmentEraser:
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Make one attempt to erase what matches ``mask`` up to log index ``until``, and return whether nothing remains."""
-        store = self._broker.store
+        store = self._store
         if not erases_records(store) or not self._eligibility.may_collect:
             return False
         try:
@@ -76,7 +89,7 @@ class SegmentEraser:
 
     async def _forget_deleted_keys(self, kv: LogDependent, until: LogIndex) -> bool:
         """Rewrite the KV store's files, once per erasure, and return whether all older KV export files are gone too."""
-        erased = self._broker.erased
+        erased = self._erased
         if erased.keys_until < until:
             async with self._collecting:  # no snapshot may replace the KV store during the rewrite
                 erased.keys_index = await kv.rewrite_files()
@@ -95,7 +108,7 @@ class SegmentEraser:
 
     async def _wait_for_followers(self, index: LogIndex) -> None:
         """Wait briefly for lagging followers, because rewritten entries can only be sent to them in a snapshot."""
-        driver = self._broker.driver
+        driver = self._driver
         for _ in range(_FOLLOWER_POLLS):
             if driver.alone or not driver.ready or driver.consensus.everywhere_index >= index:
                 break
@@ -103,7 +116,7 @@ class SegmentEraser:
 
     async def _rewrite_segments(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> bool:
         """Rewrite the segments up to ``until`` that contain erased records, and return whether none is left."""
-        replacements = self._broker.erased.replacements
+        replacements = self._erased.replacements
         if self._searched_for != (mask, replacements):
             self._searched_for, self._holds_erased = (mask, replacements), {}
         found = await self._search(store, mask, until)
@@ -113,7 +126,7 @@ class SegmentEraser:
                 return False
             released = await self._eligibility.released(found)
         async with self._collecting, self._disk.using_reserve():
-            if self._broker.erased.replacements != replacements:
+            if self._erased.replacements != replacements:
                 return False  # a snapshot was installed, and its segments reuse the same ids
             await self._packer.check_level()
             self._packer.prepare_store()
@@ -126,7 +139,7 @@ class SegmentEraser:
             return all(self._holds_erased.get(info) is False for info in self._sealed_until(until))
 
     def _sealed_until(self, until: LogIndex) -> list[SegmentInfo]:
-        return [info for info in self._broker.store.segments() if info.first_index <= until and info.sealed]
+        return [info for info in self._store.segments() if info.first_index <= until and info.sealed]
 
     async def _search(self, store: ErasingLogStore, mask: Mask, until: LogIndex) -> list[SegmentInfo]:
         """Search the segments up to ``until`` that have not been searched yet, and return all that contain erased records."""
@@ -137,7 +150,7 @@ class SegmentEraser:
         return [info for info in self._sealed_until(until) if self._holds_erased.get(info)]
 
     def _note_clean(self, segment_id: int) -> None:
-        self._holds_erased.update((info, False) for info in self._broker.store.segments() if info.segment_id == segment_id)
+        self._holds_erased.update((info, False) for info in self._store.segments() if info.segment_id == segment_id)
 
     @contextmanager
     def _isolated(self, info: SegmentInfo) -> Iterator[None]:
@@ -149,7 +162,7 @@ class SegmentEraser:
         except CorruptLog as damage:
             _log_retry(damage)
         except Exception as error:
-            was_collected = isinstance(error, LookupError) and info not in self._broker.store.segments()
+            was_collected = isinstance(error, LookupError) and info not in self._store.segments()
             if not was_collected:
                 self._supervisor.report("erasure", f"segment {info.segment_id}", error)
 

@@ -12,8 +12,9 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import frees_space
+from ayder.storage.interface import LogStore
 from ayder.storage.reserve import reserve_of
 
 _FULL_S = 60.0
@@ -23,21 +24,21 @@ _FULL_S = 60.0
 class DiskSpace:
     """The state of the disk that holds one node's log."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self._store = broker.store
+    def __init__(self, driver: Driver, store: LogStore) -> None:
+        self._driver = driver
+        self._store = store
         self._full_at = -_FULL_S
 
     def is_full(self) -> bool:
         """Return whether the disk has been full recently."""
         reserve = reserve_of(self._store)
-        if self._broker.driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
+        if self._driver.refuse_until_ns or (reserve is not None and reserve.disk_is_full):
             self._full_at = trio.current_time()
         return trio.current_time() < self._full_at + _FULL_S
 
     async def resume_writes(self) -> bool:
         """Resume writes on a cluster member that is rejecting them, if there is disk space again. Return whether they resumed."""
-        store, driver = self._store, self._broker.driver
+        store, driver = self._store, self._driver
         if driver.alone or not driver.refuse_until_ns:
             return False
         if frees_space(store) and not await trio.to_thread.run_sync(store.has_room):

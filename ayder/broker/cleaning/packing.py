@@ -25,16 +25,20 @@ from contextlib import contextmanager, suppress
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.eligibility import Eligibility
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.sealing import Sealer
 from ayder.broker.collection import TASK, by_uid
+from ayder.broker.erasure_mask import ErasedRecords
+from ayder.broker.proposals import Proposals
 from ayder.broker.state.checkpoint import decode_image
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.model.errors import CorruptLog
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import packs_records
-from ayder.storage.interface import CheckpointStore, Packing, SegmentInfo, StorageFull
+from ayder.storage.interface import CheckpointStore, LogStore, Packing, SegmentInfo, StorageFull
 from ayder.supervision import Supervisor
 
 logger = logging.getLogger("ayder.log_cleaner")
@@ -62,8 +66,10 @@ class Pacer:
     records waiting for ``_ROUND_S``.
     """
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+    def __init__(self, state: StateMachine, store: LogStore, proposals: Proposals) -> None:
+        self._state = state
+        self._store = store
+        self._proposals = proposals
         self._is_yielding = False
         self._waiters = 0
         self._trim_version = 0
@@ -76,7 +82,7 @@ class Pacer:
     def yielding(self) -> Iterator[None]:
         """Mark the one rewrite inside the context as not urgent."""
         self._is_yielding, self._slept_s, self._slice_start = True, 0.0, time.perf_counter()
-        self._trim_version, self._last_index = self._broker.state.trim_version, self._broker.store.last_index
+        self._trim_version, self._last_index = self._state.trim_version, self._store.last_index
         try:
             yield
         finally:
@@ -103,25 +109,43 @@ class Pacer:
         self._slice_start = time.perf_counter()
 
     def _is_busy(self) -> bool:
-        now, last_index = time.monotonic(), self._broker.store.last_index
+        now, last_index = time.monotonic(), self._store.last_index
         if last_index != self._last_index:
             self._last_index, self._busy_until = last_index, now + _BUSY_S
         return now < self._busy_until
 
     def _is_urgent(self) -> bool:
-        delays_deletion = self._slept_s >= _ROUND_S and self._broker.state.trim_version != self._trim_version
-        return self._waiters > 0 or self._broker.shutting_down or delays_deletion
+        delays_deletion = self._slept_s >= _ROUND_S and self._state.trim_version != self._trim_version
+        return self._waiters > 0 or self._proposals.is_stopping or delays_deletion
 
 
 class Packer:
     """Packs one node's old segments. ``collecting`` is the lock that is held while segments are changed."""
 
     def __init__(
-        self, broker: Broker, checkpoints: CheckpointStore, kv: LogDependent | None, *, sealer: Sealer, eligibility: Eligibility,
-        disk: DiskSpace, collecting: trio.Lock, clock_ms: Callable[[], int], supervisor: Supervisor,
-    ) -> None:  # fmt: skip
-        self._broker = broker
-        self._store = broker.store if packs_records(broker.store) else None
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        erased: ErasedRecords,
+        checkpoints: CheckpointStore,
+        kv: LogDependent | None,
+        *,
+        sealer: Sealer,
+        eligibility: Eligibility,
+        disk: DiskSpace,
+        pacer: Pacer,
+        collecting: trio.Lock,
+        clock_ms: Callable[[], int],
+        supervisor: Supervisor,
+    ) -> None:
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._store = store
+        self._erased = erased
+        self._packing_store = store if packs_records(store) else None
         self._checkpoints = checkpoints
         self._kv = kv
         self._sealer = sealer
@@ -130,7 +154,7 @@ class Packer:
         self._collecting = collecting
         self._clock_ms = clock_ms
         self._supervisor = supervisor
-        self.pacer = Pacer(broker)
+        self.pacer = pacer
         self.is_on = False
         self._checked_index = 0
         """The index of the older checkpoint when its feature level was last read."""
@@ -143,7 +167,7 @@ class Packer:
     # -- every rewrite --------------------------------------------------------------------------------------------
     @property
     def _is_wanted(self) -> bool:
-        return self._store is not None and self._broker.config.storage.pack and self._broker.state.level >= PACKING_LEVEL
+        return self._packing_store is not None and self._config.storage.pack and self._state.level >= PACKING_LEVEL
 
     @property
     def awaits_level(self) -> bool:
@@ -155,7 +179,7 @@ class Packer:
         index = self._sealer.collectable_index
         if self._is_wanted and not self.is_on and index != self._checked_index:
             self._checked_index = index
-            has_packed = any(info.packed for info in self._broker.store.segments())
+            has_packed = any(info.packed for info in self._store.segments())
             self.is_on = has_packed or await trio.to_thread.run_sync(self._level_at, index) >= PACKING_LEVEL
 
     def _level_at(self, index: int) -> int:
@@ -166,13 +190,13 @@ class Packer:
 
     def prepare_store(self) -> None:
         """Tell the store how to rewrite. Call this after choosing the segments, so that the mask has all their erasures."""
-        if self._store is not None:
-            self._store.set_packing(Packing(self.is_on, self._broker.erased.mask, self.pacer.pause))
+        if self._packing_store is not None:
+            self._packing_store.set_packing(Packing(self.is_on, self._erased.mask, self.pacer.pause))
 
     # -- old segments ---------------------------------------------------------------------------------------------
     async def pack_old(self) -> int:
         """Make a background round if one is due, and return the number of segments that it packed."""
-        now, age_ms = trio.current_time(), self._broker.config.storage.pack_after_ms
+        now, age_ms = trio.current_time(), self._config.storage.pack_after_ms
         if now < self._next_round_at:
             return 0
         packed = await self._round(age_ms, deadline=now + _ROUND_S)
@@ -191,7 +215,7 @@ class Packer:
         now_ms = self._clock_ms()
         self._started_ms = self._started_ms or now_ms
         old_ms = now_ms - age_ms if age_ms else math.inf
-        unpacked = [info for info in self._broker.store.segments() if not info.packed and info not in self._damaged]
+        unpacked = [info for info in self._store.segments() if not info.packed and info not in self._damaged]
         old = [info for info in unpacked if info.sealed and info.last_time_ms <= old_ms]
         covered_index = self._sealer.covered_index
         waiting = [i for i in unpacked if i.end_index > covered_index and (i.first_time_ms or self._started_ms) <= old_ms]
@@ -215,19 +239,19 @@ class Packer:
         freed = []
         for info in segments:
             subject = f"segment {info.segment_id}"
-            is_eligible = info in self._broker.store.segments() and info.end_index <= self._eligibility.packing_limit()
+            is_eligible = info in self._store.segments() and info.end_index <= self._eligibility.packing_limit()
             if is_eligible and info not in self._damaged and not self._disk.is_full() and self._supervisor.is_due(TASK, subject):
                 with self._supervisor.contain(TASK, subject):
                     freed += await self._pack(info)
         return freed
 
     async def _pack(self, info: SegmentInfo) -> list[int]:
-        assert self._store is not None
+        assert self._packing_store is not None
         self.prepare_store()
         log_starts, lacked_space, self._lacks_space = by_uid(self._eligibility.log_starts()), self._lacks_space, False
         try:
             with self.pacer.yielding():
-                return [await trio.to_thread.run_sync(self._store.pack_segment, info.segment_id, log_starts)]
+                return [await trio.to_thread.run_sync(self._packing_store.pack_segment, info.segment_id, log_starts)]
         except StorageFull as full:
             self._lacks_space = True
             if not lacked_space:
@@ -241,16 +265,16 @@ class Packer:
 
     async def _cover(self, waiting: Sequence[SegmentInfo], *, for_level: bool) -> None:
         """Make ``waiting`` eligible if that is worth the files that it takes, or if only the feature level is missing."""
-        broker, sealer = self._broker, self._sealer
+        sealer = self._sealer
         waiting_bytes = sum(info.size_bytes for info in waiting)
-        is_export_cheap = _EXPORT_RATIO * broker.state.kv.live_bytes <= max(waiting_bytes, _MIN_EARLY_BYTES)
+        is_export_cheap = _EXPORT_RATIO * self._state.kv.live_bytes <= max(waiting_bytes, _MIN_EARLY_BYTES)
         is_worthwhile = is_export_cheap and waiting_bytes >= max(_MIN_EARLY_BYTES, sealer.freed_bytes_per_cover())
-        if not (is_worthwhile or for_level) or (sealer.awaits_checkpoints and not broker.driver.ready):
+        if not (is_worthwhile or for_level) or (sealer.awaits_checkpoints and not self._driver.ready):
             return
         if self._kv is not None and is_export_cheap:
             try:
                 await self._kv.export_changes(sealer.collectable_index)
             except StorageFull:
                 return
-        sealer.want_covered(broker.applied_index)
-        await sealer.cover_wanted(briefly=not broker.driver.ready)
+        sealer.want_covered(self._state.applied_index)
+        await sealer.cover_wanted(briefly=not self._driver.ready)

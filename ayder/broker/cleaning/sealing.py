@@ -26,14 +26,16 @@ from functools import partial
 
 import trio
 
-from ayder.broker.broker import Broker, SegmentEnd
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.full_disk import DiskSpace
+from ayder.broker.cleaning.segment_ends import SegmentEnd, SegmentEnds
+from ayder.broker.proposer import Proposer
 from ayder.model.commands import TrimPartitions
 from ayder.model.entries import LogIndex
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 from ayder.storage.capabilities import frees_space
-from ayder.storage.interface import CheckpointStore, SegmentInfo, StorageFull
+from ayder.storage.interface import CheckpointStore, LogStore, SegmentInfo, StorageFull
 from ayder.supervision import fatal_on_error
 
 logger = logging.getLogger("ayder.log_cleaner")
@@ -59,10 +61,20 @@ class Sealer:
     """Seals one node's segments and writes its checkpoints."""
 
     def __init__(
-        self, broker: Broker, checkpoints: CheckpointStore, kv: LogDependent | None, disk: DiskSpace, collectable_index: LogIndex
+        self,
+        driver: Driver,
+        store: LogStore,
+        proposer: Proposer,
+        segment_ends: SegmentEnds,
+        checkpoints: CheckpointStore,
+        kv: LogDependent | None,
+        disk: DiskSpace,
+        collectable_index: LogIndex,
     ) -> None:
-        self._broker = broker
-        self._store = broker.store
+        self._driver = driver
+        self._store = store
+        self._proposer = proposer
+        self._segment_ends = segment_ends
         self._checkpoints = checkpoints
         self._kv = kv
         self._disk = disk
@@ -92,12 +104,13 @@ class Sealer:
     # -- full segments --------------------------------------------------------------------------------------------
     async def run(self) -> None:
         """Seal segments as they fill up, until cancelled. Any failure other than a full disk must stop the node."""
+        is_all_sealed = True
         while True:
-            await self._broker.segment_ended.wait()
-            self._broker.segment_ended = trio.Event()
-            if not await self.seal_ended():
+            if is_all_sealed:
+                await self._segment_ends.wait()
+            is_all_sealed = await self.seal_ended()
+            if not is_all_sealed:
                 await trio.sleep(_FULL_RETRY_S)
-                self._broker.segment_ended.set()
 
     async def seal_ended(self, required_index: LogIndex = 0) -> bool:
         """Seal every fully applied segment, then write a checkpoint at the end of the newest one if it is due.
@@ -111,7 +124,7 @@ class Sealer:
             try:
                 with fatal_on_error(StorageFull):
                     await self._read_newest_checkpoint()
-                    while self._broker.segment_ends:
+                    while self._segment_ends.unsealed:
                         await self._seal_oldest()
                     if self._skipped is not None and self._checkpoint_index < required_index <= self._skipped.applied_index:
                         await self._checkpoint(self._skipped)
@@ -128,7 +141,7 @@ class Sealer:
             self._knows_newest = True
 
     async def _seal_oldest(self) -> None:
-        ends = self._broker.segment_ends
+        ends = self._segment_ends.unsealed
         end = ends[0]
         self._skipped = None
         for info in self._unsealed():
@@ -184,16 +197,16 @@ class Sealer:
         This waits for the entries to be applied, so the caller must set a timeout. Raises ``StorageFull`` or ``AyderError``
         (shutting_down).
         """
-        broker, store = self._broker, self._store
+        store = self._store
         self._roll()
         while True:
-            broker.segment_rolled()
+            self._segment_ends.segment_rolled()
             target = min(target, store.last_index)  # a new leader may have truncated the log
             if not await self.seal_ended(target):
                 raise StorageFull("not enough disk space to seal a segment")
             if self._checkpoint_index >= target:
                 return
-            if broker.shutting_down:
+            if self._proposer.shutting_down:
                 raise AyderError(ErrorCode.SHUTTING_DOWN, "the node is stopping")
             await trio.sleep(_SEALED_POLL_S)
             if store.segments()[-1].first_index <= target:
@@ -201,7 +214,7 @@ class Sealer:
 
     def _roll(self) -> None:
         self._store.end_segment()
-        self._broker.driver.request_maintenance()
+        self._driver.request_maintenance()
 
     @property
     def checkpoint_index(self) -> LogIndex:
@@ -211,7 +224,7 @@ class Sealer:
     @property
     def covered_index(self) -> LogIndex:
         """The highest log index at which a covered segment may end."""
-        if self._broker.driver.alone:
+        if self._driver.alone:
             return self.collectable_index
         # If the newest checkpoint is damaged, a member builds snapshots from the previous one and the segment that ends there.
         return max(0, self.collectable_index - 1)
@@ -223,7 +236,7 @@ class Sealer:
 
     def freed_bytes_per_cover(self) -> int:
         """Return how many bytes must be freed to justify the checkpoints that it takes to cover segments early."""
-        checkpoints = 2 if self._broker.driver.alone else 3  # see covered_index
+        checkpoints = 2 if self._driver.alone else 3  # see covered_index
         log_bytes = checkpoints * self._log_bytes_per_checkpoint()
         has_grown = self._covered_early_at is None or self._written_bytes() - self._covered_early_at >= log_bytes
         return 2 * self.checkpoint_bytes if has_grown else log_bytes
@@ -266,7 +279,7 @@ class Sealer:
         """
         store = self._store
         if not store.segments()[-1].last_index:
-            if self._broker.driver.ready:
+            if self._driver.ready:
                 return await self.append_entry()
             for _ in range(_ENTRY_POLLS):
                 await trio.sleep(_ENTRY_POLL_S)
@@ -277,7 +290,7 @@ class Sealer:
     async def append_entry(self) -> bool:
         """Append a no-op entry, of a kind that is accepted on a full disk, and return whether that succeeded."""
         try:
-            await self._broker.execute(TrimPartitions(()))
+            await self._proposer.execute(TrimPartitions(()))
         except AyderError:
             return False
         return True

@@ -13,37 +13,40 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.feature_levels import FeatureLevels
+from ayder.broker.group_activity import GroupActivity
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.dead_letter_index import DeadLetterIndex, Position
+from ayder.broker.queues.dead_letters import DeadLetterWriter
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.failure_reasons import failure_notes
 from ayder.broker.queues.health import QueueMonitor
 from ayder.broker.queues.last_attempts import (
+    LastAttempts,
     NackPlan,
     NackResult,
     Range,
-    dead_letter_exhausted,
-    dead_letter_now,
-    nack,
-    plan_nack,
-    split_by_last_attempt,
     submit_and_wait,
 )
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
 from ayder.broker.queues.move_tasks import MOVE_TASK, MoveTasks
-from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpWaiter, Outcome
+from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpBatcher, OpWaiter, Outcome
 from ayder.broker.queues.page_source import CacheMiss
 from ayder.broker.queues.prefetcher import PREFETCH_TASK, Prefetcher
 from ayder.broker.queues.recent_workers import WorkerPoll
 from ayder.broker.queues.visibility import VisibilityCounter
 from ayder.broker.record_reader import Fetcher, Page
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue, QueueChanged
 from ayder.broker.state.topics import Topic
+from ayder.config.settings import Config
 from ayder.model.commands import LEVEL_3, QUEUES_LEVEL, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import RELEASE_LEVEL, QueueOp, QueueOpKind, coalesced
 from ayder.model.records import partition_of
+from ayder.raft.driver import Driver
+from ayder.storage.interface import LogStore
 from ayder.supervision import Policy, Supervisor, Task
 
 DEFAULT_QUEUE_SETTINGS: Final = QueueSettings(backoff_ms=(1000, 10_000, 60_000))
@@ -62,13 +65,32 @@ _SHORT_READ_BYTES: Final = 256 << 10
 class QueueCoordinator:
     """The entry point for queue requests on the leader. Creates and discards the ``Dispatcher`` of each queue."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, levels: FeatureLevels, supervisor: Supervisor) -> None:
-        self.monitor = QueueMonitor(broker, supervisor)
-        self.dead_letters = DeadLetterIndex(broker.state, fetcher)
-        self.visibility = VisibilityCounter(broker, fetcher)
-        self.move_tasks = MoveTasks(broker, self, supervisor)
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        store: LogStore,
+        proposer: Proposer,
+        proposals: Proposals,
+        group_activity: GroupActivity,
+        fetcher: Fetcher,
+        levels: FeatureLevels,
+        supervisor: Supervisor,
+    ) -> None:
+        self.monitor = QueueMonitor(config, state, driver, supervisor)
+        self.writer = DeadLetterWriter(config.topics, state, store, proposer)
+        self._last_attempts = LastAttempts(config.topics, state, proposer, fetcher, self.writer)
+        self.dead_letters = DeadLetterIndex(state, fetcher)
+        self.visibility = VisibilityCounter(state, fetcher, proposer.now_ms)
+        self.move_tasks = MoveTasks(state, proposer, self, self.writer, supervisor)
         self._supervisor = supervisor
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
+        self._proposals = proposals
+        self._group_activity = group_activity
         self._fetcher = fetcher
         self._levels = levels
         self._prefetcher = Prefetcher(fetcher, supervisor)
@@ -77,10 +99,10 @@ class QueueCoordinator:
         """The number of dispatchers at which those of deleted queues are next removed."""
         self._active: dict[Dispatcher, None] = {}
         self._opening = trio.Lock()
-        self._groups_expire = broker.config.topics.group_idle_ms > 0
-        broker.erased.holders.append(self._forget_records)
+        self._groups_expire = config.topics.group_idle_ms > 0
 
-    def _forget_records(self, uids: Collection[int]) -> None:
+    def forget_records(self, uids: Collection[int]) -> None:
+        """Drop what was read from these partitions, because some of their records have been erased."""
         self.dead_letters.forget(uids)
         self.visibility.forget(uids)
         for dispatcher in self._dispatchers.values():
@@ -104,7 +126,7 @@ class QueueCoordinator:
 
     def find(self, topic: Topic, group: str) -> Queue | None:
         """Return the queue of ``group`` on ``topic``, or ``None`` if it does not exist."""
-        return self._broker.state.queues.by_name.get((topic.topic_id, group))
+        return self._state.queues.by_name.get((topic.topic_id, group))
 
     async def open(self, topic: Topic, group: str, settings: QueueSettings | None = None) -> Queue:
         """Return the queue of ``group`` on ``topic``, creating it if needed and applying any ``settings``.
@@ -124,18 +146,18 @@ class QueueCoordinator:
             return await self._put(topic, group, change(DEFAULT_QUEUE_SETTINGS if queue is None else queue.settings))
 
     async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
-        limit = self._broker.config.topics.max_groups
-        if settings is None and len(self._broker.state.queues.by_id) >= limit:
+        limit = self._config.topics.max_groups
+        if settings is None and len(self._state.queues.by_id) >= limit:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
                 f"cannot create the queue: the limit of {limit} queues (topics.max_groups) is reached; delete unused groups",
                 max_groups=limit,
             )
-        self._broker.proposals.put_first(self._levels.require(QUEUES_LEVEL))
-        with self._broker.group_activity.reading(group):
-            result, _ = await self._broker.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
+        self._levels.propose(QUEUES_LEVEL)
+        with self._group_activity.reading(group):
+            result, _ = await self._proposer.execute(PutQueue(topic.topic_id, group, settings or DEFAULT_QUEUE_SETTINGS))
         assert isinstance(result, QueueChanged), result
-        queue = self._broker.state.queues.by_id.get(result.queue_id)
+        queue = self._state.queues.by_id.get(result.queue_id)
         if queue is None:
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
         return queue
@@ -143,15 +165,23 @@ class QueueCoordinator:
     def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
         """Return the queue's dispatcher, creating it on first use. Every request of a worker comes here."""
         if self._groups_expire:
-            self._broker.group_activity.queue_used(queue.group)
+            self._group_activity.queue_used(queue.group)
         dispatcher = self._dispatchers.get(queue.queue_id)
         if dispatcher is None or dispatcher.queue is not queue:
             if len(self._dispatchers) >= self._prune_at:
-                known = self._broker.state.queues.by_id
+                known = self._state.queues.by_id
                 self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
                 self._prune_at = 2 * len(self._dispatchers)
             dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
-                self._broker, self._fetcher, self._prefetcher, queue, topic
+                self._config,
+                self._state,
+                self._driver,
+                self._proposer,
+                OpBatcher(self._proposals, self._proposer, queue.queue_id),
+                self._fetcher,
+                self._prefetcher,
+                queue,
+                topic,
             )
         if dispatcher not in self._active:
             self._active[dispatcher] = None
@@ -170,7 +200,7 @@ class QueueCoordinator:
         ``settlement`` holds the worker's acknowledgements, which are submitted together with the leases. They have not been
         submitted if this returns ``None`` or raises ``AyderError``.
         """
-        dispatcher, now_ms = self.dispatcher(queue, topic), self._broker.driver.clock_ms()
+        dispatcher, now_ms = self.dispatcher(queue, topic), self._driver.clock_ms()
         dispatcher.workers.polled(options.worker, now_ms)
         if queue.settings.order == BY_PARTITION or dispatcher.exhausted or dispatcher.should_read:
             return None
@@ -186,7 +216,7 @@ class QueueCoordinator:
         cancelled, no record stays leased or loses an attempt, and the worker gives up its partitions.
         """
         try:
-            with self._broker.group_activity.reading(queue.group):
+            with self._group_activity.reading(queue.group):
                 return await self._receive(queue, topic, options, wait_ms)
         except AyderError as error:
             if error.code is not ErrorCode.TOPIC_NOT_FOUND or not self._is_deleted(queue):
@@ -204,7 +234,7 @@ class QueueCoordinator:
             if self._is_deleted(queue):
                 return empty_batch(Incomplete.SCAN)
             dispatcher = self.dispatcher(queue, topic)
-            dispatcher.workers.polled(options.worker, self._broker.driver.clock_ms())
+            dispatcher.workers.polled(options.worker, self._driver.clock_ms())
             if dispatcher.should_read:
                 async with dispatcher.read_lock:
                     await self._load_page(dispatcher)
@@ -212,22 +242,22 @@ class QueueCoordinator:
                 await dispatcher.erased_delays.search_page(partial(self._end_delays, dispatcher))
             if dispatcher.exhausted:
                 with trio.CancelScope(shield=True):  # or the records would stay leased to no worker; each write has a timeout
-                    await dead_letter_exhausted(self._broker, self._fetcher, dispatcher)
+                    await self._last_attempts.dead_letter_exhausted(dispatcher)
             batch = await self._poll_in_turn(dispatcher, options, deadline, scan_until)
             if batch is not None:
                 if batch.count:
                     await self._wait_applied(dispatcher, batch)
                 until = scan_until if batch.incomplete >= Incomplete.COMMIT else deadline
-                if batch.leased or trio.current_time() >= until or self._broker.shutting_down:
+                if batch.leased or trio.current_time() >= until or self._proposer.shutting_down:
                     return batch
-            if not self._broker.driver.ready and not self._broker.shutting_down:
-                raise self._broker.not_ready()
-            if topic.topic_id not in self._broker.state.catalogue.by_id:
+            if not self._driver.ready and not self._proposer.shutting_down:
+                raise self._proposer.not_ready()
+            if topic.topic_id not in self._state.catalogue.by_id:
                 raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic was deleted", topic=topic.name)
 
     def _is_deleted(self, queue: Queue) -> bool:
         """Return whether the queue has been deleted but its topic has not, so that the worker's next receive starts a new one."""
-        state = self._broker.state
+        state = self._state
         return queue.queue_id not in state.queues.by_id and queue.topic_id in state.catalogue.by_id
 
     def _must_end_delays(self, dispatcher: Dispatcher) -> bool:
@@ -236,8 +266,7 @@ class QueueCoordinator:
 
     async def _end_delays(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> None:
         if not self._levels.members_below(RELEASE_LEVEL):  # a member may have been added during the search
-            if raise_level := self._levels.require(RELEASE_LEVEL):
-                self._broker.proposals.put_first(raise_level)
+            self._levels.propose(RELEASE_LEVEL)
             await submit_and_wait(dispatcher, ops)
 
     async def _poll_in_turn(
@@ -263,7 +292,7 @@ class QueueCoordinator:
         """
         while True:
             batch = await self._select(dispatcher, options)
-            if batch.count or dispatcher.exhausted or dispatcher.closed or self._broker.shutting_down:
+            if batch.count or dispatcher.exhausted or dispatcher.closed or self._proposer.shutting_down:
                 return batch
             if self._must_end_delays(dispatcher):
                 batch.stopped_early(Incomplete.SCAN)
@@ -296,7 +325,7 @@ class QueueCoordinator:
         await trio.lowlevel.checkpoint_if_cancelled()  # do not lease to a worker that has disconnected or lost its token
         if dispatcher.exhausted:
             return empty_batch(Incomplete.SCAN)
-        return dispatcher.acquire(options, self._broker.driver.clock_ms())
+        return dispatcher.acquire(options, self._driver.clock_ms())
 
     async def _load_page(self, dispatcher: Dispatcher) -> None:
         """Read the page for ``cache_miss`` into the dispatcher's page source, even if cancelled.
@@ -381,8 +410,7 @@ class QueueCoordinator:
 
     def _release_ops(self, ranges: Sequence[Range]) -> list[QueueOp]:
         try:
-            if raise_level := self._levels.require(RELEASE_LEVEL):
-                self._broker.proposals.put_first(raise_level)
+            self._levels.propose(RELEASE_LEVEL)
             kind = QueueOpKind.RELEASE
         except AyderError:  # a member may run release 0.2.0, which can only count the attempt
             kind = QueueOpKind.NACK
@@ -398,35 +426,35 @@ class QueueCoordinator:
 
     def has_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> bool:
         """Return whether any of the records is on its last attempt. Such records must go through ``nack``, not ``settle``."""
-        return any(spent for *_, spent in split_by_last_attempt(self._broker, queue, ranges))
+        return any(spent for *_, spent in self._last_attempts.split_by_last_attempt(queue, ranges))
 
     async def nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
         """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
         await self.note_failures(queue, topic, ranges, reason)
-        return await nack(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, delay_ms, reason)
+        return await self._last_attempts.nack(self.dispatcher(queue, topic), ranges, delay_ms, reason)
 
     async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
         """Prepare a transactional nack that has a reason or includes a last attempt. Raises ``AyderError``."""
-        plan = await plan_nack(self._broker, self._fetcher, queue, topic, ranges, reason, max_bytes)
+        plan = await self._last_attempts.plan_nack(queue, topic, ranges, reason, max_bytes)
         plan.notes = tuple(await self._failure_notes(queue, topic, plan.redeliver, reason))
         return plan
 
     async def note_failures(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> None:
         """Propose the reason for records that the caller nacks next. Any failure is left for that nack to report."""
-        retried = [held for held, is_last in split_by_last_attempt(self._broker, queue, ranges) if not is_last]
+        retried = [held for held, is_last in self._last_attempts.split_by_last_attempt(queue, ranges) if not is_last]
         if notes := await self._failure_notes(queue, topic, retried, reason):
             with suppress(AyderError):
                 self.settle(queue, topic, notes, IGNORE_OUTCOME)
 
     async def _failure_notes(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> list[QueueOp]:
         # A nack must not raise the feature level, or the workers of an existing program would prevent a rollback.
-        if not reason or self._broker.state.level < LEVEL_3:
+        if not reason or self._state.level < LEVEL_3:
             return []
         return await failure_notes(self._fetcher, queue, topic, ranges, reason)
 
     async def dead_letter(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> NackResult:
         """Move leased records to the dead-letter topic without retrying them. Raises ``AyderError``."""
-        return await dead_letter_now(self._broker, self._fetcher, self.dispatcher(queue, topic), ranges, reason)
+        return await self._last_attempts.dead_letter_now(self.dispatcher(queue, topic), ranges, reason)
 
     # -- controlling queues and single records --------------------------------------------------------------------
     async def set_paused(self, queue: Queue, topic: Topic, *, is_paused: bool) -> None:
@@ -451,8 +479,7 @@ class QueueCoordinator:
 
     def require_control(self) -> None:
         """Raise the feature level for pausing, cancelling and running records now. Raises ``AyderError``."""
-        if raise_level := self._levels.require(LEVEL_3):
-            self._broker.proposals.put_first(raise_level)
+        self._levels.propose(LEVEL_3)
 
     async def _control(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Sequence[Outcome]:
         self.require_control()
@@ -466,4 +493,4 @@ class QueueCoordinator:
     def recent_workers(self, queue: Queue) -> list[WorkerPoll]:
         """Return the workers that have recently polled this leader, most recent first."""
         dispatcher = self._dispatchers.get(queue.queue_id)
-        return [] if dispatcher is None else dispatcher.workers.recent(self._broker.driver.clock_ms())
+        return [] if dispatcher is None else dispatcher.workers.recent(self._driver.clock_ms())

@@ -13,20 +13,23 @@ from typing import Final, NamedTuple
 
 import attrs
 
-from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.erased_copies import Copy
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.delays import DELIVER_AFTER_MS, DELIVER_AT, ONLY_FOR
 from ayder.broker.record_reader import Page, Slice
 from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
-from ayder.broker.state.topics import Topic, murmur2, partition_for_key
+from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
+from ayder.config.topics_settings import TopicsConfig
 from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op
 from ayder.model.records import Record, partition_of, partition_uid
 from ayder.model.runs import decode_headers, encode_headers, encode_records
+from ayder.storage.interface import LogStore
 
 logger = logging.getLogger("ayder.queues")
 
@@ -131,90 +134,14 @@ def consuming_queues(queues: QueueTable, dead: Topic) -> list[Queue]:
     return [queue for queue in queues.of_topic.get(dead.topic_id, ()) if not is_redrive_queue(queue)]
 
 
-def can_dead_letter(broker: Broker, queue: Queue) -> bool:
+def can_dead_letter(queue: Queue, catalogue: TopicCatalogue, settings: TopicsConfig) -> bool:
     """Return whether the queue limits attempts, and its dead-letter topic is durable or can be created again."""
     if not queue.settings.max_attempts:
         return False
-    topics, settings = broker.state.catalogue.by_name, broker.config.topics
-    target = topics.get(queue.settings.dead_letter)
-    return settings.auto_create and len(topics) < settings.max_topics if target is None else target.storage != ROCKET
-
-
-async def dead_letter_topic(broker: Broker, name: str, origin: Topic) -> Topic:
-    """Return a dead-letter topic of ``origin``, creating it if it is missing and that is allowed. Raises ``AyderError``."""
-    if name not in broker.state.catalogue.by_name and broker.config.topics.auto_create:
-        try:
-            await broker.execute(broker.creation_of(name, len(origin.partitions), storage="sealed"))
-        except AyderError as error:
-            if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with a different partition count
-                raise
-    return broker.topic(name)
-
-
-async def move_to_dead_letter(
-    broker: Broker, queue: Queue, origin: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
-) -> int:
-    """Move records to the dead-letter topic, and return how many were moved (see ``_move``).
-
-    ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
-    exactly one of the two topics.
-    """
-    target = await dead_letter_topic(broker, queue.settings.dead_letter, origin)
-    records = await build_dead_letters(broker, queue, origin, target, held, reason)
-    return await _move(broker, queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
-
-
-async def build_dead_letters(
-    broker: Broker, queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
-) -> list[tuple[int, Record]]:
-    """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
-    records, time_slice = [], TimeSlice()
-    for letter, attempts in held:
-        origin_headers = {
-            TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
-            REASON: reason or EXPIRED_REASON,
-        }  # fmt: skip
-        if target.created_index < origin.created_index:
-            origin_headers[TOPIC_CREATED] = origin.created_index
-        if queue.group == SQS_GROUP and broker.state.level >= LEVEL_3:
-            own = FirstPosition(origin.identity(broker.store.cluster_id), letter.partition, letter.offset, letter.appended_ms)
-            origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
-        headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
-        headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
-        number = (
-            partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
-        )
-        records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
-        if time_slice.is_over:  # hashing a long key takes half a millisecond
-            await time_slice.next()
-    return records
-
-
-async def move_to_origin(broker: Broker, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
-    """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many were moved.
-
-    ``queue`` is the queue on the dead-letter topic that holds their leases. An SQS move task may choose another ``target``, in
-    which the records are new to every reader.
-    """
-    records, time_slice = [], TimeSlice()
-    receiver = broker.state.queues.by_name.get((target.topic_id, group))
-    by_key = receiver is not None and receiver.settings.order == BY_KEY
-    dead = broker.state.catalogue.by_id.get(queue.topic_id)
-    may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
-    for letter in chosen:
-        own = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
-        is_return = letter.origin.get(TOPIC) == target.name
-        record = Record(letter.value, letter.key, (*own, (ONLY_FOR, group.encode())) if is_return else own, letter.timestamp_ms)
-        if not is_return:
-            number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
-        elif may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
-            number = partition_for_key(letter.key, len(target.partitions))  # its partition was one of the deleted topic
-        else:
-            number = _redrive_partition(letter, target, by_key=by_key)
-        records.append((number, record))
-        if time_slice.is_over:
-            await time_slice.next()
-    return await _move(broker, queue, chosen, QueueOpKind.ACK, target, records)
+    target = catalogue.by_name.get(queue.settings.dead_letter)
+    if target is None:
+        return settings.auto_create and len(catalogue.by_name) < settings.max_topics
+    return target.storage != ROCKET
 
 
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
@@ -234,64 +161,6 @@ def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> i
     return hashed % count if original >= count or any(hashed % before == original for before in earlier) else original
 
 
-async def _move(
-    broker: Broker,
-    queue: Queue,
-    held: Sequence[LeasedRecord],
-    kind: QueueOpKind,
-    target: Topic,
-    records: Sequence[tuple[int, Record]],
-) -> int:
-    """Move records in order, in as many log entries as they need, and return how many were moved.
-
-    It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
-    """
-    try:
-        return len(held) if await _move_atomically(broker, queue, held, kind, target, records) else 0
-    except EntryTooLarge as error:
-        if len(held) == 1:
-            logger.warning(
-                "a record is too large to move to another topic; raise cluster.max_frame_bytes and raft.max_queued_bytes",
-                extra={"target": target.name, "partition": held[0].partition, "offset": held[0].offset, **error.details},
-            )
-            return 0
-    half = len(held) // 2
-    moved = await _move(broker, queue, held[:half], kind, target, records[:half])
-    if moved < half:
-        return moved
-    return moved + await _move(broker, queue, held[half:], kind, target, records[half:])
-
-
-async def _move_atomically(
-    broker: Broker,
-    queue: Queue,
-    held: Sequence[LeasedRecord],
-    kind: QueueOpKind,
-    target: Topic,
-    records: Sequence[tuple[int, Record]],
-) -> bool:
-    """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
-    ranges = tuple(_ranges(held))
-    ops = [QueueOp(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
-    by_partition: dict[int, list[Record]] = {}
-    copies: dict[int, list[Copy]] = {}
-    for (number, record), original in zip(records, held, strict=True):
-        place = len(by_partition.setdefault(number, []))
-        by_partition[number].append(record)
-        copies.setdefault(number, []).append(Copy(place, partition_uid(queue.topic_id, original.partition), original.offset))
-    runs = [(RUN, encode_records(target.topic_id, number, of_one)) for number, of_one in by_partition.items()]
-    conditions: tuple[Condition, ...] = (
-        LeasesHeld(queue.queue_id, ranges),
-        *(EndsAt(target.partitions[number].uid) for number in by_partition),
-    )
-    body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
-    commands = [(QUEUE_OPS, body), *runs]
-    verdict = await broker.execute_guarded(Guard(conditions, len(commands)), commands, copies=dict(enumerate(copies.values(), 1)))
-    if verdict.failed:
-        raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
-    return verdict.failed is None
-
-
 def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]:
     """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges."""
     begin = 0
@@ -302,3 +171,142 @@ def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]
         ):  # fmt: skip
             yield held[begin].partition, held[begin].offset, at - begin, held[begin].lease
             begin = at
+
+
+class DeadLetterWriter:
+    """Moves leased records between a queue's topic and its dead-letter topic."""
+
+    def __init__(self, settings: TopicsConfig, state: StateMachine, store: LogStore, proposer: Proposer) -> None:
+        self._settings = settings
+        self._state = state
+        self._store = store
+        self._proposer = proposer
+
+    async def dead_letter_topic(self, name: str, origin: Topic) -> Topic:
+        """Return a dead-letter topic of ``origin``, creating it if it is missing and that is allowed. Raises ``AyderError``."""
+        if name not in self._state.catalogue.by_name and self._settings.auto_create:
+            await self._proposer.ensure_topic(self._proposer.creation_of(name, len(origin.partitions), storage="sealed"))
+        return self._state.catalogue.require(name)
+
+    async def move_to_dead_letter(
+        self, queue: Queue, origin: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
+    ) -> int:
+        """Move records to the dead-letter topic, and return how many were moved (see ``_move``).
+
+        ``held`` pairs each record with its number of attempts. If this raises ``AyderError``, each record is still pending in
+        exactly one of the two topics.
+        """
+        target = await self.dead_letter_topic(queue.settings.dead_letter, origin)
+        records = await self.build_dead_letters(queue, origin, target, held, reason)
+        return await self._move(queue, [letter for letter, _ in held], QueueOpKind.DEAD_LETTER, target, records)
+
+    async def build_dead_letters(
+        self, queue: Queue, origin: Topic, target: Topic, held: Sequence[tuple[LeasedRecord, int]], reason: str
+    ) -> list[tuple[int, Record]]:
+        """Build a dead letter for each (record, attempts) pair, and return each with its partition number in ``target``."""
+        records, time_slice = [], TimeSlice()
+        for letter, attempts in held:
+            origin_headers = {
+                TOPIC: origin.name, PARTITION: letter.partition, OFFSET: letter.offset, GROUP: queue.group, ATTEMPTS: attempts,
+                REASON: reason or EXPIRED_REASON,
+            }  # fmt: skip
+            if target.created_index < origin.created_index:
+                origin_headers[TOPIC_CREATED] = origin.created_index
+            if queue.group == SQS_GROUP and self._state.level >= LEVEL_3:
+                own = FirstPosition(origin.identity(self._store.cluster_id), letter.partition, letter.offset, letter.appended_ms)
+                origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
+            headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
+            headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
+            number = (
+                partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
+            )
+            records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
+            if time_slice.is_over:  # hashing a long key takes half a millisecond
+                await time_slice.next()
+        return records
+
+    async def move_to_origin(self, queue: Queue, chosen: Sequence[LeasedRecord], target: Topic, group: str) -> int:
+        """Move dead letters back to their original topic, for delivery to ``group`` only, and return how many moved.
+
+        ``queue`` is the queue on the dead-letter topic that holds their leases. An SQS move task may choose another ``target``,
+        in which the records are new to every reader.
+        """
+        records, time_slice = [], TimeSlice()
+        receiver = self._state.queues.by_name.get((target.topic_id, group))
+        by_key = receiver is not None and receiver.settings.order == BY_KEY
+        dead = self._state.catalogue.by_id.get(queue.topic_id)
+        may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
+        for letter in chosen:
+            own = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
+            is_return = letter.origin.get(TOPIC) == target.name
+            record = Record(
+                letter.value, letter.key, (*own, (ONLY_FOR, group.encode())) if is_return else own, letter.timestamp_ms
+            )
+            if not is_return:
+                number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
+            elif may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
+                number = partition_for_key(letter.key, len(target.partitions))  # its partition was one of the deleted topic
+            else:
+                number = _redrive_partition(letter, target, by_key=by_key)
+            records.append((number, record))
+            if time_slice.is_over:
+                await time_slice.next()
+        return await self._move(queue, chosen, QueueOpKind.ACK, target, records)
+
+    async def _move(
+        self,
+        queue: Queue,
+        held: Sequence[LeasedRecord],
+        kind: QueueOpKind,
+        target: Topic,
+        records: Sequence[tuple[int, Record]],
+    ) -> int:
+        """Move records in order, in as many log entries as they need, and return how many were moved.
+
+        It stops at a lost lease, and at a record that does not fit in an entry on its own. That record stays in its queue.
+        """
+        try:
+            return len(held) if await self._move_atomically(queue, held, kind, target, records) else 0
+        except EntryTooLarge as error:
+            if len(held) == 1:
+                logger.warning(
+                    "a record is too large to move to another topic; raise cluster.max_frame_bytes and raft.max_queued_bytes",
+                    extra={"target": target.name, "partition": held[0].partition, "offset": held[0].offset, **error.details},
+                )
+                return 0
+        half = len(held) // 2
+        moved = await self._move(queue, held[:half], kind, target, records[:half])
+        if moved < half:
+            return moved
+        return moved + await self._move(queue, held[half:], kind, target, records[half:])
+
+    async def _move_atomically(
+        self,
+        queue: Queue,
+        held: Sequence[LeasedRecord],
+        kind: QueueOpKind,
+        target: Topic,
+        records: Sequence[tuple[int, Record]],
+    ) -> bool:
+        """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
+        ranges = tuple(_ranges(held))
+        ops = [QueueOp(kind, partition, first, count, lease, 0) for partition, first, count, lease in ranges]
+        by_partition: dict[int, list[Record]] = {}
+        copies: dict[int, list[Copy]] = {}
+        for (number, record), original in zip(records, held, strict=True):
+            place = len(by_partition.setdefault(number, []))
+            by_partition[number].append(record)
+            copies.setdefault(number, []).append(Copy(place, partition_uid(queue.topic_id, original.partition), original.offset))
+        runs = [(RUN, encode_records(target.topic_id, number, of_one)) for number, of_one in by_partition.items()]
+        conditions: tuple[Condition, ...] = (
+            LeasesHeld(queue.queue_id, ranges),
+            *(EndsAt(target.partitions[number].uid) for number in by_partition),
+        )
+        body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
+        commands = [(QUEUE_OPS, body), *runs]
+        verdict = await self._proposer.execute_guarded(
+            Guard(conditions, len(commands)), commands, copies=dict(enumerate(copies.values(), 1))
+        )
+        if verdict.failed:
+            raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
+        return verdict.failed is None

@@ -35,7 +35,7 @@ from itertools import chain
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.dead_letters import can_dead_letter
 from ayder.broker.queues.erased_delays import ErasedDelays
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
@@ -63,13 +63,16 @@ from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import SHARES
+from ayder.config.settings import Config
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
 from ayder.model.runs import HEADERS
+from ayder.raft.driver import Driver
 
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
@@ -83,10 +86,21 @@ class Dispatcher:
     Exists only on the leader and is discarded when leadership changes.
     """
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, prefetcher: Prefetcher, queue: Queue, topic: Topic) -> None:
+    def __init__(
+        self,
+        config: Config,
+        state: StateMachine,
+        driver: Driver,
+        proposer: Proposer,
+        batcher: OpBatcher,
+        fetcher: Fetcher,
+        prefetcher: Prefetcher,
+        queue: Queue,
+        topic: Topic,
+    ) -> None:
         self.queue = queue
         self.topic = topic
-        self.batcher = OpBatcher(broker, queue.queue_id)
+        self.batcher = batcher
         self.select_lock = trio.Lock()
         """Held by the worker that is selecting or waiting for records, so that a new record wakes only one worker."""
         self.read_lock = trio.Lock()
@@ -99,12 +113,16 @@ class Dispatcher:
         self.workers = RecentWorkers()
         self.pending_pauses = 0
         """Number of pauses that have been proposed but not applied."""
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
+        self._proposer = proposer
+        self._wakeups = fetcher.wakeups
         self._shared: dict[int, SharedPartition] = {}
         self._exclusive: dict[int, ExclusivePartition] = {}
-        self.erased_delays = ErasedDelays(broker, fetcher, queue, self._shared)
+        self.erased_delays = ErasedDelays(state, driver, fetcher, queue, self._shared)
         self._growth = KeysAcrossGrowth(queue, self._shared)
-        self._capacity = Capacity(queue, broker.config.topics.max_in_flight)
+        self._capacity = Capacity(queue, config.topics.max_in_flight)
         self._ownership: Ownership | None = None
         self._sleepers: set[trio.CancelScope] = set()
         self._skipped = 0
@@ -129,12 +147,14 @@ class Dispatcher:
     def ownership(self) -> Ownership:
         """The assignment of partitions to workers. Use it only if the queue is ordered by partition."""
         if self._ownership is None:
-            self._ownership = Ownership(self._broker, self.queue, self.batcher, self._exclusive_partition, self.wake)
+            self._ownership = Ownership(
+                self._driver, self._proposer, self.queue, self.batcher, self._exclusive_partition, self.wake
+            )
         return self._ownership
 
     async def sleep_until(self, deadline: float) -> None:
         """Wait until a record may have become available, or until Trio's clock reaches ``deadline``."""
-        now_ms = self._broker.driver.clock_ms()
+        now_ms = self._driver.clock_ms()
         times = [shared.due_ms() for shared in self._shared.values()]
         times += [exclusive.due_ms(now_ms) for exclusive in self._exclusive.values()]
         if self._ownership is not None:
@@ -145,7 +165,7 @@ class Dispatcher:
         with trio.move_on_at(deadline) as scope:
             self._sleepers.add(scope)
             try:
-                await self._broker.topic_grown(self.topic.topic_id).wait()
+                await self._wakeups.topic_grown(self.topic.topic_id).wait()
             finally:
                 self._sleepers.discard(scope)
 
@@ -245,7 +265,7 @@ class Dispatcher:
         if self.closed or (self._stale and self._pending_leases):
             batch.stopped_early(Incomplete.COMMIT)
             return False
-        if self._broker.state.queues.by_id.get(self.queue.queue_id) is not self.queue:
+        if self._state.queues.by_id.get(self.queue.queue_id) is not self.queue:
             # A deleted queue no longer follows the topic's log start and partition count.
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, "the topic or its queue was deleted", topic=self.topic.name)
         if self.queue.is_paused or self.pending_pauses:
@@ -368,7 +388,7 @@ class Dispatcher:
     def exhausted_prefix(self, number: int, first: int, count: int) -> tuple[int, bool]:
         """Return how many leading records of a range must all, or must all not, be dead-lettered, and which is the case."""
         settings = self.queue.settings
-        if not can_dead_letter(self._broker, self.queue):
+        if not can_dead_letter(self.queue, self._state.catalogue, self._config.topics):
             return count, False
         attempts = self.queue.in_flight[self.topic.partitions[number].uid].attempts_of(first, count)
         return uniform_prefix([used >= settings.max_attempts for used in attempts])
@@ -444,7 +464,7 @@ class Dispatcher:
         """Lease, park (hold back) or skip unread records until ``limit`` are leased, and return the total bytes of those."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
-        constraints = list(deliveries(page, self._broker.state.timestamps.correction_ms, shared.records))
+        constraints = list(deliveries(page, self._state.timestamps.correction_ms, shared.records))
         for op in shared.offer(keys, constraints, now_ms, lease_ms, self.queue.group, limit):
             if op.kind == QueueOpKind.LEASE:
                 part = slice_page(page, op.first, op.count)
@@ -497,7 +517,7 @@ class Dispatcher:
         Ineligible records (erased, cancelled, or meant for another group) at the start of the page are skipped.
         """
         begin = offset = page.start_offset
-        records, correction_ms = exclusive.records, self._broker.state.timestamps.correction_ms
+        records, correction_ms = exclusive.records, self._state.timestamps.correction_ms
         for until_ms, only_for in deliveries(page, correction_ms, records) if has_constraints(page, records) else ():
             if only_for and only_for != self.queue.group:
                 if offset > begin:

@@ -12,13 +12,14 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.leased_batch import erased_offsets
 from ayder.broker.queues.shared_partition import SharedPartition
 from ayder.broker.record_reader import Fetcher
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
+from ayder.raft.driver import Driver
 
 _PAGE_RECORDS: Final = 500
 _PAGE_BYTES: Final = 1 << 20
@@ -27,8 +28,11 @@ _PAGE_BYTES: Final = 1 << 20
 class ErasedDelays:
     """Searches the records that a queue had read before an erasure, one page at a time."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, queue: Queue, shared: Mapping[int, SharedPartition]) -> None:
-        self._broker = broker
+    def __init__(
+        self, state: StateMachine, driver: Driver, fetcher: Fetcher, queue: Queue, shared: Mapping[int, SharedPartition]
+    ) -> None:
+        self._state = state
+        self._driver = driver
         self._fetcher = fetcher
         self._queue = queue
         self._shared = shared
@@ -44,7 +48,7 @@ class ErasedDelays:
         """Return whether ``search_page`` has work to do."""
         if self._queue.settings.order == "none":
             return False
-        known, in_flight = self._broker.state.erasures.known, self._queue.in_flight
+        known, in_flight = self._state.erasures.known, self._queue.in_flight
         if known and known[-1].index > self._erasure_index:
             erasures = [one for one in known if one.index > self._erasure_index]
             self._erasure_index = known[-1].index
@@ -81,7 +85,7 @@ class ErasedDelays:
 
     async def _search(self, uid: int, offsets: range, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> int:
         """Search the beginning of ``offsets``, and return the offset at which to continue."""
-        partition, now_ms = self._broker.state.catalogue.partition(uid), self._broker.driver.clock_ms()
+        partition, now_ms = self._state.catalogue.partition(uid), self._driver.clock_ms()
         chunk = self._queue.in_flight[uid].chunk_from(offsets.start)
         if partition is None or chunk is None:
             return offsets.stop

@@ -11,14 +11,16 @@ from typing import Final, NamedTuple
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues import limits
 from ayder.broker.queues.dead_letters import can_dead_letter, is_redrive_queue
 from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
+from ayder.config.settings import Config
 from ayder.model.records import partition_of
+from ayder.raft.driver import Driver
 from ayder.supervision import Supervisor
 
 FULL: Final = "full"
@@ -41,27 +43,27 @@ class Problem(NamedTuple):
     message: str
 
 
-def problems_of(broker: Broker, queue: Queue) -> list[Problem]:
+def problems_of(config: Config, state: StateMachine, queue: Queue, now_ms: int) -> list[Problem]:
     """Return a queue's problems. Only the oldest and newest unfinished records of each partition are examined."""
-    topic = broker.state.catalogue.by_id.get(queue.topic_id)
+    topic = state.catalogue.by_id.get(queue.topic_id)
     if topic is None or is_redrive_queue(queue):
         return []
     if not any(records.size for records in queue.in_flight.values()):  # most queues of a node with thousands
-        return list(_misconfigured(broker, queue, topic)) if queue.settings.dead_letter else []
-    return [*_full(broker, queue), *_stuck(broker, queue), *_misconfigured(broker, queue, topic)]
+        return list(_misconfigured(config, state, queue, topic, now_ms)) if queue.settings.dead_letter else []
+    return [*_full(config, queue), *_stuck(config, state, queue), *_misconfigured(config, state, queue, topic, now_ms)]
 
 
-def _full(broker: Broker, queue: Queue) -> Iterator[Problem]:
+def _full(config: Config, queue: Queue) -> Iterator[Problem]:
     leased = sum(records.leased for records in queue.in_flight.values())
     waiting = sum(records.size for records in queue.in_flight.values()) - leased
-    if leased >= broker.config.topics.max_in_flight:
+    if leased >= config.topics.max_in_flight:
         yield Problem(FULL, f"{leased} records are in flight, the limit (topics.max_in_flight); no new ones are delivered")
     if waiting >= limits.MAX_WAITING:
         yield Problem(FULL, f"{waiting} records are delayed, the limit; new records may not be delivered until some are finished")
 
 
-def _stuck(broker: Broker, queue: Queue) -> Iterator[Problem]:
-    if can_dead_letter(broker, queue):
+def _stuck(config: Config, state: StateMachine, queue: Queue) -> Iterator[Problem]:
+    if can_dead_letter(queue, state.catalogue, config.topics):
         return
     for uid, records in queue.in_flight.items():
         if records.chunks and (attempts := max(records.chunks[0].attempts)) >= _STUCK_ATTEMPTS:
@@ -74,16 +76,15 @@ def _stuck(broker: Broker, queue: Queue) -> Iterator[Problem]:
             return
 
 
-def _misconfigured(broker: Broker, queue: Queue, topic: Topic) -> Iterator[Problem]:
-    if queue.settings.dead_letter and not can_dead_letter(broker, queue):
+def _misconfigured(config: Config, state: StateMachine, queue: Queue, topic: Topic, now_ms: int) -> Iterator[Problem]:
+    if queue.settings.dead_letter and not can_dead_letter(queue, state.catalogue, config.topics):
         yield Problem(
             MISCONFIGURED,
             f"max_attempts has no effect, because the dead-letter topic {queue.settings.dead_letter!r} is a rocket topic, or was "
             "deleted and cannot be created automatically; create it as a sealed topic",
         )
-    now_ms = broker.driver.clock_ms()
     for uid, records in queue.in_flight.items():
-        ttl_ms = broker.state.catalogue.effective_retention(topic, partition_of(uid)).ttl_ms if records.chunks else None
+        ttl_ms = state.catalogue.effective_retention(topic, partition_of(uid)).ttl_ms if records.chunks else None
         if ttl_ms and any(_is_delayed_beyond(chunk, now_ms + ttl_ms) for chunk in (records.chunks[0], records.chunks[-1])):
             yield Problem(
                 MISCONFIGURED,
@@ -102,9 +103,11 @@ def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
 class QueueMonitor:
     """Examines all queues in rotation, and counts those that have problems. It runs on every node."""
 
-    def __init__(self, broker: Broker, supervisor: Supervisor) -> None:
+    def __init__(self, config: Config, state: StateMachine, driver: Driver, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
-        self._broker = broker
+        self._config = config
+        self._state = state
+        self._driver = driver
         self._affected: dict[str, set[int]] = {kind: set() for kind in KINDS}
         """The ids of the queues that have each kind of problem."""
         self._pending: list[int] = []
@@ -119,6 +122,10 @@ class QueueMonitor:
                 self._examine_next()
                 if time_slice.is_over:
                     await time_slice.next()
+
+    def problems(self, queue: Queue) -> list[Problem]:
+        """Examine a queue now."""
+        return problems_of(self._config, self._state, queue, self._driver.clock_ms())
 
     def count(self, kind: str) -> int:
         """Return the number of queues that had this kind of problem when they were last examined."""
@@ -139,11 +146,11 @@ class QueueMonitor:
 
     def _rotation_length(self) -> int:
         """Return an upper bound on the steps that reach every queue, and every deleted queue that is still counted."""
-        return len(self._pending) + len(self._broker.state.queues.by_id) + sum(map(len, self._affected.values()))
+        return len(self._pending) + len(self._state.queues.by_id) + sum(map(len, self._affected.values()))
 
     def _examine_next(self) -> int:
         """Examine the next queue, and return its number of partitions as a measure of the work done."""
-        queues = self._broker.state.queues.by_id
+        queues = self._state.queues.by_id
         if not self._pending:
             self._pending = list(set(queues).union(*self._affected.values()))
         if not self._pending:
@@ -153,7 +160,7 @@ class QueueMonitor:
         kinds, subject = set[str](), f"queue {queue_id}"
         if queue is not None and self._supervisor.is_due("queue_monitor", subject):
             with self._supervisor.contain("queue_monitor", subject):
-                kinds = {problem.kind for problem in problems_of(self._broker, queue)}
+                kinds = {problem.kind for problem in self.problems(queue)}
         if queue is not None and queue.is_paused:
             kinds -= {FULL, STUCK}  # its operator has stopped it on purpose
         for kind, affected in self._affected.items():

@@ -20,15 +20,16 @@ from typing import Final, NamedTuple
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.delays import delivery_of
 from ayder.broker.record_times import PAUSE_S, Place, append_times
 from ayder.broker.state.in_flight import Chunk, InFlightRecords
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import HEADERS, Run
+from ayder.raft.driver import Driver
 from ayder.storage.interface import JoinedRead, LogStore, RunRead
 
 _SCAN_BYTES: Final = 32 << 20
@@ -112,23 +113,25 @@ class _PartitionLag:
 class QueueLag:
     """Measures the ages of queues. Other tasks run meanwhile, so the figures for a busy queue are approximate."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
+    def __init__(self, state: StateMachine, driver: Driver, store: LogStore) -> None:
+        self._state = state
+        self._driver = driver
+        self._store = store
         self._scans: dict[int, dict[int, _UnreadScan]] = {}
         """By queue id and partition uid."""
 
     async def measure(self, queues: Sequence[Queue]) -> dict[Queue, QueueAges]:
         """Return the ages of each queue."""
-        broker, time_slice, parts = self._broker, TimeSlice(), list[_PartitionLag]()
+        time_slice, parts = TimeSlice(), list[_PartitionLag]()
         for queue in queues:
             parts += await self._unfinished_partitions(queue, time_slice)
             if time_slice.is_over:
                 await time_slice.next()
         if unscanned := [part for part in parts if _needs_scan(part)]:
-            await trio.to_thread.run_sync(_Scanner(broker.store, broker.state.timestamps.correction_ms).scan_all, unscanned)
+            await trio.to_thread.run_sync(_Scanner(self._store, self._state.timestamps.correction_ms).scan_all, unscanned)
         places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
-        appended = await append_times(broker.store.find_run, places)
-        now_ms, ages = broker.driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))
+        appended = await append_times(self._store.find_run, places)
+        now_ms, ages = self._driver.clock_ms(), dict.fromkeys(queues, QueueAges(None, 0))
         for part in parts:
             oldest_ms, lag_ms = ages[part.queue]
             if (floor_ms := appended.get(Place(part.uid, part.floor))) is not None:
@@ -138,21 +141,21 @@ class QueueLag:
                 self._scans.setdefault(part.queue.queue_id, {})[part.uid] = part.scan
             if time_slice.is_over:
                 await time_slice.next()
-        for deleted in self._scans.keys() - broker.state.queues.by_id.keys():
+        for deleted in self._scans.keys() - self._state.queues.by_id.keys():
             del self._scans[deleted]
         return ages
 
     async def _unfinished_partitions(self, queue: Queue, time_slice: TimeSlice) -> list[_PartitionLag]:
         parts, scans = [], self._scans.pop(queue.queue_id, {})
         for uid, records in list(queue.in_flight.items()):
-            partition = self._broker.state.catalogue.partition(uid)
+            partition = self._state.catalogue.partition(uid)
             if partition is None or records.floor >= partition.next_offset:
                 continue
             part = _PartitionLag(queue, uid, records, partition.next_offset, records.floor)
             parts.append(part)
             if is_redrive_queue(queue):
                 continue
-            now_ms = self._broker.driver.clock_ms()
+            now_ms = self._driver.clock_ms()
             if queue.settings.order == BY_PARTITION and records.chunks:
                 _note_head(part, records.chunks[0], now_ms)
                 continue

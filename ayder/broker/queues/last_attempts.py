@@ -11,22 +11,22 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.dead_letters import (
-    build_dead_letters,
+    DeadLetterWriter,
     can_dead_letter,
-    dead_letter_topic,
     leased_records,
-    move_to_dead_letter,
 )
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.leased_batch import erased_flags, erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.in_flight import TOO_EARLY, Refused
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
+from ayder.config.topics_settings import TopicsConfig
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 from ayder.model.records import Record, partition_uid
@@ -83,122 +83,11 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
     return await waiter.outcomes()
 
 
-def split_by_last_attempt(broker: Broker, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
-    """Yield (record range, whether it is on its last attempt), splitting ranges that contain records of both kinds."""
-    limit = queue.settings.max_attempts
-    dead_letters_enabled = can_dead_letter(broker, queue)
-    for whole in ranges:
-        partition, first, count, lease = whole
-        records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
-        if not dead_letters_enabled or records is None or not lease:
-            yield whole, False  # the state machine reports any invalid receipts
-            continue
-        is_last = [False] * count  # stays false for records that the lease no longer holds
-        for number, start, end in records.pieces(first, count):
-            chunk = records.chunks[number]
-            for at in range(start, end):
-                is_last[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= limit
-        begin = 0
-        for at in range(1, count + 1):
-            if at == count or is_last[at] != is_last[begin]:
-                yield (partition, first + begin, at - begin, lease), is_last[begin]
-                begin = at
-
-
-async def nack(
-    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, ranges: Sequence[Range], delay_ms: int, reason: str
-) -> NackResult:
-    """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
-    found, redeliver, moved = NackResult(), list[Range](), list[Range]()
-    for one, was_last in list(split_by_last_attempt(broker, dispatcher.queue, ranges)):
-        partition, first, count, lease = one
-        at = first
-        for done in await _dead_letter_range(broker, fetcher, dispatcher, one, reason or _NO_REASON) if was_last else ():
-            if at < done.start:  # retention deleted these records, so their receipts are reported as rejected
-                redeliver.append((partition, at, done.start - at, lease))
-            moved.append((partition, done.start, len(done), lease))
-            found.dead += len(done)
-            at = done.stop
-        if at < first + count:
-            redeliver.append((partition, at, first + count - at, lease))
-    redeliver += _ending_later_leases(dispatcher.queue, moved)
-    if redeliver:
-        ops = [
-            QueueOp(QueueOpKind.NACK, partition, first, count, lease, delay_ms) for partition, first, count, lease in redeliver
-        ]
-        for (partition, _, count, lease), refused in zip(redeliver, await submit_and_wait(dispatcher, ops), strict=True):
-            assert isinstance(refused, tuple), refused
-            found.waiting += count - len(refused)
-            found.refused += [(partition, lease, one) for one in refused]
-    return found
-
-
-async def dead_letter_now(
-    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, ranges: Sequence[Range], reason: str
-) -> NackResult:
-    """Dead-letter leased records, whatever attempts they have left. A record that is refused keeps its lease."""
-    queue, result, moved = dispatcher.queue, NackResult(), list[Range]()
-
-    def refusals(held: Range) -> dict[int, str]:
-        return dict(reversed(broker.state.queues.refusals(queue.queue_id, (held,))))
-
-    for partition, first, count, lease in coalesced(ranges):
-        stale = {offset for offset, why in refusals((partition, first, count, lease)).items() if why != TOO_EARLY}
-        remaining = dict.fromkeys(range(first, first + count))
-        for held in coalesced([(partition, offset, 1, lease) for offset in remaining if offset not in stale]):
-            for done in await _dead_letter_range(broker, fetcher, dispatcher, held, reason or _NO_REASON):
-                moved.append((partition, done.start, len(done), lease))
-                result.dead += len(done)
-                for offset in done:
-                    del remaining[offset]
-        for offset in remaining:
-            why = refusals((partition, offset, 1, lease)).get(offset, NOT_MOVED)
-            result.refused.append((partition, lease, (offset, why)))
-    if ending := _ending_later_leases(queue, moved):
-        await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.NACK, *empty, 0) for empty in ending])
-    return result
-
-
 def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
     """Return empty ranges to nack, so that with partition ordering a dead letter ends later leases as any other nack does."""
     if queue.settings.order != BY_PARTITION:
         return []
     return list({partition: (partition, first + count, 0, lease) for partition, first, count, lease in dead}.values())
-
-
-async def _dead_letter_range(
-    broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0
-) -> list[range]:
-    """Dead-letter a range in batches, and return the offsets that were moved. Stops early if the lease is lost.
-
-    Erased records are acknowledged instead, and those that retention has deleted are passed over. ``uncounted`` is the number
-    of recorded attempts that no worker made.
-    """
-    number, at, count, lease = held
-    partition, end, done = dispatcher.topic.partitions[number], at + count, list[range]()
-    while at < end:
-        page = await fetcher.fetch(partition, at, min(_BATCH_RECORDS, end - at), _BATCH_BYTES)
-        if page.start_offset > at:
-            at = page.start_offset
-            continue
-        erasures = broker.state.erasures.known
-        attempts = dispatcher.queue.in_flight[partition.uid].attempts_of(at, page.count)
-        if len(attempts) != page.count:
-            break
-        same, is_erased = erased_prefix(page)
-        if is_erased:
-            is_refused = any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, number, at, same, lease, 0)]))
-            moved = 0 if is_refused else same
-        else:
-            letters = leased_records(slice_page(page, at, same), lease)
-            found = [(letter, tried - uncounted) for letter, tried in zip(letters, attempts[:same], strict=True)]
-            moved = await move_to_dead_letter(broker, dispatcher.queue, dispatcher.topic, found, reason)
-        if moved:
-            done.append(range(at, at + moved))
-        at += moved
-        if moved < same and partition.log_start_offset <= at and broker.state.erasures.known is erasures:
-            break  # neither retention nor an erasure explains the failure, so reading the records again would not help
-    return done
 
 
 @attrs.define(slots=True)
@@ -217,69 +106,184 @@ class NackPlan:
     """The operations that keep the reason for the records in ``redeliver``."""
 
 
-async def plan_nack(
-    broker: Broker, fetcher: Fetcher, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int
-) -> NackPlan:
-    """Plan a nack: separate the records that are on their last attempt and build their dead letters.
+class LastAttempts:
+    """Decides which failed records have used their last attempt, and moves those to the dead-letter topic."""
 
-    The caller must append the dead letters. Raises ``AyderError`` (payload_too_large or topic_not_found).
-    """
-    divided = list(split_by_last_attempt(broker, queue, ranges))
-    found = NackPlan(tuple([one for one, is_last in divided if not is_last]), tuple([one for one, is_last in divided if is_last]))
-    if broker.state.queues.refusals(queue.queue_id, found.exhausted):
-        # Either a lease was lost, or partition ordering requires these records to be redelivered.
-        return NackPlan(tuple(ranges))
-    found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
-    target = await dead_letter_topic(broker, queue.settings.dead_letter, topic) if found.exhausted else topic
-    header_bytes, intact, erased = 0, list[Range](), list[Range]()
-    for partition, first, count, lease in found.exhausted:
-        at = first
-        while at < first + count:
-            page = await fetcher.fetch(topic.partitions[partition], at, min(_BATCH_RECORDS, first + count - at), _BATCH_BYTES)
-            attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
-            if page.start_offset != at or len(attempts) != page.count:
-                return found  # the lease was lost, so the transaction will be rejected
-            max_bytes -= page_bytes(page)
-            if max_bytes < 0:
-                raise AyderError(
-                    ErrorCode.PAYLOAD_TOO_LARGE, "the dead letters are too large for one transaction: nack fewer records"
+    def __init__(
+        self, settings: TopicsConfig, state: StateMachine, proposer: Proposer, fetcher: Fetcher, writer: DeadLetterWriter
+    ) -> None:
+        self._settings = settings
+        self._state = state
+        self._proposer = proposer
+        self._fetcher = fetcher
+        self._writer = writer
+
+    def split_by_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
+        """Yield (record range, whether it is on its last attempt), splitting ranges that contain records of both kinds."""
+        limit = queue.settings.max_attempts
+        dead_letters_enabled = can_dead_letter(queue, self._state.catalogue, self._settings)
+        for whole in ranges:
+            partition, first, count, lease = whole
+            records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
+            if not dead_letters_enabled or records is None or not lease:
+                yield whole, False  # the state machine reports any invalid receipts
+                continue
+            is_last = [False] * count  # stays false for records that the lease no longer holds
+            for number, start, end in records.pieces(first, count):
+                chunk = records.chunks[number]
+                for at in range(start, end):
+                    is_last[chunk.offsets[at] - first] = chunk.leases[at] == lease and chunk.attempts[at] >= limit
+            begin = 0
+            for at in range(1, count + 1):
+                if at == count or is_last[at] != is_last[begin]:
+                    yield (partition, first + begin, at - begin, lease), is_last[begin]
+                    begin = at
+
+    async def nack(self, dispatcher: Dispatcher, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
+        """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
+        found, redeliver, moved = NackResult(), list[Range](), list[Range]()
+        for one, was_last in list(self.split_by_last_attempt(dispatcher.queue, ranges)):
+            partition, first, count, lease = one
+            at = first
+            for done in await self._dead_letter_range(dispatcher, one, reason or _NO_REASON) if was_last else ():
+                if at < done.start:  # retention deleted these records, so their receipts are reported as rejected
+                    redeliver.append((partition, at, done.start - at, lease))
+                moved.append((partition, done.start, len(done), lease))
+                found.dead += len(done)
+                at = done.stop
+            if at < first + count:
+                redeliver.append((partition, at, first + count - at, lease))
+        redeliver += _ending_later_leases(dispatcher.queue, moved)
+        if redeliver:
+            ops = [
+                QueueOp(QueueOpKind.NACK, partition, first, count, lease, delay_ms)
+                for partition, first, count, lease in redeliver
+            ]
+            for (partition, _, count, lease), refused in zip(redeliver, await submit_and_wait(dispatcher, ops), strict=True):
+                assert isinstance(refused, tuple), refused
+                found.waiting += count - len(refused)
+                found.refused += [(partition, lease, one) for one in refused]
+        return found
+
+    async def dead_letter_now(self, dispatcher: Dispatcher, ranges: Sequence[Range], reason: str) -> NackResult:
+        """Dead-letter leased records, whatever attempts they have left. A record that is refused keeps its lease."""
+        queue, result, moved = dispatcher.queue, NackResult(), list[Range]()
+
+        def refusals(held: Range) -> dict[int, str]:
+            return dict(reversed(self._state.queues.refusals(queue.queue_id, (held,))))
+
+        for partition, first, count, lease in coalesced(ranges):
+            stale = {offset for offset, why in refusals((partition, first, count, lease)).items() if why != TOO_EARLY}
+            remaining = dict.fromkeys(range(first, first + count))
+            for held in coalesced([(partition, offset, 1, lease) for offset in remaining if offset not in stale]):
+                for done in await self._dead_letter_range(dispatcher, held, reason or _NO_REASON):
+                    moved.append((partition, done.start, len(done), lease))
+                    result.dead += len(done)
+                    for offset in done:
+                        del remaining[offset]
+            for offset in remaining:
+                why = refusals((partition, offset, 1, lease)).get(offset, NOT_MOVED)
+                result.refused.append((partition, lease, (offset, why)))
+        if ending := _ending_later_leases(queue, moved):
+            await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.NACK, *empty, 0) for empty in ending])
+        return result
+
+    async def plan_nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str, max_bytes: int) -> NackPlan:
+        """Plan a nack: separate the records that are on their last attempt and build their dead letters.
+
+        The caller must append the dead letters. Raises ``AyderError`` (payload_too_large or topic_not_found).
+        """
+        divided = list(self.split_by_last_attempt(queue, ranges))
+        found = NackPlan(
+            tuple([one for one, is_last in divided if not is_last]), tuple([one for one, is_last in divided if is_last])
+        )
+        if self._state.queues.refusals(queue.queue_id, found.exhausted):
+            # Either a lease was lost, or partition ordering requires these records to be redelivered.
+            return NackPlan(tuple(ranges))
+        found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
+        target = await self._writer.dead_letter_topic(queue.settings.dead_letter, topic) if found.exhausted else topic
+        header_bytes, intact, erased = 0, list[Range](), list[Range]()
+        for partition, first, count, lease in found.exhausted:
+            at = first
+            while at < first + count:
+                page = await self._fetcher.fetch(
+                    topic.partitions[partition], at, min(_BATCH_RECORDS, first + count - at), _BATCH_BYTES
                 )
-            held = []
-            for letter, tried, is_erased in zip(leased_records(page, lease), attempts, erased_flags(page), strict=True):
-                (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
-                if not is_erased:
-                    held.append((letter, tried))
-            found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
-            letters = await build_dead_letters(broker, queue, topic, target, held, reason or _NO_REASON)
-            for number, record in letters:
-                found.records.append((target.partitions[number].uid, record))
-                header_bytes += len(record.headers)
-            if header_bytes > broker.proposals.max_entry_bytes:
-                raise EntryTooLarge(header_bytes, broker.proposals.max_entry_bytes)
-            await trio.lowlevel.checkpoint()
-            at += page.count
-    found.exhausted, found.erased = tuple(coalesced(intact)), tuple(coalesced(erased))
-    return found
+                attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
+                if page.start_offset != at or len(attempts) != page.count:
+                    return found  # the lease was lost, so the transaction will be rejected
+                max_bytes -= page_bytes(page)
+                if max_bytes < 0:
+                    raise AyderError(
+                        ErrorCode.PAYLOAD_TOO_LARGE, "the dead letters are too large for one transaction: nack fewer records"
+                    )
+                held = []
+                for letter, tried, is_erased in zip(leased_records(page, lease), attempts, erased_flags(page), strict=True):
+                    (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
+                    if not is_erased:
+                        held.append((letter, tried))
+                found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
+                letters = await self._writer.build_dead_letters(queue, topic, target, held, reason or _NO_REASON)
+                for number, record in letters:
+                    found.records.append((target.partitions[number].uid, record))
+                    header_bytes += len(record.headers)
+                if header_bytes > self._proposer.max_entry_bytes:
+                    raise EntryTooLarge(header_bytes, self._proposer.max_entry_bytes)
+                await trio.lowlevel.checkpoint()
+                at += page.count
+        found.exhausted, found.erased = tuple(coalesced(intact)), tuple(coalesced(erased))
+        return found
 
-
-async def dead_letter_exhausted(broker: Broker, fetcher: Fetcher, dispatcher: Dispatcher) -> None:
-    """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
-    listed, dispatcher.exhausted = dispatcher.exhausted, []
-    # A late release or new settings may have given a record another attempt since it was listed.
-    exhausted = [one[:3] for one in listed if one[3] or dispatcher.exhausted_prefix(*one[:3]) == (one[2], True)]
-    if len(exhausted) < len(listed):
-        dispatcher.invalidate()
-    if not exhausted:
-        return
-    ops = [QueueOp(QueueOpKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
-    try:
-        leases = await submit_and_wait(dispatcher, ops)
-    except BaseException:
-        dispatcher.invalidate()
-        raise
-    for (partition, first, count), lease in zip(exhausted, leases, strict=True):
-        if not lease:
+    async def dead_letter_exhausted(self, dispatcher: Dispatcher) -> None:
+        """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
+        listed, dispatcher.exhausted = dispatcher.exhausted, []
+        # A late release or new settings may have given a record another attempt since it was listed.
+        exhausted = [one[:3] for one in listed if one[3] or dispatcher.exhausted_prefix(*one[:3]) == (one[2], True)]
+        if len(exhausted) < len(listed):
             dispatcher.invalidate()
-            continue
-        assert isinstance(lease, int), lease
-        await _dead_letter_range(broker, fetcher, dispatcher, (partition, first, count, lease), "", uncounted=1)
+        if not exhausted:
+            return
+        ops = [QueueOp(QueueOpKind.LEASE, partition, first, count, 0, _HOLD_MS) for partition, first, count in exhausted]
+        try:
+            leases = await submit_and_wait(dispatcher, ops)
+        except BaseException:
+            dispatcher.invalidate()
+            raise
+        for (partition, first, count), lease in zip(exhausted, leases, strict=True):
+            if not lease:
+                dispatcher.invalidate()
+                continue
+            assert isinstance(lease, int), lease
+            await self._dead_letter_range(dispatcher, (partition, first, count, lease), "", uncounted=1)
+
+    async def _dead_letter_range(self, dispatcher: Dispatcher, held: Range, reason: str, *, uncounted: int = 0) -> list[range]:
+        """Dead-letter a range in batches, and return the offsets that were moved. Stops early if the lease is lost.
+
+        Erased records are acknowledged instead, and those that retention has deleted are passed over. ``uncounted`` is the number
+        of recorded attempts that no worker made.
+        """
+        number, at, count, lease = held
+        partition, end, done = dispatcher.topic.partitions[number], at + count, list[range]()
+        while at < end:
+            page = await self._fetcher.fetch(partition, at, min(_BATCH_RECORDS, end - at), _BATCH_BYTES)
+            if page.start_offset > at:
+                at = page.start_offset
+                continue
+            erasures = self._state.erasures.known
+            attempts = dispatcher.queue.in_flight[partition.uid].attempts_of(at, page.count)
+            if len(attempts) != page.count:
+                break
+            same, is_erased = erased_prefix(page)
+            if is_erased:
+                is_refused = any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, number, at, same, lease, 0)]))
+                moved = 0 if is_refused else same
+            else:
+                letters = leased_records(slice_page(page, at, same), lease)
+                found = [(letter, tried - uncounted) for letter, tried in zip(letters, attempts[:same], strict=True)]
+                moved = await self._writer.move_to_dead_letter(dispatcher.queue, dispatcher.topic, found, reason)
+            if moved:
+                done.append(range(at, at + moved))
+            at += moved
+            if moved < same and partition.log_start_offset <= at and self._state.erasures.known is erasures:
+                break  # neither retention nor an erasure explains the failure, so reading the records again would not help
+        return done

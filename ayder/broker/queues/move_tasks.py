@@ -25,16 +25,24 @@ from typing import Final, Protocol
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
-from ayder.broker.queues.dead_letters import GROUP, SQS_GROUP, TOPIC, LeasedRecord, leased_records, move_to_origin, redrive_group
+from ayder.broker.proposer import Proposer
+from ayder.broker.queues.dead_letters import (
+    GROUP,
+    SQS_GROUP,
+    TOPIC,
+    DeadLetterWriter,
+    LeasedRecord,
+    leased_records,
+    redrive_group,
+)
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import Range, submit_and_wait
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions
 from ayder.broker.state.in_flight import FINISHED
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.kv.backend import KvDamaged
-from ayder.kv.command_waiter import CommandWaiter
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
@@ -87,21 +95,25 @@ class _Queues(Protocol):
 class MoveTasks:
     """The move tasks of all queues. They advance only while ``run`` is running on the leader."""
 
-    def __init__(self, broker: Broker, queues: _Queues, supervisor: Supervisor) -> None:
-        self._broker = broker
+    def __init__(
+        self, state: StateMachine, proposer: Proposer, queues: _Queues, writer: DeadLetterWriter, supervisor: Supervisor
+    ) -> None:
+        self._state = state
+        self._writer = writer
+        self._proposer = proposer
         self._queues = queues
         self._supervisor = supervisor
         self._lock = trio.Lock()
         """Held from reading a queue's tasks until they are written again."""
         self._changed = trio.Event()
-        broker.driver.answerable_listeners.append(self._wake)
 
-    def _wake(self) -> None:
+    def wake(self) -> None:
+        """Make ``run`` look for running tasks again."""
         self._changed.set()
 
     def of(self, source: Queue) -> list[MoveTask]:
         """Return the most recent tasks of a dead-letter queue, newest first. Raises ``AyderError``."""
-        store = self._broker.state.kv
+        store = self._state.kv
         try:
             entry = store.get(_key(source.queue_id))
         except KvDamaged as damage:
@@ -121,7 +133,7 @@ class MoveTasks:
             try:
                 await self._store(source, [task, *tasks[: KEPT_TASKS - 1]])
             finally:
-                self._wake()
+                self.wake()
             return True
 
     async def cancel(self, source: Queue, task_id: str) -> MoveTask | None:
@@ -135,18 +147,18 @@ class MoveTasks:
             return tasks[0]
 
     async def _store(self, source: Queue, tasks: list[MoveTask]) -> None:
-        waiter = CommandWaiter(self._broker.clock_ns() + self._broker.config.http.default_produce_timeout_ms * 1_000_000)
-        self._broker.submit(KV_PUT, encode_put(_key(source.queue_id), msgspec.json.encode(tasks), ANY_VERSION, 0), waiter)
-        await waiter.result()
+        await self._proposer.execute_encoded(
+            KV_PUT, encode_put(_key(source.queue_id), msgspec.json.encode(tasks), ANY_VERSION, 0)
+        )
 
     async def run(self) -> None:
         """Advance the running tasks in turn, until cancelled."""
         due_at: dict[int, float] = {}  # the time of each task's next batch, by the id of its queue
-        self._wake()
+        self.wake()
         while True:
             with trio.move_on_at(min(due_at.values(), default=math.inf)):
                 await self._changed.wait()
-            if not self._broker.driver.ready:
+            if not self._proposer.is_leading:
                 self._changed, due_at = trio.Event(), {}
                 continue
             if self._changed.is_set():
@@ -164,7 +176,7 @@ class MoveTasks:
 
     async def _find_running(self) -> list[int]:
         """Return the ids of the queues that have a running task, and delete the tasks of deleted queues."""
-        state, running = self._broker.state, []
+        state, running = self._state, []
         after: bytes | None = b""
         while after is not None:
             try:
@@ -172,13 +184,13 @@ class MoveTasks:
             except KvDamaged as damage:
                 state.kv.report(damage)
                 await trio.sleep(_RETRY_S)
-                self._wake()
+                self.wake()
                 break
             for entry in page.entries:
                 queue_id = int(entry.key[len(_PREFIX) :])
                 if queue_id not in state.queues.by_id:
                     with suppress(AyderError):  # the next search finds it again
-                        self._broker.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
+                        self._proposer.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
                 elif _decode_tasks(entry.value)[0].status == RUNNING:
                     running.append(queue_id)
             after = page.next_after
@@ -187,13 +199,13 @@ class MoveTasks:
 
     async def _advance(self, queue_id: int) -> float | None:
         """Move one batch, and return the seconds until the next, or ``None`` if the task is over. Raises ``AyderError``."""
-        source = self._broker.state.queues.by_id.get(queue_id)
+        source = self._state.queues.by_id.get(queue_id)
         tasks = [] if source is None else self.of(source)
         if source is None or not tasks or tasks[0].status != RUNNING:
             return None
         if source.is_paused:
             return _RETRY_S
-        task, dead = tasks[0], self._broker.state.catalogue.by_id[source.topic_id]
+        task, dead = tasks[0], self._state.catalogue.by_id[source.topic_id]
         limit, moved_before = min(_BATCH_MESSAGES, task.per_second or _BATCH_MESSAGES, task.to_move - task.moved), task.moved
         is_drained = limit <= 0
         if not is_drained:
@@ -239,13 +251,13 @@ class MoveTasks:
             ops = [QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters]
             await submit_and_wait(self._queues.dispatcher(source, dead), ops)
             return len(letters)
-        target = self._broker.state.catalogue.by_name.get(name)
+        target = self._state.catalogue.by_name.get(name)
         if target is None or self._queues.find(target, SQS_GROUP) is None:
             task.failure = "AWS.SimpleQueueService.NonExistentQueue" if name else "CouldNotDetermineMessageSource"
             return 0
-        moved = await move_to_origin(self._broker, source, letters, target, SQS_GROUP)
+        moved = await self._writer.move_to_origin(source, letters, target, SQS_GROUP)
         ranges = tuple((letter.partition, letter.offset, 1, letter.lease) for letter in letters[moved:])
-        if ranges and not self._broker.state.queues.refusals(source.queue_id, ranges):  # no lease was lost
+        if ranges and not self._state.queues.refusals(source.queue_id, ranges):  # no lease was lost
             task.failure = "A message is too large to move. Raise cluster.max_frame_bytes and raft.max_queued_bytes."
         return moved
 

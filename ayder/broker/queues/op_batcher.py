@@ -10,8 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final, Protocol
 
-from ayder.broker.broker import Broker
 from ayder.broker.pending_block import PendingBlock
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.state.in_flight import Refused
 from ayder.broker.state.queues import OpsApplied
 from ayder.model.callbacks import CallbackGuard
@@ -136,10 +137,11 @@ class _Command:
 class OpBatcher:
     """Batches one queue's operations into log commands."""
 
-    __slots__ = ("_block", "_broker", "_open", "_queue_id")
+    __slots__ = ("_block", "_open", "_proposals", "_proposer", "_queue_id")
 
-    def __init__(self, broker: Broker, queue_id: int) -> None:
-        self._broker = broker
+    def __init__(self, proposals: Proposals, proposer: Proposer, queue_id: int) -> None:
+        self._proposals = proposals
+        self._proposer = proposer
         self._queue_id = queue_id
         self._open: _Command | None = None
         self._block: PendingBlock | None = None
@@ -147,7 +149,7 @@ class OpBatcher:
     def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> bool:
         """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""
         more = encode_op(ops[0]) if len(ops) == 1 else b"".join(map(encode_op, ops))
-        is_open = self._append(self._broker.proposals.admit(len(more)), more)
+        is_open = self._append(self._proposals.admit(len(more)), more)
         command = self._open
         assert command is not None
         if is_open:
@@ -165,7 +167,7 @@ class OpBatcher:
         return self._add_one(_LEASE, partition, offset, 0, ms, waiter)
 
     def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> bool:
-        block, command = self._broker.proposals.admit(OP_BYTES), self._open
+        block, command = self._proposals.admit(OP_BYTES), self._open
         if command is not None and block is self._block:
             merged = command.open_ops.get(kind)
             if merged is not None and merged.partition == partition and merged.ms == ms:
@@ -187,16 +189,14 @@ class OpBatcher:
 
     def _append(self, block: PendingBlock, more: bytes) -> bool:
         """Append encoded operations to the open command in ``block`` and return True, or start a command and return False."""
-        broker = self._broker
         if self._open is not None and block is self._block:
             self._open.body += more
             block.requests += 1
-            broker.proposals.grew(block, len(more))
+            self._proposals.grew(block, len(more))
             return True
-        deadline_ns = broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000
-        self._open = _Command(self._queue_id, deadline_ns, self._release, block.callbacks)
+        self._open = _Command(self._queue_id, self._proposer.deadline_ns(), self._release, block.callbacks)
         self._open.body += more
-        self._block = broker.submit_open(QUEUE_OPS, self._open.body, self._open)
+        self._block = self._proposer.submit_open(QUEUE_OPS, self._open.body, self._open)
         return False
 
     def _release(self, command: _Command) -> None:

@@ -7,7 +7,7 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
 from ayder.broker.queues.assignor import PartitionAssignor
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
 from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpBatcher
@@ -15,6 +15,7 @@ from ayder.broker.state.queues import Queue
 from ayder.model.commands import ClaimPartitions
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
+from ayder.raft.driver import Driver
 
 _MIN_ACTIVE_MS: Final = 1_000
 """Minimum time for which a worker counts as active after a receive, however short its leases are."""
@@ -28,26 +29,28 @@ class Ownership:
 
     def __init__(
         self,
-        broker: Broker,
+        driver: Driver,
+        proposer: Proposer,
         queue: Queue,
         batcher: OpBatcher,
         partition: Callable[[int], ExclusivePartition],
         wake: Callable[[], None],
     ) -> None:
-        self._broker = broker
+        self._driver = driver
+        self._proposer = proposer
         self._queue = queue
         self._batcher = batcher
         self._partition = partition
         self._wake = wake
         self._assigning: dict[int, str] = {}
         """The next owner of each partition whose assignment has been proposed but not applied."""
-        self._assignor = PartitionAssignor({n: owner for n, owner in self._owners().items() if owner}, broker.driver.clock_ms())
+        self._assignor = PartitionAssignor({n: owner for n, owner in self._owners().items() if owner}, driver.clock_ms())
 
     def _owners(self) -> dict[int, str]:
         return {partition_of(uid): records.owner for uid, records in self._queue.in_flight.items()} | self._assigning
 
     def _is_busy(self, number: int) -> bool:
-        return number in self._assigning or self._partition(number).is_busy(self._broker.driver.clock_ms())
+        return number in self._assigning or self._partition(number).is_busy(self._driver.clock_ms())
 
     def may_read(self, worker: str, number: int) -> bool:
         """Return whether ``worker`` may receive records from a partition now."""
@@ -61,7 +64,7 @@ class Ownership:
     async def claim(self, worker: str, lease_ms: int) -> None:
         """Count ``worker`` as active and assign it its share of the partitions. Raises ``AyderError``."""
         while True:  # more partitions may become free while an assignment is being committed
-            now_ms = self._broker.driver.clock_ms()
+            now_ms = self._driver.clock_ms()
             self._assignor.mark_active(worker, now_ms + max(lease_ms, _MIN_ACTIVE_MS))
             numbers = self._assignor.claims(worker, self._owners(), now_ms, self._is_busy)
             if not numbers:
@@ -95,7 +98,7 @@ class Ownership:
         self._assigning.update(dict.fromkeys(numbers, worker))
         try:
             with trio.CancelScope(shield=True):  # the partitions must stay blocked until the command is applied or times out
-                await self._broker.execute(ClaimPartitions(self._queue.queue_id, tuple(numbers), worker))
+                await self._proposer.execute(ClaimPartitions(self._queue.queue_id, tuple(numbers), worker))
         finally:
             for number in numbers:
                 del self._assigning[number]

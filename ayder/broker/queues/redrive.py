@@ -19,7 +19,6 @@ from typing import Final, NamedTuple
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.coordinator import QueueCoordinator
 from ayder.broker.queues.dead_letters import (
     GROUP,
@@ -28,12 +27,12 @@ from ayder.broker.queues.dead_letters import (
     LeasedRecord,
     consuming_queues,
     leased_records,
-    move_to_origin,
     redrive_group,
 )
 from ayder.broker.queues.last_attempts import submit_and_wait
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import FINISHED
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
@@ -95,7 +94,7 @@ class _Selected(NamedTuple):
 
 
 async def redrive(
-    broker: Broker,
+    state: StateMachine,
     fetcher: Fetcher,
     coordinator: QueueCoordinator,
     queue: Queue,
@@ -109,7 +108,7 @@ async def redrive(
 
     Raises ``AyderError``. Records that were moved before the error stay moved.
     """
-    dead = broker.state.catalogue.by_name.get(queue.settings.dead_letter)
+    dead = state.catalogue.by_name.get(queue.settings.dead_letter)
     if dead is None:  # deleting the topic discarded its dead letters
         return RedriveResult()
     ends = [partition.next_offset for partition in dead.partitions]
@@ -127,7 +126,7 @@ async def redrive(
         )
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
-    request = _Redrive(broker, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor, options)
+    request = _Redrive(state, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor, options)
     async with coordinator.dispatcher(progress, dead).select_lock:  # concurrent redrives would take each other's leases
         return await request.run(limit)
 
@@ -137,7 +136,7 @@ class _Redrive:
 
     def __init__(
         self,
-        broker: Broker,
+        state: StateMachine,
         fetcher: Fetcher,
         coordinator: QueueCoordinator,
         queue: Queue,
@@ -148,9 +147,10 @@ class _Redrive:
         cursor: RedriveCursor,
         options: RedriveOptions,
     ) -> None:
-        self._broker = broker
+        self._state = state
         self._fetcher = fetcher
         self._dispatcher = coordinator.dispatcher(progress, dead)
+        self._writer = coordinator.writer
         self._group = queue.group
         self._topic = topic
         self._progress = progress
@@ -216,7 +216,7 @@ class _Redrive:
         """Return whether the consumers of the dead-letter topic have left this dead letter to be redriven."""
         if self._options.include_acknowledged:
             return True
-        uid, consumers = self._dead.partitions[number].uid, consuming_queues(self._broker.state.queues, self._dead)
+        uid, consumers = self._dead.partitions[number].uid, consuming_queues(self._state.queues, self._dead)
         return all(uid not in queue.in_flight or queue.in_flight[uid].unfinished_among([offset]) for queue in consumers)
 
     async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
@@ -272,7 +272,7 @@ class _Redrive:
     async def _finish(self, letters: Sequence[LeasedRecord]) -> int:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
         if not self._options.discard:
-            return await move_to_origin(self._broker, self._progress, letters, self._topic, self._group)
+            return await self._writer.move_to_origin(self._progress, letters, self._topic, self._group)
         # A refusal means that retention or a purge has finished the dead letter already.
         await self._submit([QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters])
         return len(letters)

@@ -10,13 +10,14 @@ from collections.abc import Iterable
 from itertools import islice
 from typing import Final, NamedTuple
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.dead_letters import is_redrive_queue
 from ayder.broker.queues.lag import QueueLag
 from ayder.broker.queues.stats import QueueStats, queue_stats
 from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
+from ayder.raft.driver import Driver
 
 _REST: Final = 1000
 
@@ -39,8 +40,9 @@ class _Measured(NamedTuple):
 class QueueSampler:
     """Remembers each queue's last measurement. Only one ``sample`` may run at a time."""
 
-    def __init__(self, broker: Broker, lag: QueueLag) -> None:
-        self._broker = broker
+    def __init__(self, state: StateMachine, driver: Driver, lag: QueueLag) -> None:
+        self._state = state
+        self._driver = driver
         self._lag = lag
         self._measured: dict[int, _Measured] = {}
         self._next = 0
@@ -51,7 +53,7 @@ class QueueSampler:
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
-        state = self._broker.state
+        state = self._state
         queues = list(state.queues.by_id.values())
         shown, rest = queues[:limit], [queue for queue in islice(queues, limit, None) if not is_redrive_queue(queue)]
         start = self._next if self._next < len(rest) else 0
@@ -68,9 +70,9 @@ class QueueSampler:
         return by_name, total
 
     async def _measure(self, shown: list[Queue], rest: list[Queue]) -> None:
-        measured, time_slice, is_summed = await queue_stats(self._broker, self._lag, shown + rest), TimeSlice(), set(rest)
+        measured, time_slice, is_summed = await queue_stats(self._state, self._lag, shown + rest), TimeSlice(), set(rest)
         for queue, stats in measured.items():
-            now_ms, last = self._broker.driver.clock_ms(), self._measured.get(queue.queue_id)
+            now_ms, last = self._driver.clock_ms(), self._measured.get(queue.queue_id)
             if last is not None and queue in is_summed:
                 self._dead += max(0, stats.dead - last.sampled.stats.dead)
                 self._removed += max(0, stats.removed - last.sampled.stats.removed)

@@ -7,9 +7,9 @@ from itertools import islice, repeat
 
 import attrs
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.lag import QueueLag
 from ayder.broker.state.in_flight import Chunk
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.records import partition_of
@@ -46,13 +46,13 @@ class InFlightRecord:
     """Log time at which the lease or the delay expires."""
 
 
-async def queue_stats(broker: Broker, lag: QueueLag, queues: Sequence[Queue]) -> dict[Queue, QueueStats]:
+async def queue_stats(state: StateMachine, lag: QueueLag, queues: Sequence[Queue]) -> dict[Queue, QueueStats]:
     """Return each queue's statistics. Finding the ages may require disk reads."""
     stats, time_slice = {}, TimeSlice()
     for queue, ages in (await lag.measure(queues)).items():
         ready = leased = size = 0
         for uid, records in queue.in_flight.items():
-            partition = broker.state.catalogue.partition(uid)
+            partition = state.catalogue.partition(uid)
             ready += 0 if partition is None else records.unread(partition.next_offset)
             leased, size = leased + records.leased, size + records.size
         stats[queue] = QueueStats(

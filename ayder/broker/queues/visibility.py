@@ -12,16 +12,16 @@ from __future__ import annotations
 
 from array import array
 from bisect import bisect_left
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 from typing import Final
 from weakref import WeakKeyDictionary
 
 import attrs
 
-from ayder.broker.broker import Broker
 from ayder.broker.queues.leased_batch import deliveries, has_headers, page_bytes
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import CHUNK_RECORDS, Chunk, InFlightRecords
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
@@ -96,8 +96,9 @@ class _HiddenUnread:
 class VisibilityCounter:
     """Counts the records of any queue, and remembers what it has read about them."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher) -> None:
-        self._broker = broker
+    def __init__(self, state: StateMachine, fetcher: Fetcher, now_ms: Callable[[], int]) -> None:
+        self._now_ms = now_ms
+        self._state = state
         self._fetcher = fetcher
         self._unread: WeakKeyDictionary[Queue, dict[int, _HiddenUnread]] = WeakKeyDictionary()
 
@@ -111,11 +112,11 @@ class VisibilityCounter:
         """Count a queue's records. Other tasks run meanwhile, so the counts of a large, busy queue are approximate."""
         counts, time_slice = VisibilityCounts(), TimeSlice()
         for uid in list(queue.in_flight):
-            partition = self._broker.state.catalogue.partition(uid)
+            partition = self._state.catalogue.partition(uid)
             if partition is None:
                 continue
             unread = await self._examine(queue, partition)
-            records, now_ms = unread.records, self._broker.now_ms()
+            records, now_ms = unread.records, self._now_ms()
             skipped, delayed = unread.count(now_ms)
             counts.visible += records.unread(partition.next_offset) + records.size - skipped - delayed
             counts.delayed += delayed
@@ -131,7 +132,7 @@ class VisibilityCounter:
 
     async def _examine(self, queue: Queue, partition: Partition) -> _HiddenUnread:
         """Read the unread records that have arrived since the previous count."""
-        records, correction_ms = queue.in_flight[partition.uid], self._broker.state.timestamps.correction_ms
+        records, correction_ms = queue.in_flight[partition.uid], self._state.timestamps.correction_ms
         partitions = self._unread.setdefault(queue, {})
         unread = partitions.get(partition.uid)
         if unread is None or unread.records is not records or unread.correction_ms != correction_ms:
@@ -144,7 +145,7 @@ class VisibilityCounter:
             if not page.count:
                 break
             if unread.read_to == start:  # otherwise a concurrent count has read the page
-                unread.add(page, queue.group, self._broker.now_ms())
+                unread.add(page, queue.group, self._now_ms())
             budget -= page_bytes(page)
             if time_slice.is_over:
                 await time_slice.next()

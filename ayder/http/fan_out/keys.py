@@ -16,7 +16,8 @@ from typing import Final
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.state.machine import StateMachine
+from ayder.broker.wakeups import Wakeups
 from ayder.http.fan_out.pacing import HEARTBEAT_S, BatchCache, EventBatch, Pacer
 from ayder.kv.api import KvApi, KvChange
 from ayder.kv.watches import Watch
@@ -52,16 +53,17 @@ _Target = tuple[str, bytes, bool]
 class Watchers:
     """The hubs of all active watches, and the cache of encoded batches."""
 
-    def __init__(self, broker: Broker, kv: KvApi) -> None:
+    def __init__(self, state: StateMachine, wakeups: Wakeups, kv: KvApi) -> None:
         self.subscribers = 0
         self.changes_sent = 0
-        self._broker = broker
+        self._state = state
+        self._wakeups = wakeups
         self._kv = kv
         self._hubs: dict[_Target, Hub] = {}
         self._cache: BatchCache[tuple[_Target, int], int] = BatchCache()
-        broker.erased.histories.append(self._forget)
 
-    def _forget(self) -> None:
+    def forget(self) -> None:
+        """Clear the cache, because KV keys have been erased."""
         self._cache = BatchCache()
 
     def join(self, namespace: str, prefix: bytes, *, one_key: bool) -> Hub:
@@ -69,7 +71,7 @@ class Watchers:
         target = (namespace, prefix, one_key)
         hub = self._hubs.get(target)
         if hub is None:
-            hub = self._hubs[target] = Hub(self._broker, self._kv, target)
+            hub = self._hubs[target] = Hub(self._wakeups, self._kv, target)
         hub.subscribers += 1
         self.subscribers += 1
         return hub
@@ -93,7 +95,7 @@ class Watchers:
         namespace, prefix, one_key = hub.target
         changes = self._kv.changes(namespace, since, prefix, limit=MAX_BATCH_CHANGES, max_bytes=MAX_BATCH_BYTES)
         chosen = [change for change in changes.changes if not one_key or change.key == prefix]
-        correction_ms = self._broker.state.timestamps.correction_ms
+        correction_ms = self._state.timestamps.correction_ms
         events = [b"id: %d\ndata: %b\n\n" % (change.revision, change_json(change, correction_ms)) for change in chosen]
         batch = EventBatch(b"".join(events), len(events), changes.reached)
         if batch.reached > since:
@@ -104,13 +106,13 @@ class Watchers:
 class Hub(Pacer[int]):
     """Wakes all watchers of the same keys when one of those keys changes. Positions are KV store revisions."""
 
-    def __init__(self, broker: Broker, kv: KvApi, target: _Target) -> None:
+    def __init__(self, wakeups: Wakeups, kv: KvApi, target: _Target) -> None:
         self.target = target
         self._kv = kv
         self._watch = self._new_watch()
         self._quiet = (0, 0)
         """A revision range (exclusive, inclusive) in which none of the watched keys changed."""
-        super().__init__(lambda: kv.store.revision, self._next_change, lambda: broker.shutting_down, poll_s=HEARTBEAT_S)
+        super().__init__(lambda: kv.store.revision, self._next_change, lambda: wakeups.shutting_down, poll_s=HEARTBEAT_S)
 
     def _new_watch(self) -> Watch:
         namespace, prefix, one_key = self.target

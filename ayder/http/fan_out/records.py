@@ -14,7 +14,6 @@ from typing import Any, Final, Generic, NamedTuple, TypeVar
 
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.rocket import RocketPartition
 from ayder.broker.state.partition import Partition
@@ -24,6 +23,7 @@ from ayder.http.encoding.pages import encode_messages
 from ayder.http.fan_out.pacing import BatchCache, EventBatch, Pacer, S, T
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.model.records import TopicPosition, partition_of, whole_topic
+from ayder.raft.driver import Driver
 
 MAX_BATCH_RECORDS: Final = 1000
 _MAX_ID_BYTES: Final = 256 << 10
@@ -61,27 +61,27 @@ async def _encode(records: Unencoded[S], *, b64: bool) -> EventBatch[S]:
 class Hub(Pacer[T], ABC, Generic[T, S]):
     """Wakes the subscribers of a partition or topic together, and reads records for them."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition, uid: int, position: Callable[[], T]) -> None:
+    def __init__(self, driver: Driver, fetcher: Fetcher, partition: Partition, uid: int, position: Callable[[], T]) -> None:
         """Create a hub whose streams end when ``partition`` is no longer live.
 
-        ``uid`` identifies the partition or topic to ``Broker.grown``.
+        ``uid`` identifies the partition or topic to ``Wakeups.grown``.
         """
         self.partition = partition
         self.uid = uid
         self.epoch = partition.epoch if isinstance(partition, RocketPartition) else ""
         self.fetcher = fetcher
-        self._broker = broker
-        self._term = broker.driver.consensus.current_term
-        super().__init__(position, lambda: broker.grown(uid), lambda: bool(self.end_reason))
+        self._driver = driver
+        self._term = driver.consensus.current_term
+        super().__init__(position, lambda: fetcher.wakeups.grown(uid), lambda: bool(self.end_reason))
 
     @property
     def end_reason(self) -> str:
         """The reason to end the streams now; empty if there is none."""
         if not self.fetcher.is_live(self.partition):
             return "epoch_changed" if self.epoch else "topic_deleted"
-        if self._broker.shutting_down:
+        if self.fetcher.wakeups.shutting_down:
             return "shutting_down"
-        driver = self._broker.driver
+        driver = self._driver
         return "" if driver.ready and driver.consensus.current_term == self._term else "leader_changed"
 
     @abstractmethod
@@ -168,8 +168,8 @@ class FanOut:
 class PartitionHub(Hub[int, int]):
     """Serves the subscribers of one partition. Positions are offsets."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, partition: Partition) -> None:
-        super().__init__(broker, fetcher, partition, partition.uid, lambda: partition.next_offset)
+    def __init__(self, driver: Driver, fetcher: Fetcher, partition: Partition) -> None:
+        super().__init__(driver, fetcher, partition, partition.uid, lambda: partition.next_offset)
         self._id_prefix = b"%b:" % self.epoch.encode() if self.epoch else b""
         """The prefix of event ids. For a rocket topic it holds the epoch, so that resuming in another epoch is rejected."""
 
@@ -207,9 +207,9 @@ class PartitionHub(Hub[int, int]):
 class TopicHub(Hub[tuple[int, ...], TopicPosition]):
     """Serves the subscribers of one topic. The frontier holds each partition's end offset, and event ids are cursors."""
 
-    def __init__(self, broker: Broker, fetcher: Fetcher, cursors: TopicCursors) -> None:
+    def __init__(self, driver: Driver, fetcher: Fetcher, cursors: TopicCursors) -> None:
         partitions = cursors.partitions
-        super().__init__(broker, fetcher, partitions[0], whole_topic(partitions[0].uid), lambda: end_of(partitions))
+        super().__init__(driver, fetcher, partitions[0], whole_topic(partitions[0].uid), lambda: end_of(partitions))
         self._cursors = cursors
 
     def has_more(self, position: TopicPosition) -> bool:

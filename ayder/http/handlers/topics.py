@@ -312,7 +312,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
         sets_ttl, sets_size = body.ttl_ms is not None, body.max_bytes is not None
         if sets_ttl or sets_size:
             await context.broker.execute(command)
-            context.broker.retention_due.set()
+            context.broker.size_limits.wake()
         elif topic != "*":
             context.broker.topic(topic)  # raises if it does not exist
         if body.sealed is not None:

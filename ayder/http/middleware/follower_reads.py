@@ -17,11 +17,15 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.group_activity import GroupActivity
+from ayder.broker.proposer import Members
+from ayder.broker.state.machine import StateMachine
+from ayder.config.settings import Config
 from ayder.http.awaiting import response_of
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import Forwarder
 from ayder.model.errors import AyderError
+from ayder.raft.driver import Driver
 from ayder.runtime import clocks
 
 logger = logging.getLogger("ayder.groups")
@@ -46,9 +50,14 @@ class _Reader:
 class FollowerReads:
     """Reports the groups that read from this follower to the leader. Does nothing unless ``topics.group_idle_ms`` is set."""
 
-    def __init__(self, broker: Broker) -> None:
-        self._broker = broker
-        self._interval_ms = min(_MAX_INTERVAL_MS, broker.config.topics.group_idle_ms / _REPORTS_PER_TIMEOUT)
+    def __init__(
+        self, config: Config, state: StateMachine, driver: Driver, group_activity: GroupActivity, members: Members
+    ) -> None:
+        self._state = state
+        self._driver = driver
+        self._group_activity = group_activity
+        self._members = members
+        self._interval_ms = min(_MAX_INTERVAL_MS, config.topics.group_idle_ms / _REPORTS_PER_TIMEOUT)
         self._readers: dict[str, _Reader] = {}
         self._added = trio.Event()
         self._failures = 0
@@ -56,8 +65,7 @@ class FollowerReads:
 
     def add(self, request: Request, topic: str, group: str) -> None:
         """Note that ``request`` reads ``topic`` as ``group``. Both names must be valid."""
-        broker = self._broker
-        if not self._interval_ms or broker.driver.ready or broker.driver.alone or group not in broker.state.groups.committed:
+        if not self._interval_ms or self._driver.ready or self._driver.alone or group not in self._state.groups.committed:
             return
         token = request.header(b"authorization")
         path, headers = f"/broker/consume/{topic}/{group}/0".encode(), {b"authorization": token} if token else {}
@@ -84,7 +92,7 @@ class FollowerReads:
                 since_ms = (now_ns - reader.reported_ns) / 1e6
                 if since_ms < self._interval_ms:
                     continue
-                if self._broker.group_activity.idle_ms(group) > since_ms + 1:
+                if self._group_activity.idle_ms(group) > since_ms + 1:
                     self._readers.pop(group, None)
                     continue
             status = await self._send(forwarder, reader.request)
@@ -99,10 +107,10 @@ class FollowerReads:
 
     async def _send(self, forwarder: Forwarder, request: Request) -> int | None:
         """Return the status of the leader's response, or ``None`` if there is none."""
-        if self._broker.driver.ready:  # this node has become the leader, which counts every group as used
+        if self._driver.ready:  # this node has become the leader, which counts every group as used
             self._readers.clear()
             return None
-        leader_url = self._broker.client_urls.get(self._broker.driver.consensus.leader_id or "")
+        leader_url = self._members.client_urls.get(self._driver.consensus.leader_id or "")
         with suppress(AyderError):
             if leader_url is not None:
                 return (await response_of(forwarder.forward(request, leader_url))).status

@@ -17,12 +17,13 @@ from typing import Final
 
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Members
 from ayder.config.settings import HttpConfig
 from ayder.http.messages import Request
 from ayder.http.middleware.forwarding import time_limit_s
 from ayder.http.middleware.repeats import ResponseLost
 from ayder.model.errors import AyderError, ErrorCode
+from ayder.raft.driver import Driver
 
 MAX_REQUESTS: Final = 1_000
 
@@ -30,8 +31,9 @@ MAX_REQUESTS: Final = 1_000
 class LeaderWait:
     """The queue of requests that are waiting for a leader."""
 
-    def __init__(self, broker: Broker, config: HttpConfig) -> None:
-        self._broker = broker
+    def __init__(self, driver: Driver, members: Members, config: HttpConfig) -> None:
+        self._driver = driver
+        self._members = members
         self._config = config
         self._waiters = trio.lowlevel.ParkingLot()
         self._scopes: set[trio.CancelScope] = set()
@@ -45,7 +47,7 @@ class LeaderWait:
 
     def is_retryable(self, error: AyderError) -> bool:
         """Return whether an error means that no leader is available, so that a retry may soon succeed."""
-        if self._broker.driver.alone:
+        if self._driver.alone:
             return False
         if isinstance(error, ResponseLost):
             return True
@@ -79,7 +81,7 @@ class LeaderWait:
         waited_s = (time.monotonic_ns() - request.received_ns) / 1e9
         left_s = time_limit_s(self._config, request, for_election=True) - waited_s
         if left_s <= 0:
-            return since < 0 and self._is_known and not (is_repeat or self._broker.driver.ready)
+            return since < 0 and self._is_known and not (is_repeat or self._driver.ready)
         size = len(request.body)
         if len(self) >= MAX_REQUESTS or self._held_bytes + size > self._config.max_bodies_in_flight_bytes:
             return False
@@ -99,11 +101,11 @@ class LeaderWait:
     @property
     def _is_known(self) -> bool:
         """Whether this node is a ready leader, knows the leader's URL, or has been removed from the cluster."""
-        driver = self._broker.driver
+        driver = self._driver
         leader_id = driver.consensus.leader_id
-        if driver.ready or (leader_id != driver.consensus.node_id and leader_id in self._broker.client_urls):
+        if driver.ready or (leader_id != driver.consensus.node_id and leader_id in self._members.client_urls):
             return True
-        return self._broker.removal() is not None
+        return self._members.removal() is not None
 
     def _wake_next(self) -> None:
         """Wake the first waiting request. Each request wakes the next, which preserves their order."""

@@ -199,7 +199,7 @@ async def _create_topic(context: Context, name: str, retention_s: int) -> Topic:
 
 async def _set_retention(context: Context, topic: Topic, retention_s: int) -> None:
     await context.broker.execute(SetRetention(topic.name, None, Retention(retention_s * 1000)))
-    context.broker.retention_due.set()
+    context.broker.size_limits.wake()
 
 
 async def delete_queue(call: Call, body: requests.OnQueue) -> Result:

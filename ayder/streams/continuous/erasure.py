@@ -21,9 +21,11 @@ import attrs
 import msgspec
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.entry_size import encoded_size
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.erasure_streams import STATE_KEY_BYTES, mark_key, pending_erasures, state_prefix
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
 from ayder.kv.state_machine import KvEntry, KvStateMachine
@@ -94,7 +96,9 @@ def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]
 class StateEraser:
     """Removes erased keys from the state of one query. The query must not run concurrently."""
 
-    broker: Broker
+    state: StateMachine
+    proposer: Proposer
+    erased: ErasedRecords
     store: KvStateMachine
     stream: Stream
     _seq: int = 0
@@ -106,7 +110,7 @@ class StateEraser:
     async def run(self) -> None:
         """Apply the query's pending erasures. May raise ``StepRejected``, ``AyderError``, ``KvDamaged`` or ``SpecRefused``."""
         stream = self.stream
-        erasures = pending_erasures(self.broker.state, stream, self.broker.erased.done_index)
+        erasures = pending_erasures(self.state, stream, self.erased.done_index)
         if not erasures:
             return
         self._seq, self._metadata = stream.seq, stream.facts
@@ -197,7 +201,7 @@ class StateEraser:
         commands, self._commands = self._commands, []
         self._seq += 1
         step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._metadata, len(commands))
-        if not await self.broker.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
+        if not await self.proposer.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
             raise StepRejected("another step was applied while erased keys were being removed from the query's state")
 
 

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from typing import Final
 
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream, StreamChanged
 from ayder.model.commands import SetStreamState, StreamStep
 from ayder.model.errors import AyderError, ErrorCode, Outcome
@@ -22,37 +23,37 @@ SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --ski
 _MAX_ATTEMPTS: Final = 10
 
 
-def _overtaken_inputs(broker: Broker, stream: Stream) -> list[Input]:
+def _overtaken_inputs(state: StateMachine, stream: Stream) -> list[Input]:
     try:
-        inputs = stored_inputs(broker, stream)
+        inputs = stored_inputs(state, stream)
     except (AyderError, SpecRefused):
         return []  # the query's task reports this
     return [one for one in inputs if one.next_offset < one.partition.log_start_offset]
 
 
-def count_lost(broker: Broker, stream: Stream) -> int:
+def count_lost(state: StateMachine, stream: Stream) -> int:
     """Return the number of deleted records that the query has neither read nor skipped."""
-    return sum(one.partition.log_start_offset - one.next_offset for one in _overtaken_inputs(broker, stream))
+    return sum(one.partition.log_start_offset - one.next_offset for one in _overtaken_inputs(state, stream))
 
 
-async def resume_skipping_lost(broker: Broker, resume: SetStreamState) -> StreamChanged:
+async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: SetStreamState) -> StreamChanged:
     """Apply ``resume``, and return its result once the skip over all lost records is stored too. Raises ``AyderError``."""
-    resumed = broker.propose(resume)
+    resumed = proposer.propose(resume)
     try:
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
-        is_stored = await _skip(broker, resume.name)
+        is_stored = await _skip(state, proposer, resume.name)
     except AyderError:
         is_stored = False
     result, _ = await resumed.result()
     assert isinstance(result, StreamChanged), result
     for _ in range(_MAX_ATTEMPTS):
-        stream = broker.state.streams.by_name.get(resume.name)
+        stream = state.streams.by_name.get(resume.name)
         if is_stored or stream is None:
             return result
-        if stream.state != RUNNING and count_lost(broker, stream):
+        if stream.state != RUNNING and count_lost(state, stream):
             break
         try:
-            is_stored = await _skip(broker, resume.name)
+            is_stored = await _skip(state, proposer, resume.name)
         except AyderError as error:
             if error.code.outcome is Outcome.UNKNOWN:
                 raise
@@ -63,11 +64,11 @@ async def resume_skipping_lost(broker: Broker, resume: SetStreamState) -> Stream
     )
 
 
-async def _skip(broker: Broker, name: str) -> bool:
+async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
     """Move a query past its lost records, if it has any. Return ``False`` if the step was rejected."""
-    stream = broker.state.streams.by_name.get(name)
-    if stream is None or not (inputs := _overtaken_inputs(broker, stream)):
+    stream = state.streams.by_name.get(name)
+    if stream is None or not (inputs := _overtaken_inputs(state, stream)):
         return True
     offsets = {one.place: one.partition.log_start_offset for one in inputs}
     step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.facts, 0)
-    return await broker.step(step, [], timeout_ms=broker.config.http.default_produce_timeout_ms)
+    return await proposer.step(step, [])

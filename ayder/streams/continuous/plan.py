@@ -9,8 +9,8 @@ from typing import Final
 import attrs
 import msgspec
 
-from ayder.broker.broker import Broker
 from ayder.broker.rocket_topics import ROCKET
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic
@@ -69,27 +69,27 @@ class Input:
     next_offset: int
 
 
-def inputs_of(broker: Broker, spec: StreamQuery | StreamJoin) -> list[Input]:
+def inputs_of(state: StateMachine, spec: StreamQuery | StreamJoin) -> list[Input]:
     """Return the input partitions, each positioned where a new query would start.
 
     Raises ``AyderError``: topic_not_found, partition_not_found, or not_supported for a rocket topic, which is not durable.
     """
     found = []
     for source_number, source in enumerate(sources_of(spec)):
-        topic = _durable(broker, source.topic)
+        topic = _durable(state, source.topic)
         for number in _partition_numbers(source, len(topic.partitions)):
-            partition = broker.partition(topic, number)
-            start = max(_start(broker, source, number, partition), partition.log_start_offset)
+            partition = topic.require_partition(number)
+            start = max(_start(state, source, number, partition), partition.log_start_offset)
             found.append(Input(source_number, number, partition, source_number << _SOURCE_SHIFT | partition.uid, start))
     return found
 
 
-def stored_inputs(broker: Broker, stream: Stream) -> list[Input]:
+def stored_inputs(state: StateMachine, stream: Stream) -> list[Input]:
     """Return a query's input partitions, each positioned where the query continues after its last step.
 
     Partitions that were added since then start at 0. Raises like ``decode_spec`` and ``inputs_of``.
     """
-    inputs = inputs_of(broker, decode_spec(stream.spec))
+    inputs = inputs_of(state, decode_spec(stream.spec))
     topics_read = {whole_topic(place) for place in stream.next_offsets}
     for one in inputs:
         if whole_topic(one.place) in topics_read:
@@ -97,16 +97,16 @@ def stored_inputs(broker: Broker, stream: Stream) -> list[Input]:
     return inputs
 
 
-def output_of(broker: Broker, spec: StreamQuery | StreamJoin) -> Topic | None:
+def output_of(state: StateMachine, spec: StreamQuery | StreamJoin) -> Topic | None:
     """Return the output topic, or ``None`` if the query writes only to a table.
 
     Raises ``AyderError``: topic_not_found, not_supported.
     """
-    return None if spec.into.topic is None else _durable(broker, spec.into.topic)
+    return None if spec.into.topic is None else _durable(state, spec.into.topic)
 
 
-def _durable(broker: Broker, name: str) -> Topic:
-    topic = broker.topic(name)
+def _durable(state: StateMachine, name: str) -> Topic:
+    topic = state.catalogue.require(name)
     if topic.storage == ROCKET:
         raise AyderError(
             ErrorCode.NOT_SUPPORTED, f"{name!r} is a rocket topic, but continuous queries can only use durable topics", topic=name
@@ -120,9 +120,9 @@ def _partition_numbers(source: Source, count: int) -> list[int]:
     return sorted(source.partitions) if isinstance(source.partitions, list) else list(range(count))
 
 
-def _start(broker: Broker, source: Source, number: int, partition: Partition) -> int:
+def _start(state: StateMachine, source: Source, number: int, partition: Partition) -> int:
     asked = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
     if asked is not None:
         return asked
-    committed = None if source.group is None else broker.state.groups.get(source.group, partition.uid)
+    committed = None if source.group is None else state.groups.get(source.group, partition.uid)
     return 0 if committed is None else committed + 1

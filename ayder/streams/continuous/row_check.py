@@ -15,7 +15,7 @@ from typing import Any, Final
 import attrs
 import msgspec
 
-from ayder.broker.broker import Broker
+from ayder.broker.state.machine import StateMachine
 from ayder.model.commands import TopicSchema
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.value_check import SchemaCheck
@@ -32,7 +32,7 @@ _encode: Final = msgspec.json.Encoder().encode
 class RowCheck:
     """Validates output rows. Each node has one instance."""
 
-    broker: Broker
+    state: StateMachine
     check: SchemaCheck
 
     async def check_specification(self, spec: StreamQuery | StreamJoin) -> None:
@@ -75,7 +75,7 @@ class RowCheck:
             checked = schema
 
     def _schema(self, topic: str) -> TopicSchema | None:
-        found = self.broker.state.catalogue.by_name.get(topic)
+        found = self.state.catalogue.by_name.get(topic)
         return None if found is None else found.schema
 
     async def _mismatch(self, schema: TopicSchema, row: dict[str, Any]) -> dict[str, Any] | None:

@@ -39,10 +39,12 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.erasure_streams import mark_key, pending_erasures, state_prefix
+from ayder.broker.proposer import Proposer
 from ayder.broker.record_reader import Fetcher
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
 from ayder.kv.api import KvApi
@@ -149,7 +151,9 @@ class _Parts:
 class StreamRunner:
     """Runs one continuous query. ``stream`` is its replicated state, which is updated by every applied step."""
 
-    broker: Broker
+    state: StateMachine
+    proposer: Proposer
+    erased: ErasedRecords
     fetcher: Fetcher
     kv: KvApi
     schemas: Schemas
@@ -217,7 +221,7 @@ class StreamRunner:
     # -- start ------------------------------------------------------------------------------------------------------
     async def _apply_erasures(self) -> None:
         try:
-            await StateEraser(self.broker, self.kv.store, self.stream).run()
+            await StateEraser(self.state, self.proposer, self.erased, self.kv.store, self.stream).run()
         except (StepRejected, SpecRefused, KvDamaged) as error:
             raise StreamInterrupted(str(error)) from error
         except AyderError as error:
@@ -228,10 +232,10 @@ class StreamRunner:
         stream = self.stream
         spec = decode_spec(stream.spec)
         await self.release()
-        limits = attrs.evolve(self.limits, allows_chunks=self.broker.state.level >= STREAMS_LEVEL)
+        limits = attrs.evolve(self.limits, allows_chunks=self.state.level >= STREAMS_LEVEL)
         machine = self._machine = await build_machine(spec, self.schemas, limits)
         self._seq = seq = stream.seq
-        parts = _Parts(spec, machine, stored_inputs(self.broker, stream), output_of(self.broker, spec), table_of(spec))
+        parts = _Parts(spec, machine, stored_inputs(self.state, stream), output_of(self.state, spec), table_of(spec))
         if stream.facts:
             self._require_same_topics(parts.inputs)
             await self._load(machine)
@@ -268,11 +272,11 @@ class StreamRunner:
 
     def _take_new_partitions(self, parts: _Parts) -> None:
         """Start reading newly added partitions from offset 0, unless the query lists its partitions explicitly."""
-        version = self.broker.state.policy_version
+        version = self.state.policy_version
         if version != self._policy_version:
             self._policy_version = version
             known = {one.place for one in parts.inputs}
-            new = [one for one in inputs_of(self.broker, parts.spec) if one.place not in known]
+            new = [one for one in inputs_of(self.state, parts.spec) if one.place not in known]
             parts.inputs.extend(attrs.evolve(one, next_offset=0) for one in new)
 
     async def _load(self, machine: ContinuousMachine) -> None:
@@ -293,7 +297,7 @@ class StreamRunner:
     # -- one round --------------------------------------------------------------------------------------------------
     async def _run_round(self, parts: _Parts) -> None:
         """Read records and commit a step if anything changed; otherwise wait for records."""
-        if pending_erasures(self.broker.state, self.stream, self.broker.erased.done_index):
+        if pending_erasures(self.state, self.stream, self.erased.done_index):
             raise StreamInterrupted("the query is restarting to remove erased records from its state")
         if self.stream.seq != self._seq:
             raise StreamInterrupted("the query is restarting after skipping lost records")
@@ -329,7 +333,7 @@ class StreamRunner:
                     )
                 one.next_offset = one.partition.log_start_offset
         if parts.output is not None:
-            present = self.broker.state.catalogue.by_name.get(parts.output.name)
+            present = self.state.catalogue.by_name.get(parts.output.name)
             if present is None or present.topic_id != parts.output.topic_id:
                 raise StreamFailed("the output topic was deleted")
 
@@ -342,7 +346,7 @@ class StreamRunner:
 
     async def _wait_for_records(self, one: Input, others: trio.CancelScope) -> None:
         while one.partition.next_offset <= one.next_offset and self.fetcher.is_live(one.partition):
-            await self.broker.grown(one.partition.uid).wait()
+            await self.fetcher.wakeups.grown(one.partition.uid).wait()
         others.cancel()
 
     # -- one step ---------------------------------------------------------------------------------------------------
@@ -360,7 +364,7 @@ class StreamRunner:
             try:
                 if effects.table or effects.state:
                     self.kv.check_capacity()
-                taken = await self.broker.step(step, guarded, timeout_ms=_STEP_TIMEOUT_MS)
+                taken = await self.proposer.step(step, guarded, timeout_ms=_STEP_TIMEOUT_MS)
             except AyderError as error:
                 if isinstance(error, EntryTooLarge):
                     raise
@@ -374,7 +378,7 @@ class StreamRunner:
             raise StreamInterrupted("a step was rejected because the query changed in the meantime")
         self.trouble = ""
         self._seq += 1
-        if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(guarded) < self.broker.proposals.max_entry_bytes // 4:
+        if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(guarded) < self.proposer.max_entry_bytes // 4:
             parts.machine.max_changes = min(2 * parts.machine.max_changes, MAX_STEP_CHANGES)
         records_in = parts.machine.counters.records_in
         self.on_step(records_in - self._records_before)

@@ -15,10 +15,14 @@ from typing import Final
 import attrs
 import trio
 
-from ayder.broker.broker import Broker
+from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.erasure_streams import pending_erasures
+from ayder.broker.proposals import Proposals
+from ayder.broker.proposer import Proposer
 from ayder.broker.record_reader import Fetcher
+from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.streams import Stream
+from ayder.config.settings import Config
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import ANY_VERSION, STREAM_STATE, encode_delete, namespace_prefix
@@ -26,6 +30,7 @@ from ayder.model.clocks import next_wake
 from ayder.model.commands import KV_DELETE, SetStreamState
 from ayder.model.errors import AyderError
 from ayder.model.fence import FAILED, RUNNING
+from ayder.raft.driver import Driver
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.value_check import SchemaCheck
 from ayder.streams.continuous.health import StreamHealth
@@ -69,7 +74,12 @@ class _Pause:
 class StreamSupervisor:
     """Starts and stops the query tasks. ``now_ms`` is the clock that timestamps log entries."""
 
-    broker: Broker
+    config: Config
+    state: StateMachine
+    driver: Driver
+    proposer: Proposer
+    proposals: Proposals
+    erased: ErasedRecords
     fetcher: Fetcher
     kv: KvApi
     schemas: SchemaRegistry
@@ -98,11 +108,11 @@ class StreamSupervisor:
     @row_check.default
     def _own_row_check(self) -> RowCheck:
         """Use a separate ``SchemaCheck``, so that invalid rows are not counted as mismatches of produce requests."""
-        return RowCheck(self.broker, SchemaCheck(self.schemas))
+        return RowCheck(self.state, SchemaCheck(self.schemas))
 
     @health.default
     def _own_health(self) -> StreamHealth:
-        state = self.broker.state
+        state = self.state
         return StreamHealth(lambda: state.streams, self.now_ms)  # installing a snapshot replaces the table
 
     @property
@@ -112,7 +122,7 @@ class StreamSupervisor:
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
         """Register the gauges, which are read at each scrape."""
-        state = self.broker.state
+        state = self.state
         supply("ayder_streams", lambda: len(state.streams.by_name))
         supply("ayder_streams_failed", self.health.failed)
         supply("ayder_streams_dropping", self.health.dropping)
@@ -170,9 +180,9 @@ class StreamSupervisor:
 
     def _reconcile(self, nursery: trio.Nursery) -> None:
         """Cancel the tasks that should no longer run, and start the missing ones."""
-        driver, state = self.broker.driver, self.broker.state
-        is_suspended = self._suspensions or self.broker.proposals.has_fence  # an erasure that timed out may still be applied
-        serving = driver.ready and not self.broker.shutting_down and not is_suspended
+        driver, state = self.driver, self.state
+        is_suspended = self._suspensions or self.proposals.has_fence  # an erasure that timed out may still be applied
+        serving = driver.ready and not self.proposer.shutting_down and not is_suspended
         term = driver.consensus.current_term
         wanted = {one.incarnation: one for one in state.streams.by_name.values() if self._has_work(one)} if serving else {}
         for incarnation, task in list(self._tasks.items()):
@@ -193,13 +203,15 @@ class StreamSupervisor:
         if self.supervisor.is_due(_TASK, stream.name):
             # A damaged KV store is repaired by another task, and the query is skipped until then.
             with self.supervisor.contain(_TASK, stream.name), suppress(KvDamaged):
-                return bool(pending_erasures(self.broker.state, stream, self.broker.erased.done_index))
+                return bool(pending_erasures(self.state, stream, self.erased.done_index))
         return False
 
     def _runner_of(self, stream: Stream) -> StreamRunner:
-        settings = self.broker.config.streams
+        settings = self.config.streams
         return StreamRunner(
-            broker=self.broker,
+            state=self.state,
+            proposer=self.proposer,
+            erased=self.erased,
             fetcher=self.fetcher,
             kv=self.kv,
             schemas=self.schemas,
@@ -253,13 +265,13 @@ class StreamSupervisor:
         """Mark the query as failed through the log. If that is not possible, the query is restarted and fails again."""
         logger.warning("a continuous query failed", extra={"stream": stream.name, "reason": reason})
         try:
-            await self.broker.execute(SetStreamState(stream.name, stream.incarnation, FAILED, reason))
+            await self.proposer.execute(SetStreamState(stream.name, stream.incarnation, FAILED, reason))
         except AyderError as error:
             self._pause(stream, f"{reason}; {error.message}", began)
 
     async def _sweep(self) -> None:
         """Delete the operator state of deleted queries in batches."""
-        driver, streams = self.broker.driver, self.broker.state.streams
+        driver, streams = self.driver, self.state.streams
         now = (driver.consensus.current_term, streams.version)
         if not driver.ready or now == self._swept:
             return
@@ -274,7 +286,7 @@ class StreamSupervisor:
                     if int.from_bytes(incarnation, "big") in existing:
                         after = space + incarnation + b"\xff" * 8  # skip past this query's keys
                         break
-                    self.broker.submit(KV_DELETE, encode_delete(entry.key, ANY_VERSION), None)
+                    self.proposer.submit(KV_DELETE, encode_delete(entry.key, ANY_VERSION), None)
                 await trio.sleep(_PAUSE_BETWEEN_DELETES_S)
         except (AyderError, KvDamaged):
             return  # retried at the next interval

@@ -144,7 +144,7 @@ async def test_tails_share_a_chunk_that_is_larger_than_the_cache(monkeypatch):
     async with running() as client:
         await client.post("/broker/topics/t/produce?partition=0", bytes(400_000))
         context, pieces = client.application._context, []
-        hub = PartitionHub(context.broker, context.fetcher, context.broker.topic("t").partitions[0])
+        hub = PartitionHub(context.broker.driver, context.fetcher, context.broker.topic("t").partitions[0])
 
         async def subscriber():
             pieces.append(await context.fan_out.batch(hub, 0, 1000, b64=False))

@@ -78,7 +78,7 @@ async def test_adding_partitions_needs_the_scope_and_an_existing_topic() -> None
 
 async def test_nothing_is_logged_while_a_member_runs_an_older_release() -> None:
     class Levels:
-        def require(self, level: int) -> tuple[()]:
+        def propose(self, level: int) -> None:
             raise AyderError(submission.ErrorCode.NOT_SUPPORTED, f"n2 does not know level {level}")
 
     async with running() as client:

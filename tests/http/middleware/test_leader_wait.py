@@ -60,7 +60,7 @@ class Waiters:
 @pytest.fixture
 async def waiters(nursery: trio.Nursery) -> Waiters:
     broker: Any = FakeBroker()
-    return Waiters(broker, LeaderWait(broker, HttpConfig(max_bodies_in_flight_bytes=8 << 20)), nursery)
+    return Waiters(broker, LeaderWait(broker, broker, HttpConfig(max_bodies_in_flight_bytes=8 << 20)), nursery)
 
 
 async def test_requests_resume_in_arrival_order(waiters: Waiters, autojump_clock: object) -> None:
@@ -152,7 +152,7 @@ async def test_a_follower_holds_a_request_until_it_knows_the_leader() -> None:
             nursery.start_soon(call, follower, "GET", "/broker/topics/t/0/records?offset=0&redirect=1")
             await until(lambda: len(follower.application.leader_wait) == 2)
             assert not answers
-        urls = set(follower.node.broker.client_urls.values())
+        urls = set(follower.node.broker.proposer.members.client_urls.values())
         assert {reply.status for reply in answers} == {307}
         assert all(reply.headers[b"location"].decode().partition("/broker")[0] in urls for reply in answers)
 
@@ -201,7 +201,7 @@ async def test_requests_pending_during_a_leadership_transfer_are_redirected(targ
         if answer.status == 307:
             said = answer.json()
             assert said["outcome"] == "not_applied"
-            assert said["leader_url"] == former.node.broker.client_urls[name_of(cluster.leader)]
+            assert said["leader_url"] == former.node.broker.proposer.members.client_urls[name_of(cluster.leader)]
 
 
 async def test_responses_stay_in_order_during_a_leadership_transfer() -> None:
@@ -209,7 +209,7 @@ async def test_responses_stay_in_order_during_a_leadership_transfer() -> None:
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"first")
         leader = cluster.leader.node
-        port = int(leader.broker.client_urls[name_of(cluster.leader)].rpartition(":")[2])
+        port = int(leader.broker.proposer.members.client_urls[name_of(cluster.leader)].rpartition(":")[2])
         fields = f"POST {PRODUCE} HTTP/1.1\r\nHost: localhost\r\nAuthorization: Bearer dev\r\nContent-Length: 1\r\n\r\n"
         write, read = f"{fields}x".encode(), b"GET /health HTTP/1.1\r\nHost: localhost\r\n\r\n"
         async with await trio.open_tcp_stream("127.0.0.1", port) as stream:

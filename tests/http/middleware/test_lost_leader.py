@@ -270,7 +270,7 @@ async def test_a_follower_reports_the_leaders_warnings_and_that_it_cannot_forwar
         warnings = (await follower.get("/ready"))["warnings"]
         assert warnings == ["the same everywhere", f"leader {name_of(leader)}: the leader is slow"]
 
-        urls = other.node.broker.client_urls
+        urls = other.node.broker.proposer.members.client_urls
         right_url, urls[name_of(leader)] = urls[name_of(leader)], f"http://127.0.0.1:{free_ports(1)[0]}"
         assert (await other.get("/ready"))["warnings"] == [], "nothing has needed forwarding"
         await other.post(PRODUCE + "&forward=1&timeout_ms=1", b"x", ok=503)

@@ -111,10 +111,10 @@ RealFiles.fdatasync, RealFiles.fsync = careless(RealFiles.fdatasync), careless(R
 """
 
 SKIPS_READ_BARRIER = """
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
 async def no_barrier(self):
     pass
-Broker.read_barrier = no_barrier
+Proposer.read_barrier = no_barrier
 """
 
 
@@ -154,11 +154,11 @@ KvStateMachine._visible_version = staticmethod(lambda item, _now: 0 if item is N
 
 ROWS_FIRST = """
 import msgspec, trio
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
 from ayder.model.commands import RUN
-step = Broker.step
+step = Proposer.step
 
-async def apart(self, command, guarded, *, timeout_ms):
+async def apart(self, command, guarded, *, timeout_ms=None):
     for tag, body in guarded:
         if tag == RUN:
             self.submit(tag, body, None)
@@ -166,16 +166,16 @@ async def apart(self, command, guarded, *, timeout_ms):
     rest = [one for one in guarded if one[0] != RUN]
     return await step(self, msgspec.structs.replace(command, guarded=len(rest)), rest, timeout_ms=timeout_ms)
 
-Broker.step = apart
+Proposer.step = apart
 """
 
 OFFSETS_FIRST = """
 import msgspec
-from ayder.broker.broker import Broker
+from ayder.broker.proposer import Proposer
 from ayder.model.commands import RUN
-step = Broker.step
+step = Proposer.step
 
-async def apart(self, command, guarded, *, timeout_ms):
+async def apart(self, command, guarded, *, timeout_ms=None):
     rest = [one for one in guarded if one[0] != RUN]
     taken = await step(self, msgspec.structs.replace(command, guarded=len(rest)), rest, timeout_ms=timeout_ms)
     for tag, body in guarded if taken else ():
@@ -183,7 +183,7 @@ async def apart(self, command, guarded, *, timeout_ms):
             self.submit(tag, body, None)
     return taken
 
-Broker.step = apart
+Proposer.step = apart
 """
 
 NO_FENCE = """

@@ -85,7 +85,7 @@ _STEPS: Final[dict[str, tuple[str, str, str, Where, int]]] = {
     "a machine gives a step": ("ayder.streams.continuous.query", "ContinuousQuery", "take", _any, 16),
     "a joining machine gives a step": ("ayder.streams.continuous.join", "ContinuousJoin", "take", _any, 16),
     "a step is laid out": (*_RUNNER, "_commands", _any, 16),
-    "a step is proposed": ("ayder.broker.broker", "Broker", "step", _any, 16),
+    "a step is proposed": ("ayder.broker.proposer", "Proposer", "step", _any, 16),
     "a step is put into a block": ("ayder.broker.pending_block", "PendingBlock", "add_step", _any, 16),
     "a step is written": (*_FILES, "pwritev", _holds_memory, 16),
     "a step is judged": (*_TABLE, "apply", _command("StreamStep"), 16),

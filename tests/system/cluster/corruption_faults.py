@@ -166,7 +166,7 @@ async def _whole(scene: Scene, name: str) -> bool:
             stops += 1
             scene.bites["stopped at rot"] += 1
             await scene.spawn(name)
-        standing = await trio.to_thread.run_sync(scene.cluster.standing, name)
+        standing = await trio.to_thread.run_sync(scene.cluster.status_of, name)
         if standing is not None and standing.ready and await trio.to_thread.run_sync(_reads_all, scene, name):
             return repaired or "cannot vote until a leader has repaired it" in node.stderr
         await trio.sleep(0.05)

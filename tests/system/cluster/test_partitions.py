@@ -51,7 +51,7 @@ async def test_a_node_that_was_cut_off_does_not_depose_the_leader(tmp_path: Path
             network.isolate([cut_off])
             await trio.to_thread.run_sync(produce, cluster, [f"m-{n}" for n in range(5)])
             await trio.sleep(4.0)  # long enough for two elections, if the node started any
-            lonely = await trio.to_thread.run_sync(cluster.standing, cut_off)
+            lonely = await trio.to_thread.run_sync(cluster.status_of, cut_off)
             assert lonely is not None
             assert (lonely.leader, lonely.term, lonely.ready) == (None, before.term, False)
             network.heal()

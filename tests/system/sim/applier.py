@@ -91,7 +91,7 @@ class Applying:
     def _seal_later(self) -> None:
         """Schedule the sealing of the oldest finished segment, which runs concurrently with appends."""
         node = self._node
-        if node.broker.segment_ends and not self._sealing:
+        if node.broker.segment_ends.unsealed and not self._sealing:
             self._sealing = True
             node.world.schedule(node.world.disk_latency(), self._seal)
 
@@ -108,7 +108,7 @@ class Applying:
         """Seal the oldest segment. As in ``Sealer._seal_oldest``, skip the checkpoint if a newer one is pending."""
         node = self._node
         assert isinstance(node.disk, AofDisk)
-        ends = node.broker.segment_ends
+        ends = node.broker.segment_ends.unsealed
         end = ends[0]
         state = end.state.encode()
         node.world.oracle.captured(node, end.applied_index, state)

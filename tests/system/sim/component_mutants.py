@@ -7,7 +7,7 @@ from typing import Any
 import attrs
 
 import ayder.broker.state.machine as state_machine
-from ayder.broker.broker import Broker
+from ayder.broker.cleaning.segment_ends import SegmentEnds
 from ayder.broker.proposals import Proposals
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.machine import Appended, BatchChecked, StateMachine
@@ -139,7 +139,7 @@ class _Nowhere:
 _written = SimNode.written
 
 
-def _no_void_segments(self: Broker, segment_id: int) -> list[int]:
+def _no_void_segments(self: SegmentEnds, segment_id: int) -> list[int]:
     return []
 
 
@@ -258,7 +258,7 @@ PART_MUTANTS: tuple[Mutant, ...] = (
     Mutant("a replaced block is answered as if it were there", ((UndecidedBlocks, "applied", _told_by_index),), seeds=3),
     Mutant("undecided blocks are refused too soon", ((UndecidedBlocks, "applied", _ruled_out_too_soon),), seeds=4),
     Mutant("success told when the leader has written", ((SimNode, "written", _answer_when_written),), seeds=6),
-    Mutant("replaced segments stop the sealing", ((Broker, "_void_segments", _no_void_segments),)),
+    Mutant("replaced segments stop the sealing", ((SegmentEnds, "_void_segments", _no_void_segments),)),
     Mutant("log time begins anew at a restart", ((NodeState, "observe_log_time", lambda self, log_time_ms: None),), seeds=1),
     Mutant("term and vote not written", ((AofLogStore, "append", _hard_state_in_memory),), seeds=9),
     Mutant("a new segment forgets term and vote", ((AofLogStore, "_begin_segment", _new_segment_without_hard_state),), seeds=10),

@@ -8,7 +8,6 @@ from __future__ import annotations
 from types import SimpleNamespace
 from typing import Any
 
-from ayder.broker.broker import Broker
 from ayder.model.entries import LogIndex, NodeId
 from ayder.raft.messages import Message, Outbound
 from ayder.raft.peers.handshake import NEWEST_VERSION
@@ -21,10 +20,13 @@ __all__ = ["SimDirectory"]
 class SimDirectory:
     """The subset of ``MemberDirectory`` that the node's components use."""
 
-    def __init__(self, broker: Broker, *_addresses: Any) -> None:
-        assert isinstance(broker.driver, SimDriver)
-        self._node = broker.driver.node
-        self.network = None if broker.driver.alone else _Network(self._node)
+    def __init__(self, _config: Any, _state: Any, driver: SimDriver, *_others: Any) -> None:
+        self._node = driver.node
+        self.network = None if driver.alone else _Network(self._node)
+        self.client_urls: dict[str, str] = {}
+
+    def removal(self) -> None:
+        return None
 
     def renew(self) -> None:
         """Do nothing, because simulated nodes have no addresses."""

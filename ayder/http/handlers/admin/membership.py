@@ -134,7 +134,7 @@ def _address(context: Context, body: MemberBody, name: NodeId, endpoint: PeerEnd
         raise invalid("node_id", "must be 1 to 128 letters, digits, '.', '_' or '-', beginning with a letter or digit")
     if body.advertise_addr is None:
         raise invalid("advertise_addr", "is required, because this node_id is not listed in cluster.nodes")
-    scheme = broker.client_urls.get(broker.driver.consensus.node_id, "http:").partition(":")[0]
+    scheme = broker.proposer.members.client_urls.get(broker.driver.consensus.node_id, "http:").partition(":")[0]
     priority = DEFAULT_PRIORITY if body.priority is None else body.priority
     if not 0 <= priority <= 1_000:
         raise invalid("priority", "must be from 0 to 1000")

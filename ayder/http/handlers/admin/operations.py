@@ -261,7 +261,9 @@ async def _add_traffic(context: Context, sample: Sample) -> int:
 def _traffic(context: Context, topic: Topic) -> TopicTraffic:
     broker, topic_id = context.broker, topic.topic_id
     records_out, bytes_out = context.metrics.out_of(topic_id)
-    return TopicTraffic(broker.records_in.get(topic_id, 0), broker.bytes_in.get(topic_id, 0), records_out, bytes_out)
+    return TopicTraffic(
+        broker.produced.records.get(topic_id, 0), broker.produced.size_bytes.get(topic_id, 0), records_out, bytes_out
+    )
 
 
 async def _add_lag(context: Context, sample: Sample) -> None:

@@ -209,7 +209,7 @@ def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> N
     """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
     if any(commit.offset == AT_START for commit in commits):
         try:
-            context.broker.proposals.put_first(context.node.levels.require(GROUPS_LEVEL))
+            context.node.levels.propose(GROUPS_LEVEL)
         except AyderError:
             return  # such groups are forgotten until the last old node is upgraded
 
@@ -295,7 +295,7 @@ def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tupl
     new = {commit.group for commit in commits if commit.offset >= 0 and commit.group not in sealed and commit.group not in rocket}
     max_groups = context.config.topics.max_groups
     surplus = len(sealed) + len(rocket) + len(new) - max_groups if new else 0
-    obsolete = obsolete_groups(context.broker, surplus) if surplus > 0 else {}
+    obsolete = obsolete_groups(context.broker.state, context.broker.group_activity, surplus) if surplus > 0 else {}
     if len(obsolete) < surplus:
         raise AyderError(
             ErrorCode.INVALID_REQUEST,

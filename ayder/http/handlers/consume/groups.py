@@ -235,7 +235,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
         uncommitted.pop(group, None)
         in_memory = context.rocket.committed().committed.get(group, {})
         context.rocket.commit(tuple(removal(group, in_memory)))
-        log_index = await remove_groups(context.broker, [group])
+        log_index = await remove_groups(context.broker.state, context.broker.proposer, [group])
         return json_response({"ok": True, "group": group, "deleted": is_known, "queues": len(queues), "batch_id": log_index})
 
     return Work(run)

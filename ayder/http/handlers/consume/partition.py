@@ -256,7 +256,7 @@ async def _tail(reader: _Reader, resumed: int | None) -> Response:
             ErrorCode.OFFSET_BEYOND_END, f"offset {start} is beyond the end of the partition",
             offset=start, log_start_offset=partition.log_start_offset, high_watermark=partition.next_offset,
         )  # fmt: skip
-    hub = PartitionHub(context.broker, context.fetcher, partition)
+    hub = PartitionHub(context.broker.driver, context.fetcher, partition)
     start_from = options.start if resumed is None else ""
     return tail_response(
         context, hub, start, options.max_bytes, b64=options.b64, start_from=start_from, start_event=options.start_event

@@ -169,7 +169,7 @@ async def _search(reader: _Reader, position: TopicPosition) -> TopicPage:
 
 async def _tail(reader: _Reader) -> Response:
     context, options = reader.context, reader.options
-    hub = TopicHub(context.broker, context.fetcher, reader.cursors)
+    hub = TopicHub(context.broker.driver, context.fetcher, reader.cursors)
     start_from = options.start if reader.start is None else ""
     start = await _start(reader)
     return tail_response(

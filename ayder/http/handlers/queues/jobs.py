@@ -147,7 +147,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
     body: DeadLetterBody = decode_json(_decode_dead_letter, request.body)
     if (body.receipts is None) == (body.jobs is None):
         raise invalid("receipts", "give either receipts or jobs")
-    if not can_dead_letter(context.broker, queue):
+    if not can_dead_letter(queue, context.broker.state.catalogue, context.config.topics):
         raise invalid("dead_letter", "this queue has no usable dead-letter topic; set dead_letter in the queue's settings")
     if body.jobs is not None:  # with receipts, it is a worker's report
         audit_request(request, "Dead-letter leased jobs")

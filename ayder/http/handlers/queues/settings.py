@@ -17,8 +17,7 @@ from msgspec import UNSET, UnsetType
 from ayder.broker.queues import dead_letters
 from ayder.broker.queues.coordinator import DEFAULT_QUEUE_SETTINGS
 from ayder.broker.queues.dead_letter_index import Position
-from ayder.broker.queues.dead_letters import LeasedRecord, dead_letter_topic, is_redrive_queue
-from ayder.broker.queues.health import problems_of
+from ayder.broker.queues.dead_letters import LeasedRecord, is_redrive_queue
 from ayder.broker.queues.job_list import failure_reasons
 from ayder.broker.queues.redrive import RedriveCursor, RedriveOptions
 from ayder.broker.queues.redrive import redrive as redrive_letters
@@ -127,7 +126,7 @@ def _configure(context: Context, request: Request, topic: Topic, group: str, cha
 
     async def run() -> Response:
         if isinstance(changes.dead_letter, str):
-            await dead_letter_topic(context.broker, changes.dead_letter, topic)
+            await context.queues.writer.dead_letter_topic(changes.dead_letter, topic)
         queue = await context.queues.update(topic, group, change)
         return json_response(
             {"ok": True, "topic": topic.name, "group": group, **_settings(queue), **_warning(context, topic, queue)}
@@ -214,9 +213,9 @@ async def _list(context: Context, principal: Principal, page: NamePage, only_top
         if time_slice.is_over:
             await time_slice.next()
     names, next_after = await scan_names(
-        page, by_name, lambda name: not with_problems or bool(problems_of(broker, by_name[name][1]))
+        page, by_name, lambda name: not with_problems or bool(context.queues.monitor.problems(by_name[name][1]))
     )
-    stats = await queue_stats(broker, context.queue_lag, [by_name[name][1] for name in names])
+    stats = await queue_stats(broker.state, context.queue_lag, [by_name[name][1] for name in names])
     summaries = []
     for topic, queue in map(by_name.__getitem__, names):
         summaries.append(await _summary(context, topic, queue, stats[queue]))
@@ -231,7 +230,7 @@ async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueSta
     summary["lag_seconds"] = stats.lag_ms // 1000
     del summary["lag_ms"]
     summary["dead_letters"] = await context.queues.dead_letters.count(queue, topic)
-    if problems := [problem._asdict() for problem in problems_of(context.broker, queue)]:
+    if problems := [problem._asdict() for problem in context.queues.monitor.problems(queue)]:
         summary["problems"] = problems
     return summary
 
@@ -248,7 +247,7 @@ def describe_queue(context: Context, request: Request, parameters: tuple[bytes, 
 
 
 async def _describe(context: Context, principal: Principal, topic: Topic, queue: Queue, limit: int) -> Response:
-    stats = await queue_stats(context.broker, context.queue_lag, [queue])
+    stats = await queue_stats(context.broker.state, context.queue_lag, [queue])
     summary = await _summary(context, topic, queue, stats[queue])
     now_ms = context.broker.driver.clock_ms()
     summary["due"], due = await due_records(queue, now_ms, limit)
@@ -312,7 +311,7 @@ def _handle_dead_letters(context: Context, request: Request, topic: Topic, queue
         if body.jobs is not None and cursor is None:
             start, fields["refused"] = await _locate(context, topic, queue, body.jobs, options)
         result = await redrive_letters(
-            context.broker, context.fetcher, context.queues, queue, topic, chosen, body.limit, start, options
+            context.broker.state, context.fetcher, context.queues, queue, topic, chosen, body.limit, start, options
         )
         if result.cursor is not None:
             fields["next_cursor"] = base64.urlsafe_b64encode(msgspec.msgpack.encode(result.cursor)).decode()

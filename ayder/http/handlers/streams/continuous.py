@@ -220,7 +220,7 @@ async def _create(
     if spec.rules != FIRST:  # release 0.1.0 rejects the field
         body["rules"] = spec.rules
     _require_features(context, body)
-    inputs_of(broker, spec)  # raises if an input is missing or unsuitable
+    inputs_of(broker.state, spec)  # raises if an input is missing or unsuitable
     text, existing = _canonical(body), broker.state.streams.by_name.get(name)
     if existing is None or existing.spec != text:
         await context.streams.row_check.check_specification(spec)
@@ -233,7 +233,7 @@ async def _create(
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
         await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
     _require_creatable(context, name, text)
-    output_of(broker, spec)  # raises if the output topic is unsuitable
+    output_of(broker.state, spec)  # raises if the output topic is unsuitable
     result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
     assert isinstance(result, StreamChanged)
     context.streams.poke()
@@ -245,7 +245,7 @@ async def _create(
 
 async def _sample_warnings(context: Context, spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
     """Return the warnings about the records of a new query's first step."""
-    inputs, clock_ms = inputs_of(context.broker, spec), context.streams.now_ms()
+    inputs, clock_ms = inputs_of(context.broker.state, spec), context.streams.now_ms()
     with suppress(AyderError, StepTooLarge):  # the running query reports these
         await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=_SAMPLE_RECORDS, seconds=STEP_S)
     return _trial_warnings(spec, machine)
@@ -275,7 +275,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     """
     with spec_errors():
         machine = await build_machine(spec, context.schemas)
-    inputs = inputs_of(context.broker, spec)
+    inputs = inputs_of(context.broker.state, spec)
     if spec.idle_ms:  # an empty partition would become idle
         inputs = [reader for reader in inputs if reader.next_offset < reader.partition.next_offset]
     clock_ms = context.streams.now_ms()
@@ -429,7 +429,7 @@ def _inputs(context: Context, stream: Stream) -> list[dict[str, Any]]:
     """Return the query's input partitions with their lag, or an empty list if an input topic no longer exists."""
     try:
         spec = decode_spec(stream.spec)
-        inputs = stored_inputs(context.broker, stream)
+        inputs = stored_inputs(context.broker.state, stream)
     except (AyderError, SpecRefused):
         return []
     topics = [source.topic for source in sources_of(spec)]
@@ -471,7 +471,7 @@ def _change(context: Context, request: Request, command: SetStreamState | Delete
 
 async def _execute(context: Context, command: SetStreamState | DeleteStream) -> Response:
     if isinstance(command, SetStreamState) and command.reason == SKIP_LOST:
-        result: object = await resume_skipping_lost(context.broker, command)
+        result: object = await resume_skipping_lost(context.broker.state, context.broker.proposer, command)
     else:
         result, _ = await context.broker.execute(command)
     assert isinstance(result, StreamChanged)
@@ -487,7 +487,7 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
 def _lost_records(context: Context, name: str) -> int:
     """Return the number of records that retention deleted before a query read them, unless the query may skip them."""
     stream = context.broker.state.streams.by_name.get(name)
-    return 0 if stream is None or stream.reason == SKIP_LOST else count_lost(context.broker, stream)
+    return 0 if stream is None or stream.reason == SKIP_LOST else count_lost(context.broker.state, stream)
 
 
 _SCOPE: Final = Scope("consume")

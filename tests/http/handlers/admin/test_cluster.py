@@ -324,7 +324,9 @@ async def test_a_removed_node_discovers_and_reports_its_removal() -> None:
         found = re.fullmatch(
             "this node was removed from the cluster, according to n[123]; send requests to (http://.*)", node.starting_reasons[1]
         )
-        assert found is not None and found[1] in {node.broker.client_urls[name_of(one)] for one in cluster.clients.values()}
+        assert found is not None and found[1] in {
+            node.broker.proposer.members.client_urls[name_of(one)] for one in cluster.clients.values()
+        }
         refused = await gone.get("/broker/topics", ok=503)
         assert (refused["error"], refused["outcome"], refused["member_url"]) == ("removed", "not_applied", found[1])
         for method, target in (("POST", "/broker/topics/t/produce"), ("GET", "/broker/topics?redirect=1")):
@@ -346,7 +348,7 @@ async def test_invalid_or_insecure_peer_addresses_are_never_dialled() -> None:
         told = Membership(voters=("n9",), addresses=[MemberAddress("n9", "127.0.0.1:1", "http://127.0.0.1:2")])
         directory.receive("n2", MembersReply(1, "n2", 99, told))
         assert set(directory.network.peers) == {*peers, "n9"}
-        assert cluster.leader.node.broker.client_urls["n9"] == "http://127.0.0.1:2"
+        assert cluster.leader.node.broker.proposer.members.client_urls["n9"] == "http://127.0.0.1:2"
         directory.receive("n2", MembersReply(1, "n2", 98, Membership(voters=("n8",))))
         assert set(directory.network.peers) == {*peers, "n9"}, "old news"
 

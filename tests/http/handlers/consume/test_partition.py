@@ -241,7 +241,7 @@ async def test_a_reader_that_disconnects_leaks_nothing() -> None:
         for _ in range(20):
             with trio.move_on_after(0.001):
                 await client.get("/broker/consume/t/g/0?offset=1&wait_ms=60000")
-        assert len(client.node.broker._grown) <= 1
+        assert len(client.node.broker.wakeups.events) <= 1
 
 
 async def test_deleting_the_topic_ends_a_long_poll() -> None:

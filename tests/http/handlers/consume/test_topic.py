@@ -267,7 +267,7 @@ async def test_a_long_poll_wakes_for_any_partition_and_times_out_on_schedule(aut
             nursery.start_soon(wait)
             await trio.sleep(2)
             await client.produce("t", b"late", partition=2)
-        assert not client.node.broker._grown
+        assert not client.node.broker.wakeups.events
 
 
 async def test_deleting_the_topic_ends_a_long_poll(mock_clock: trio.testing.MockClock) -> None:

@@ -458,5 +458,15 @@ def _idle_rocket_topics(poller: Poller) -> RocketTopics:
     config = load_config({"storage.log": "memory"}, {}, "")
     broker = Broker(config=config, store=cast(LogStore, SimpleNamespace(survives_restart=False)))
     return RocketTopics(
-        broker=broker, supervisor=Supervisor(), call_at_end=poller.call_at_end, clock_ms=lambda: 0, new_epoch=lambda: "e"
+        config=config,
+        state=broker.state,
+        proposals=broker.proposals,
+        proposer=broker.proposer,
+        wakeups=broker.wakeups,
+        group_activity=broker.group_activity,
+        produced=broker.produced,
+        supervisor=Supervisor(),
+        call_at_end=poller.call_at_end,
+        clock_ms=lambda: 0,
+        new_epoch=lambda: "e",
     )

@@ -84,7 +84,7 @@ async def test_rk2_a_poll_on_a_deposed_leader_gets_an_error(nursery: trio.Nurser
             seen.append(await leader.call("GET", RECORDS + "?offset=1&wait_ms=20000"))
 
         nursery.start_soon(poll)
-        await until(lambda: leader.node.broker._grown)
+        await until(lambda: leader.node.broker.wakeups.events)
         await hand_over(cluster)
         await until(lambda: seen)
         assert seen[0].status == 409 and seen[0].json()["error"] == "epoch_changed"

@@ -162,7 +162,7 @@ async def test_ready_examines_a_bounded_number_of_queues_and_the_monitor_the_res
         await create(client)
         for number in range(9):
             await client.call("PUT", f"/broker/queue/t/g{number}", {}, ok=200)
-        monkeypatch.setattr(health, "problems_of", lambda _broker, _queue: [health.Problem("full", "")])
+        monkeypatch.setattr(health, "problems_of", lambda *_: [health.Problem("full", "")])
         monitor = health.QueueMonitor(client.node.broker, client.node.supervisor)
         assert monitor.warnings() == ["3 work queues are full; run `ayder queue ls --problems`"]
         with trio.fail_after(30):

@@ -1,0 +1,38 @@
+"""Tells the retention task as soon as a write takes a partition over its size limit."""
+
+import trio
+
+from ayder.broker.state.partition import Partition
+
+
+class SizeLimits:
+    """The partitions that have a size limit, and those that have exceeded it since retention last looked."""
+
+    def __init__(self) -> None:
+        self.max_bytes: dict[int, int] = {}
+        """The limits by partition uid."""
+        self._exceeded: set[int] = set()
+        self._woken = trio.Event()
+
+    def replace(self, max_bytes: dict[int, int]) -> None:
+        """Watch these limits from now on."""
+        self.max_bytes = max_bytes
+
+    def check(self, partition: Partition | None) -> None:
+        """Check a partition that has a limit and has just received records. ``None`` stands for one that was deleted."""
+        if partition is not None and partition.retained_bytes > self.max_bytes[partition.uid]:
+            self._exceeded.add(partition.uid)
+            self.wake()
+
+    def wake(self) -> None:
+        """Make the retention task look now, for example because a limit has been changed."""
+        self._woken.set()
+
+    async def wait(self) -> None:
+        """Wait until ``wake`` has been called since the last ``take_exceeded``."""
+        await self._woken.wait()
+
+    def take_exceeded(self) -> set[int]:
+        """Return the uids of the partitions that have exceeded their limit since the previous call."""
+        exceeded, self._exceeded, self._woken = self._exceeded, set(), trio.Event()
+        return exceeded
