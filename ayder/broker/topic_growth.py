@@ -44,13 +44,13 @@ class _Growth(CommandWaiter):
 async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, partitions: int) -> TopicChanged:
     """Extend a topic to this number of partitions.
 
-    Raises ``AyderError``: topic_exists if it already has more, or any error of ``Broker.execute``.
+    Raises ``AyderError``: topic_exists if it already has more, or any error of ``Proposer.execute``.
     """
     while topic.topic_id in broker.growing:
         await growth_settled(broker, topic)
     if partitions <= len(topic.partitions):
         if not broker.driver.alone:
-            await broker.read_barrier()
+            await broker.proposer.read_barrier()
         if partitions < len(topic.partitions):
             raise topic.refuse_fewer()
         return TopicChanged(topic, False)

@@ -30,6 +30,7 @@ if TYPE_CHECKING:
     from ayder.broker.feature_levels import FeatureLevels
     from ayder.broker.group_lag import GroupLag
     from ayder.broker.log_cleaner import LogCleaner
+    from ayder.broker.proposer import Proposer
     from ayder.broker.queues.coordinator import QueueCoordinator
     from ayder.broker.queues.lag import QueueLag
     from ayder.broker.queues.sampling import QueueSampler
@@ -114,6 +115,7 @@ class Context:
 
     config: Config
     broker: Broker
+    proposer: Proposer
     claims: DurabilityClaims
     kv: KvApi
     fetcher: Fetcher
@@ -164,7 +166,7 @@ def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answe
     require_ready(context)
 
     async def run() -> Response:
-        await context.broker.read_barrier()
+        await context.proposer.read_barrier()
         return await response_of(read())
 
     return Work(run)

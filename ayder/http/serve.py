@@ -102,7 +102,7 @@ class ServedNode:
         queue_lag = QueueLag(broker.state, node.driver, broker.store)
         group_lag = GroupLag(broker.state, node.driver, broker.store, broker.group_activity, broker.skipped_copies, node.rocket)
         context = Context(
-            config=config, broker=broker, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
+            config=config, broker=broker, proposer=broker.proposer, fetcher=node.fetcher, queues=node.queues, rocket=node.rocket,
             group_lag=group_lag, cleaner=node.cleaner,
             queue_lag=queue_lag, queue_sampler=QueueSampler(broker.state, node.driver, queue_lag),
             claims=DurabilityClaims(survives_restart=broker.store.survives_restart),

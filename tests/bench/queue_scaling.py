@@ -85,7 +85,7 @@ async def many_queues(client: Client, count: int) -> float:
     broker = client.node.broker
 
     async def use(group: str) -> None:
-        await broker.execute(PutQueue(broker.topic("t").topic_id, group, QueueSettings()))
+        await broker.proposer.execute(PutQueue(broker.topic("t").topic_id, group, QueueSettings()))
         await cycles(client, [f"/broker/queue/t/{group}"])
 
     began = time.thread_time()

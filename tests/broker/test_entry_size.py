@@ -54,7 +54,7 @@ async def test_every_way_into_the_log_rejects_an_oversized_entry():
             lambda: broker.produce_batch([(topic.partitions[0].uid, bytes(KIB))] * 1300, [waiter()] * 1300),
             lambda: broker.submit(KV_CLOCK_TICK, large, waiter()),
             lambda: broker.proposer.submit_open(KV_CLOCK_TICK, bytearray(large), waiter()),
-            lambda: broker.execute(PutStream("s", 1, large)),
+            lambda: broker.proposer.execute(PutStream("s", 1, large)),
             lambda: broker.proposer.execute_guarded(Guard((), len(commands)), commands),
             lambda: broker.proposer.step(StreamStep("s", 1, 1, {}, b"", len(commands)), commands, timeout_ms=1000),
         ]
@@ -102,7 +102,9 @@ async def test_a_removal_that_stops_partway_does_not_claim_that_nothing_happened
     async with running() as client:
         broker = client.node.broker
         await client.produce("t", b"0")
-        await broker.execute(CommitOffsets(tuple(CommitOffset(broker.topic("t").topic_id, 0, group, 0) for group in "ab")))
+        await broker.proposer.execute(
+            CommitOffsets(tuple(CommitOffset(broker.topic("t").topic_id, 0, group, 0) for group in "ab"))
+        )
 
         def names():
             yield "a"

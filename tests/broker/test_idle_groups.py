@@ -211,8 +211,8 @@ async def test_a_group_that_is_used_during_a_sweep_is_kept(clocks, monkeypatch):
         await client.produce("t", b"0", b"1")
         await commit(client, "idle", "commits", "reads")
         clocks.pass_ms(IDLE_MS + 1)
-        broker.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "commits", 1),)))
-        propose = broker.propose
+        broker.proposer.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "commits", 1),)))
+        propose = broker.proposer.propose
 
         def read_and_propose(command):
             broker.group_activity.read("reads")
@@ -230,7 +230,7 @@ async def test_a_commit_during_a_sweep_is_not_undone_by_its_next_entry(clocks, m
             await client.post(f"/broker/topics/t/produce-ndjson?partition={number}", b"0\n1")
             await client.post("/broker/commit", [{"topic": "t", "group": one, "partition": number, "offset": 0} for one in "abc"])
         clocks.pass_ms(IDLE_MS + 1)
-        topic, propose = broker.topic("t"), broker.propose
+        topic, propose = broker.topic("t"), broker.proposer.propose
 
         def propose_and_commit(command):
             monkeypatch.setattr(broker.proposer, "propose", propose)
@@ -342,7 +342,7 @@ async def test_a_group_with_a_pending_commit_is_not_evicted():
         await client.produce("t", b"0", b"1")
         await commit(client, "g", "old")
         await trim(client, 1)
-        broker.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "g", 1),)))
+        broker.proposer.propose(CommitOffsets((CommitOffset(broker.topic("t").topic_id, 0, "g", 1),)))
         await commit(client, "new", offset=1)
         assert await groups(client) == ["g", "new"]
 

@@ -115,8 +115,8 @@ async def test_erased_and_rewritten_records_expire_at_their_own_time_despite_a_c
             clocks.pass_ms(1000)
             if number == 9:
                 clocks.wall_ms -= 3_600_000
-                await client.node.broker.execute(RaiseLevel(CLOCK_LEVEL))
-                await client.node.broker.execute(CorrectClock(-3_600_000, None, 0))
+                await client.node.broker.proposer.execute(RaiseLevel(CLOCK_LEVEL))
+                await client.node.broker.proposer.execute(CorrectClock(-3_600_000, None, 0))
         await erased(client, await erase(client, "ann"))
         await client.post("/admin/sealed/gc", {})
         await client.post("/broker/retention", {"topic": "t", "ttl_ms": 20_000})

@@ -168,7 +168,7 @@ async def test_a_retry_does_not_bring_back_an_erased_record(tmp_path):
 async def test_every_record_fails_if_the_topic_is_deleted_first():
     async with running() as client:
         await create(client)
-        client.node.broker.propose(DeleteTopic("t"))
+        client.node.broker.proposer.propose(DeleteTopic("t"))
         assert await together(client, b"a", b"b") == [ErrorCode.TOPIC_NOT_FOUND] * 2
 
 
@@ -176,7 +176,7 @@ async def test_the_memory_limit_refuses_new_keys_and_still_answers_retries():
     async with running(topics__idempotency_window_entries=8) as client:
         await create(client)
         client.node.broker.before_idempotent_write = lambda: None
-        await client.node.broker.execute(SetIdempotencyPolicy(8, 120_000, 1))
+        await client.node.broker.proposer.execute(SetIdempotencyPolicy(8, 120_000, 1))
         await together(client, *(b"%d" % number for number in range(16)))
         assert await together(client, b"a", b"b") == [ErrorCode.MEMORY_FULL] * 2
         assert await together(client, b"a", b"3") == [ErrorCode.MEMORY_FULL, (3, True)]

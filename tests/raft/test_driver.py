@@ -88,7 +88,7 @@ async def running(clock: MockClock, disk: MemoryDisk | None = None) -> AsyncIter
         await nursery.start(rig.driver.run)
         await until(lambda: rig.driver.ready)
         if "t" not in rig.broker.state.catalogue.by_name:
-            await rig.broker.execute(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9))
+            await rig.broker.proposer.execute(CreateTopic("t", 2, "sealed", Retention(), None, 9, 9))
         await rig.driver.quiesce()
         rig.store.started.clear()
         rig.store.gated = True
@@ -239,7 +239,7 @@ async def test_a_command_is_applied_even_if_its_caller_has_gone(mock_clock: Mock
     async with running(mock_clock) as rig:
         with trio.CancelScope() as scope:
             async with trio.open_nursery() as nursery:
-                nursery.start_soon(rig.broker.execute, CreateTopic("u", 1, "sealed", Retention(), None, 9, 9))
+                nursery.start_soon(rig.broker.proposer.execute, CreateTopic("u", 1, "sealed", Retention(), None, 9, 9))
                 await rig.appends(1)
                 scope.cancel()
         rig.release()

@@ -22,7 +22,7 @@ USERS = ({"user": "all", "n": 1}, {"n": 2}, {"user": "null", "n": 3}, {"user": N
 async def put_by_0_1_0(client: Client, name: str, body: Any) -> None:
     """A definition as release 0.1.0 put it into the log."""
     text = json.dumps(body, sort_keys=True, separators=(",", ":")).encode()
-    await client.node.broker.execute(PutStream(name, ord(name), text))
+    await client.node.broker.proposer.execute(PutStream(name, ord(name), text))
     client.node.streams.poke()
 
 

@@ -165,6 +165,7 @@ def main() -> int:
     parser = argparse.ArgumentParser(prog="make soak")
     parser.add_argument("--minutes", type=float, default=60.0)
     options = parser.parse_args()
+    signal.signal(signal.SIGINT, signal.default_int_handler)  # `make soak &` ignores it, and so would the processes under test
     logs = Path(tempfile.mkdtemp(prefix="ayder-soak-"))
     results: list[Result] = []
     lanes = [

@@ -129,7 +129,7 @@ def create_topic(context: Context, request: Request, _parameters: tuple[bytes, .
     command = _create_command(context, decode_json(_decode_create, request.body))
 
     async def run() -> Response:
-        result, _ = await context.broker.execute(command)
+        result, _ = await context.proposer.execute(command)
         assert isinstance(result, TopicChanged) and result.topic is not None, result
         partitions = len(result.topic.partitions)
         return json_response({"ok": True, "topic": command.name, "partitions": partitions, "created": result.changed})
@@ -150,7 +150,7 @@ def _create_command(context: Context, body: CreateTopicBody) -> CreateTopic:
     if partitions > settings.max_partitions and existing is None:
         raise invalid("partitions", f"must be from 1 to {settings.max_partitions}")
     limits = body.retention or Limits()
-    command = context.broker.creation_of(
+    command = context.proposer.creation_of(
         name, partitions, storage=storage, retention=Retention(limits.ttl_ms, limits.max_bytes), write_mode=body.write_mode
     )
     if body.schema is msgspec.UNSET or (body.schema is None and existing is None):
@@ -223,7 +223,7 @@ def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, .
 
 def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> Work:
     async def run() -> Response:
-        result, _ = await context.broker.execute(SetTopicSchema(name, schema))
+        result, _ = await context.proposer.execute(SetTopicSchema(name, schema))
         assert isinstance(result, TopicChanged), result
         fields = None if schema is None else _schema_fields(schema)
         return json_response({"ok": True, "topic": name, "schema": fields, "changed": result.changed})
@@ -286,7 +286,7 @@ def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     )
 
     async def run() -> Response:
-        await context.broker.execute(DeleteTopic(name))
+        await context.proposer.execute(DeleteTopic(name))
         return json_response({"ok": True, "topic": name, "deleted": True})
 
     return Work(run)
@@ -311,7 +311,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
     async def run() -> Response:
         sets_ttl, sets_size = body.ttl_ms is not None, body.max_bytes is not None
         if sets_ttl or sets_size:
-            await context.broker.execute(command)
+            await context.proposer.execute(command)
             context.broker.size_limits.wake()
         elif topic != "*":
             context.broker.topic(topic)  # raises if it does not exist
@@ -349,7 +349,7 @@ async def _trim(context: Context, partition: Partition, before_offset: int) -> R
     bytes_before = await context.cleaner.retention.bytes_before(partition, before_offset)
     if before_offset <= partition.log_start_offset:
         return _deleted(partition, 0, 0)
-    result, _ = await context.broker.execute(TrimPartitions((TrimPartition(partition.uid, before_offset, bytes_before),)))
+    result, _ = await context.proposer.execute(TrimPartitions((TrimPartition(partition.uid, before_offset, bytes_before),)))
     assert isinstance(result, Trimmed), result
     return _deleted(partition, result.records[0], result.record_bytes[0])
 

@@ -159,9 +159,9 @@ async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> 
     """
     broker = context.broker
     for command in context.node.levels.require(TRANSACTIONS_LEVEL):
-        await broker.execute(command)
+        await broker.proposer.execute(command)
     if evictions := group_evictions(context, plan.commits):
-        await broker.execute(CommitOffsets(evictions))
+        await broker.proposer.execute(CommitOffsets(evictions))
     if not _is_retry(context, use):
         await plan.find_skipped_copies()
         await _check_values(context, plan)

@@ -62,7 +62,7 @@ async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call,
     """Run a management operation once this node has confirmed that it still leads, so that it never sees stale queues."""
     if not reads_are_current(call.context):
         require_ready(call.context)
-        await call.context.broker.read_barrier()
+        await call.context.proposer.read_barrier()
     result = operation(call, body)
     return call.respond(await result if inspect.isawaitable(result) else result)
 

@@ -183,10 +183,10 @@ def _check_change(call: Call, name: str, topic: Topic | None, old: Settings, new
 
 
 async def _create_topic(context: Context, name: str, retention_s: int) -> Topic:
-    command = context.broker.creation_of(name, 1, storage="sealed", retention=Retention(retention_s * 1000))
+    command = context.proposer.creation_of(name, 1, storage="sealed", retention=Retention(retention_s * 1000))
     command = replace(command, idempotency_window_entries=DEDUPLICATION_ENTRIES, idempotency_window_ms=DEDUPLICATION_MS)
     try:
-        result, _ = await context.broker.execute(command)
+        result, _ = await context.proposer.execute(command)
     except AyderError as error:
         if error.code is not ErrorCode.TOPIC_EXISTS:
             raise
@@ -198,7 +198,7 @@ async def _create_topic(context: Context, name: str, retention_s: int) -> Topic:
 
 
 async def _set_retention(context: Context, topic: Topic, retention_s: int) -> None:
-    await context.broker.execute(SetRetention(topic.name, None, Retention(retention_s * 1000)))
+    await context.proposer.execute(SetRetention(topic.name, None, Retention(retention_s * 1000)))
     context.broker.size_limits.wake()
 
 
@@ -206,11 +206,11 @@ async def delete_queue(call: Call, body: requests.OnQueue) -> Result:
     """Delete a queue, and its topic if ``CreateQueue`` created it."""
     context, queue = call.context, call.queue(body.queue_url, "admin")
     if created_by_sqs(queue.topic):
-        await context.broker.execute(DeleteTopic(queue.topic.name))
+        await context.proposer.execute(DeleteTopic(queue.topic.name))
     else:
         await _purge(context, queue.topic)  # the committed offsets outlive the queue, so a new one starts empty
         with _after_first_write():
-            await context.broker.execute(DeleteQueue(queue.queue.queue_id))
+            await context.proposer.execute(DeleteQueue(queue.queue.queue_id))
     _start_cooldown(context, "delete", queue.topic.name)
     with suppress(AyderError):  # the queue is gone, and leftover metadata is never used
         await delete_metadata(context, queue.topic.name)
@@ -234,7 +234,7 @@ async def _purge(context: Context, topic: Topic) -> None:
     ends = [(number, partition.next_offset) for number, partition in enumerate(topic.partitions)]
     commits = tuple(CommitOffset(topic.topic_id, number, GROUP, end - 1, reset=True) for number, end in ends if end)
     if commits:
-        await context.broker.execute(CommitOffsets(commits))
+        await context.proposer.execute(CommitOffsets(commits))
 
 
 # -- finding ------------------------------------------------------------------------------------------------------

@@ -56,7 +56,7 @@ async def create_topics(client: Client, count: int, partitions: int) -> list[int
     for first in range(0, count, 100):
         async with trio.open_nursery() as nursery:
             for number in range(first, min(count, first + 100)):
-                nursery.start_soon(broker.execute, broker.creation_of(f"t{number}", partitions))
+                nursery.start_soon(broker.proposer.execute, broker.proposer.creation_of(f"t{number}", partitions))
     return [partition.uid for topic in broker.state.catalogue.by_id.values() for partition in topic.partitions]
 
 

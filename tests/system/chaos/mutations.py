@@ -199,15 +199,16 @@ table.check_fence = ayder.kv.state_machine.check_fence = careless
 """
 
 REPLAYS = """
-from ayder.streams.continuous.runner import StreamRunner
-go_on = StreamRunner._restore_offsets
+from ayder.streams.continuous import runner
+stored_inputs = runner.stored_inputs
 
-def a_little_back(self, inputs):
-    go_on(self, inputs)
-    for one in inputs:
-        one.next_offset = max(0, one.next_offset - 5)
+def a_little_back(state, stream):
+    inputs = stored_inputs(state, stream)
+    for source in inputs:
+        source.next_offset = max(0, source.next_offset - 5)
+    return inputs
 
-StreamRunner._restore_offsets = a_little_back
+runner.stored_inputs = a_little_back
 """
 
 FORGETS = """

@@ -111,7 +111,7 @@ class ErasingClients:
                 self._use_queue(node, topic.topic_id)
             elif knobs.group_idle_ms and rng.random() < 0.1:
                 group = self._world.retention.abandoned_group()
-                broker.propose(CommitOffsets((CommitOffset(topic.topic_id, 0, group, 0),)))
+                broker.proposer.propose(CommitOffsets((CommitOffset(topic.topic_id, 0, group, 0),)))
             else:
                 values = [PERSON + b"%08d/" % (self._sent + n) for n in range(rng.randrange(1, 4))]
                 records = [Record(value, rng.choice((b"", *PEOPLE))) for value in values]
@@ -125,7 +125,7 @@ class ErasingClients:
         """Submit operations of any kind near a queue's frontier. Their outcomes enter the state hash, which nodes must share."""
         rng, queues = self._rng, node.broker.state.queues
         if (queue := queues.by_name.get((topic_id, "workers"))) is None:
-            node.broker.propose(PutQueue(topic_id, "workers", QueueSettings()))
+            node.broker.proposer.propose(PutQueue(topic_id, "workers", QueueSettings()))
             return
         frontier = queue.in_flight[topic_id << 16].frontier
         ops = [QueueOp(QueueOpKind.LEASE, 0, frontier, 1, 0, rng.choice((1, 200)))]

@@ -160,7 +160,7 @@ def _submit(context: Context, body: CommitBody | list[CommitBody], requested: li
         if effective := _effective(commands):
             removed = group_evictions(context, commands)
             enable_start_commits(context, effective)
-            result, log_index = await context.broker.execute(CommitOffsets((*removed, *effective)))
+            result, log_index = await context.proposer.execute(CommitOffsets((*removed, *effective)))
             assert isinstance(result, Committed), result
             moved = list(result.moved[len(removed) :])
         return _response(body, _results(requested, _ignored(commands, moved)), batch_id=log_index)

@@ -214,7 +214,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
         context.rocket.commit(commits)
         return 0
     enable_start_commits(context, commits)
-    _, log_index = await context.broker.execute(CommitOffsets(commits))
+    _, log_index = await context.proposer.execute(CommitOffsets(commits))
     return log_index
 
 
@@ -235,7 +235,7 @@ def remove_group(context: Context, request: Request, parameters: tuple[bytes, ..
         uncommitted.pop(group, None)
         in_memory = context.rocket.committed().committed.get(group, {})
         context.rocket.commit(tuple(removal(group, in_memory)))
-        log_index = await remove_groups(context.broker.state, context.broker.proposer, [group])
+        log_index = await remove_groups(context.broker.state, context.proposer, [group])
         return json_response({"ok": True, "group": group, "deleted": is_known, "queues": len(queues), "batch_id": log_index})
 
     return Work(run)

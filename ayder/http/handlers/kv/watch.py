@@ -70,7 +70,7 @@ async def _check_start_revision(context: Context, selection: _Watch) -> None:
     driver = context.broker.driver
     if selection.since > store.revision and driver.ready:
         if not driver.alone:
-            await context.broker.read_barrier()
+            await context.proposer.read_barrier()
         if selection.since > store.revision:
             raise invalid("since", f"must not be greater than the latest revision, which is {store.revision}")
     if selection.since <= store.revision:  # reading raises revision_compacted if the history is gone

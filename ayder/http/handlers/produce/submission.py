@@ -150,9 +150,11 @@ class Submission(ABC):
     async def _create_and_submit(self) -> Response:
         broker, name = self._context.broker, self._head.topic
         if name not in broker.state.catalogue.by_name:
-            command = broker.creation_of(name, self._context.config.topics.default_partitions, storage=self.new_topic_storage)
+            command = broker.proposer.creation_of(
+                name, self._context.config.topics.default_partitions, storage=self.new_topic_storage
+            )
             try:
-                await broker.execute(command, timeout_ms=self._head.options.ack.timeout_ns // 1_000_000 or None)
+                await broker.proposer.execute(command, timeout_ms=self._head.options.ack.timeout_ns // 1_000_000 or None)
             except AyderError as error:
                 if error.code is not ErrorCode.TOPIC_EXISTS:  # created concurrently with a different partition count
                     raise

@@ -389,7 +389,7 @@ def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) ->
             if partition.next_offset > 0:
                 commits.append(CommitOffset(topic.topic_id, number, queue.group, partition.next_offset - 1, reset=True))
         if commits:
-            await context.broker.execute(CommitOffsets(tuple(commits)))
+            await context.proposer.execute(CommitOffsets(tuple(commits)))
         return json_response({"ok": True, "purged": purged})
 
     return Work(run)

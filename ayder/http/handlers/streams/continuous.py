@@ -231,10 +231,10 @@ async def _create(
     elif any(features_of_level_2(body)):
         await context.streams.raise_level()
     if spec.into.topic is not None and spec.into.topic not in broker.state.catalogue.by_name:
-        await broker.execute(broker.creation_of(spec.into.topic, context.config.topics.default_partitions))
+        await broker.proposer.execute(broker.proposer.creation_of(spec.into.topic, context.config.topics.default_partitions))
     _require_creatable(context, name, text)
     output_of(broker.state, spec)  # raises if the output topic is unsuitable
-    result, _ = await broker.execute(PutStream(name, secrets.randbits(63), text))
+    result, _ = await broker.proposer.execute(PutStream(name, secrets.randbits(63), text))
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     response = {"ok": True, "stream": name, "created": result.changed}
@@ -471,9 +471,9 @@ def _change(context: Context, request: Request, command: SetStreamState | Delete
 
 async def _execute(context: Context, command: SetStreamState | DeleteStream) -> Response:
     if isinstance(command, SetStreamState) and command.reason == SKIP_LOST:
-        result: object = await resume_skipping_lost(context.broker.state, context.broker.proposer, command)
+        result: object = await resume_skipping_lost(context.broker.state, context.proposer, command)
     else:
-        result, _ = await context.broker.execute(command)
+        result, _ = await context.proposer.execute(command)
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     body: dict[str, Any] = {"ok": True, "stream": command.name}

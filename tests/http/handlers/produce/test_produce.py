@@ -341,13 +341,13 @@ async def test_a_full_disk_rejects_writes_as_not_applied_and_later_recovers() ->
 async def test_the_request_timeout_also_covers_topic_creation() -> None:
     async with running() as client:
         waits: list[object] = []
-        execute = client.node.broker.execute
+        execute = client.node.broker.proposer.execute
 
         async def watched(command: Any, *, timeout_ms: int | None = None) -> Any:
             waits.append(timeout_ms)
             return await execute(command, timeout_ms=timeout_ms)
 
-        client.node.broker.execute = watched  # type: ignore[method-assign]
+        client.node.broker.proposer.execute = watched  # type: ignore[method-assign]
         await client.post("/broker/topics/a/produce?timeout_ms=1234", b"x")
         await client.post("/broker/topics/b/produce-ndjson?timeout_ms=2345", b"x")
         await client.post("/broker/topics/c/produce", b"x")
