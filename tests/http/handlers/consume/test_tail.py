@@ -183,10 +183,10 @@ async def test_a_stream_ends_cleanly_when_the_topic_is_deleted(mock_clock: trio.
 async def test_a_stream_ends_cleanly_when_the_node_stops(mock_clock: trio.testing.MockClock) -> None:
     async with tails(mock_clock) as t:
         subscriber = await t.subscribe()
-        t.client.node.broker.proposals.is_stopping = True
+        t.client.node.broker.wakeups.shutting_down = True
         await t.after(2)
         assert subscriber.ended and subscriber.events[-1]["data"] == '{"reason":"shutting_down"}'
-        t.client.node.broker.proposals.is_stopping = False
+        t.client.node.broker.wakeups.shutting_down = False
 
 
 async def test_a_stream_ends_cleanly_when_the_leader_changes(mock_clock: trio.testing.MockClock) -> None:
