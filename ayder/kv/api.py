@@ -1,5 +1,9 @@
 """The KV store's operations: put, delete, get, list and changes.
 
+A write is validated, encoded as a command and submitted to the replicated log. Its caller passes a *waiter*, which receives the
+result once the command has been applied. A read uses this node's applied state (``state_machine.py``), in which a namespace and
+a key are joined into one *stored key*.
+
 Anything that could fail on one node but not on another is rejected here, before it reaches the log (guarantee S-7). If an
 operation raises ``AyderError``, nothing was added to the log. A waiter is notified exactly once. No method blocks.
 """
@@ -82,7 +86,7 @@ class KvApi:
         self._log = log
         self._store: KvStateMachine = log.state.kv
         self._watches = Watches(callbacks)
-        self._store.on_change, self._store.on_begin = self._watches.tell, self._watches.end_all
+        self._store.on_change, self._store.on_begin = self._watches.notify, self._watches.end_all
         self._config = log.config.kv
         self._capacity_checked_at: LogIndex = -1
         """The applied index at which ``check_capacity`` last succeeded."""
@@ -90,10 +94,10 @@ class KvApi:
         """A cache that maps each validated namespace name to the prefix of its keys in the store."""
         configured = Window(log.config.topics.idempotency_window_entries, log.config.topics.idempotency_window_ms)
         self.idempotency_window: Callable[[bytes, bool], Window] = lambda namespace, is_new: configured
-        """A function that returns a namespace's deduplication limits, given its key prefix and whether the idempotency key is
-        new.
+        """Returns the limits on a namespace's idempotency keys.
 
-        It may raise ``AyderError`` to reject a new key.
+        It takes the namespace's key prefix and whether the request's idempotency key is new, and may raise ``AyderError`` to
+        reject a new key.
         """
         self.was_erased: Callable[[bytes], bool] = lambda stored: False
         """A function that returns whether a stored key was named in an erasure."""
@@ -133,10 +137,11 @@ class KvApi:
             self._log.submit(KV_PUT, logged, waiter)
 
     def _without_erased(self, namespace: str, key: bytes, expected: int, body: bytes) -> bytes:
-        """Return the form in which a conditional put enters the log, so that repeating it cannot restore erased data.
+        """Return the command body to log for a conditional put. This is ``body``, unless that would log erased data again.
 
-        Versions are never reused, so a put that expects an outdated one fails whatever its value is. If its key was erased,
-        the value is left out. If that key is still absent, it is replaced by the empty key, which never exists.
+        A client may repeat a put after its key was erased. Versions are never reused, so if the put expects an outdated one it
+        is certain to fail, and its value need not be logged. If the key is absent, even its name is left out: the command then
+        names the empty key, which never exists, and fails in the same way.
         """
         store, stored = self._store, self.stored_key(namespace, key)
         if expected > store.revision or not self.was_erased(stored):
@@ -190,7 +195,7 @@ class KvApi:
     ) -> None:
         """Submit a command with an idempotency key. A full store accepts only retries, because a new key takes space.
 
-        Retries are compared with ``body``, and ``logged`` is the form of it that enters the log.
+        The digest that identifies retries is computed from ``body``, but the log gets ``logged`` (see ``_without_erased``).
         """
         prefix = self._prefix(namespace)
         is_new = self.is_new_idempotency_key(prefix + retry_key)
@@ -198,7 +203,9 @@ class KvApi:
         if is_new:
             self.check_capacity(len(body))
         once = encode_once(prefix + retry_key, window, tag, body)
-        self._log.submit(KV_ONCE, once if logged is body else once_with(once, lambda *_: logged), waiter)
+        if logged is not body:
+            once = once_with(once, lambda *_: logged)
+        self._log.submit(KV_ONCE, once, waiter)
 
     def is_new_idempotency_key(self, identity: bytes) -> bool:
         """Return whether ``identity`` (namespace and idempotency key as one stored key) is unused. Raises ``AyderError``."""
@@ -262,7 +269,7 @@ class KvApi:
         raise AyderError(ErrorCode.KEY_NOT_FOUND, "there is no such key", **({"expired": True} if expired else {}))
 
     def _require_reliable(self, stored: bytes) -> None:
-        """Raise ``AyderError`` if the store is damaged and might give a wrong answer for this key."""
+        """Raise ``AyderError`` if the store is damaged and might give a wrong result for this key."""
         if self._store.damage and not self._store.is_certain(stored):
             raise self.unreadable(KvDamaged(self._store.damage))
 
@@ -285,14 +292,18 @@ class KvApi:
         except KvDamaged as damage:
             raise self.unreadable(damage) from damage
         next_after = None if page.next_after is None else page.next_after[len(space) :]
-        return KvListing([self._found(entry, len(space)) for entry in page.entries], next_after, page.revision)
+        entries = [KvFound(entry.key[len(space) :], entry.value, entry.version, self._left_ms(entry)) for entry in page.entries]
+        return KvListing(entries, next_after, page.revision)
 
     def namespaces(self, after: str = "", *, limit: int = 100) -> tuple[str, ...]:
         """Return the non-empty namespaces after ``after``, in the store's internal key order. Raises ``AyderError``."""
         names: list[str] = []
         first = prefix_end(self._prefix(after)) if after else b""
         try:
-            while first is not None and len(names) < limit and (key := self._store.key_from(first)) is not None:
+            while first is not None and len(names) < limit:
+                key = self._store.key_from(first)
+                if key is None:
+                    break
                 name, _ = split_key(key)
                 if not name.startswith("_"):  # names with a leading underscore are internal
                     names.append(name)
@@ -316,7 +327,7 @@ class KvApi:
                 kind=change.kind,
                 key=change.key[len(space) :],
                 value=change.value,
-                ttl_ms=change.expires_at_ms and change.expires_at_ms - change.log_time_ms,
+                ttl_ms=change.expires_at_ms - change.log_time_ms if change.expires_at_ms else 0,
                 log_index=change.log_index,
                 log_time_ms=change.log_time_ms,
             )
@@ -335,9 +346,6 @@ class KvApi:
     def begin_stop(self) -> None:
         """Wake all watchers, because the node is stopping."""
         self._watches.end_all()
-
-    def _found(self, entry: KvEntry, namespace_bytes: int) -> KvFound:
-        return KvFound(entry.key[namespace_bytes:], entry.value, entry.version, self._left_ms(entry))
 
     def _left_ms(self, entry: KvEntry) -> int:
         return entry.expires_at_ms - self._store.log_time_ms if entry.expires_at_ms else 0
@@ -368,12 +376,12 @@ class KvApi:
     def stored_key(self, namespace: str, key: bytes) -> bytes:
         """Return the namespace and key as one stored key. Raises ``AyderError`` (invalid_request) if either is invalid."""
         stored = (self._prefixes.get(namespace) or self._prefix(namespace)) + key
-        if not key or len(stored) > MAX_STORED_KEY_BYTES:
+        if not key:
+            raise AyderError(ErrorCode.INVALID_REQUEST, "a key must not be empty", parameter="key")
+        if len(stored) > MAX_STORED_KEY_BYTES:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
-                f"the key and its namespace together are {len(stored)} bytes, but the maximum is {MAX_STORED_KEY_BYTES} bytes"
-                if key
-                else "a key must not be empty",
+                f"the key and its namespace together are {len(stored)} bytes, but the maximum is {MAX_STORED_KEY_BYTES} bytes",
                 parameter="key",
             )
         return stored

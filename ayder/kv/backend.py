@@ -13,13 +13,13 @@ S-6 and S-8.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import Final, NamedTuple, Protocol
 
-from ayder.model.errors import CorruptLog
+import attrs
 
-__all__ = ["EMPTY_STATS", "HASH_BYTES", "Expiry", "KvBackend", "KvBatch", "KvDamaged", "KvNotOpened", "KvStats", "KvView"]
+from ayder.model.errors import CorruptLog
 
 HASH_BYTES: Final = 8
 
@@ -84,6 +84,15 @@ class KvView(Protocol):
         """Yield all history records in revision order."""
 
 
+@attrs.define
+class ComputedView:
+    """A ``KvView`` whose two methods are given as functions."""
+
+    stats: KvStats
+    items: Callable[[], Iterator[tuple[bytes, bytes]]]
+    history: Callable[[], Iterator[tuple[int, bytes]]]
+
+
 class KvBackend(Protocol):
     """Storage for the KV store's state as of the last batch written."""
 
@@ -133,7 +142,7 @@ class KvBackend(Protocol):
         """Write a marker file that flags the store as damaged, so that it is never opened again."""
 
     def trust(self) -> None:
-        """Record that the process has survived several seconds with the store open, so a later crash is not blamed on it."""
+        """Record that the store has been open for several seconds, so that a later crash is not taken as a sign of corruption."""
 
     # -- writer ---------------------------------------------------------------------------------------------------
     def write(self, batch: KvBatch) -> None:

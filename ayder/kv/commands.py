@@ -35,7 +35,7 @@ STREAM_STATE: Final = "_streams"
 _PUT: Final = struct.Struct("<qQH6x")
 _DELETE: Final = struct.Struct("<qH6x")
 _COUNT: Final = struct.Struct("<I")
-_NAMED: Final = struct.Struct("<QH")
+_EXPIRED_KEY: Final = struct.Struct("<QH")
 _HIGH_BIT: Final = 0x80
 
 
@@ -91,12 +91,12 @@ def encode_put(key: bytes, value: bytes, expected: int, ttl_ms: int) -> bytes:
 def decode_put(payload: bytes, position: int, length: int) -> KvPut:
     """Decode the put command in ``payload[position : position + length]``. Raises ``CorruptLog``."""
     if length < _PUT.size:
-        raise _too_short("put", length)
+        raise _malformed("put", length)
     expected, ttl_ms, key_length = _PUT.unpack_from(payload, position)
     at = position + _PUT.size
     end = at + key_length
     if end > position + length:
-        raise _too_short("put", length)
+        raise _malformed("put", length)
     return KvPut(expected, ttl_ms, payload[at:end], payload[end : position + length])
 
 
@@ -108,10 +108,10 @@ def encode_delete(key: bytes, expected: int) -> bytes:
 def decode_delete(payload: bytes, position: int, length: int) -> KvDelete:
     """Decode the delete command in ``payload[position : position + length]``. Raises ``CorruptLog``."""
     if length < _DELETE.size:
-        raise _too_short("delete", length)
+        raise _malformed("delete", length)
     expected, key_length = _DELETE.unpack_from(payload, position)
     if _DELETE.size + key_length != length:
-        raise _too_short("delete", length)
+        raise _malformed("delete", length)
     return KvDelete(expected, payload[position + _DELETE.size : position + length])
 
 
@@ -119,7 +119,7 @@ def encode_expire(due: Sequence[tuple[bytes, int]]) -> bytes:
     """Encode an expire command from (stored key, version) pairs. A key whose version differs is kept (guarantee TTL-6)."""
     parts = [_COUNT.pack(len(due))]
     for key, version in due:
-        parts.append(_NAMED.pack(version, len(key)))
+        parts.append(_EXPIRED_KEY.pack(version, len(key)))
         parts.append(key)
     return b"".join(parts)
 
@@ -128,21 +128,21 @@ def decode_expire(payload: bytes, position: int, length: int) -> Iterator[tuple[
     """Yield an expire command's (stored key, version) pairs. Raises ``CorruptLog`` if its length is inconsistent."""
     end = position + length
     if length < _COUNT.size:
-        raise _too_short("expire", length)
+        raise _malformed("expire", length)
     (count,) = _COUNT.unpack_from(payload, position)
     at = position + _COUNT.size
     for _ in range(count):
-        if at + _NAMED.size > end:
-            raise _too_short("expire", length)
-        version, key_length = _NAMED.unpack_from(payload, at)
-        at += _NAMED.size
+        if at + _EXPIRED_KEY.size > end:
+            raise _malformed("expire", length)
+        version, key_length = _EXPIRED_KEY.unpack_from(payload, at)
+        at += _EXPIRED_KEY.size
         yield payload[at : at + key_length], version
         at += key_length
     if at != end:
-        raise _too_short("expire", length)
+        raise _malformed("expire", length)
 
 
-def _too_short(what: str, length: int) -> CorruptLog:
+def _malformed(what: str, length: int) -> CorruptLog:
     return CorruptLog(f"a KV {what} command of {length} bytes is malformed: its length does not match its contents")
 
 

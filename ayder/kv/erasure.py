@@ -25,7 +25,7 @@ Renamed = Callable[[bytes], bytes | None]
 """Maps a stored key to its anonymised name, or to ``None`` if it was not erased."""
 
 RenamedAt = Callable[[LogIndex, int], Renamed]
-"""Returns the ``Renamed`` mapping that applies at a given log index and log time."""
+"""Takes the index and log time of an entry, and returns the ``Renamed`` function for the keys in that entry."""
 
 
 def name_for(digest: bytes) -> bytes:
@@ -41,10 +41,12 @@ def command_without(tag: int, body: bytes, renamed: Renamed) -> bytes:
 
     if tag == KV_PUT:
         put = decode_put(body, 0, len(body))
-        return body if (name := renamed(put.key)) is None else encode_put(name, b"", put.expected, put.ttl_ms)
+        name = renamed(put.key)
+        return body if name is None else encode_put(name, b"", put.expected, put.ttl_ms)
     if tag == KV_DELETE:
         delete = decode_delete(body, 0, len(body))
-        return body if (name := renamed(delete.key)) is None else encode_delete(name, delete.expected)
+        name = renamed(delete.key)
+        return body if name is None else encode_delete(name, delete.expected)
     if tag == KV_EXPIRE:
         return encode_expire([(renamed(key) or key, version) for key, version in decode_expire(body, 0, len(body))])
     if tag == KV_ONCE:

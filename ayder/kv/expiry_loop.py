@@ -1,6 +1,7 @@
 """The leader's task that proposes the removal of expired KV keys as soon as they are due (guarantee TTL-3).
 
-It also appends clock ticks, so that log time advances on an idle log.
+Keys expire by *log time*, the timestamp of the last applied entry. While any key has a TTL, this task therefore also appends
+empty commands (clock ticks) to an idle log, so that log time advances.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ class ExpiryLoop:
         """Propose the removal of expired keys, whenever this node is the leader, until cancelled."""
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _TICK_MS / 1000))
-            now_ms = self._clock_ms()  # followers read it too: the clock can only limit jumps that it observes
+            now_ms = self._clock_ms()
             if self._log.driver.ready and self._store.ttl_keys:
                 try:
                     await self._remove_due(now_ms)

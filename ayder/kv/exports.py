@@ -63,18 +63,14 @@ def _name(index: LogIndex) -> str:
     return f"kv-{index:016x}.kvx"
 
 
-def _index_of(name: str) -> LogIndex | None:
-    match = _NAME.fullmatch(name)
-    return None if match is None else int(match[1], 16)
-
-
 class KvExports:
     """The KV export files (full copies of the store) in one directory. Called from worker threads, one at a time."""
 
     def __init__(self, directory: str, files: Files = REAL_FILES) -> None:
         """Use ``directory``, creating it if necessary. Raises ``OSError``."""
         self._directory = directory
-        self._files = files
+        self.files = files
+        """The file access through which export files are written, which may use reserved disk space."""
         self._poison = Poison()
         self._damaged: set[LogIndex] = set()
         """Indexes of export files known to be corrupt. They stay listed, because the log before them may have been removed."""
@@ -84,20 +80,14 @@ class KvExports:
                 files.unlink(f"{directory}/{name}")
         files.fsync_dir(directory)  # log segments will be removed in reliance on these files
 
-    @property
-    def files(self) -> Files:
-        """The file access through which export files are written, which may use reserved disk space."""
-        return self._files
-
     def indexes(self) -> list[LogIndex]:
         """Return the log index of every KV export file, newest first."""
-        indexes = (_index_of(name) for name in self._files.listdir(self._directory))
-        return sorted((index for index in indexes if index is not None), reverse=True)
+        matches = map(_NAME.fullmatch, self.files.listdir(self._directory))
+        return sorted((int(match[1], 16) for match in matches if match), reverse=True)
 
     def newest_until(self, limit: LogIndex) -> tuple[LogIndex, str] | None:
         """Return the log index and path of the newest KV export file at or before ``limit``, or ``None``."""
-        index = next((index for index in self.indexes() if index <= limit), None)
-        return None if index is None else (index, self.path(index))
+        return next(((index, self.path(index)) for index in self.indexes() if index <= limit), None)
 
     def newest_intact(self) -> LogIndex:
         """Return the log index of the newest KV export file not known to be corrupt, or 0 if there is none."""
@@ -131,7 +121,7 @@ class KvExports:
 
         Raises ``CorruptLog`` if its header is invalid or names another index, or ``OSError``.
         """
-        reader = ExportReader(self.path(index), self._files)
+        reader = ExportReader(self.path(index), self.files)
         if reader.stats.applied_index != index:
             reader.close()
             raise CorruptLog(
@@ -153,39 +143,39 @@ class KvExports:
         if not overwrite and index in self.indexes() and index not in self._damaged:
             return index
         # An export that fails halfway would hand the space that it drew from the reserve to other programs.
-        if view.stats.live_bytes > self._files.free_bytes(self._directory):
+        if view.stats.live_bytes > self.files.free_bytes(self._directory):
             raise StorageFull(f"an export to {self._directory} needs at least {view.stats.live_bytes} bytes of free space")
         path = self.path(index)
         aside = path + ".tmp"
         try:
             self._write_aside(aside, view, pause)
-            with closing(ExportReader(aside, self._files)) as written:
+            with closing(ExportReader(aside, self.files)) as written:
                 written.verify(pause)
-            self._files.rename(aside, path)
-            self._files.fsync_dir(self._directory)
+            self.files.rename(aside, path)
+            self.files.fsync_dir(self._directory)
             self._damaged.discard(index)
         except OSError as error:
             if error.errno not in NO_SPACE:
                 self._poison.raise_for(f"writing an export to {self._directory}", error)
-            remove_if_exists(self._files, aside)
+            remove_if_exists(self.files, aside)
             raise StorageFull(f"no space for an export in {self._directory}: {error}") from error
         except CorruptLog:
-            remove_if_exists(self._files, aside)
+            remove_if_exists(self.files, aside)
             raise
         return index
 
     def _write_aside(self, path: str, view: KvView, pause: Callable[[], None]) -> None:
-        remove_if_exists(self._files, path)
-        fd = self._files.open(path, create=True)
+        remove_if_exists(self.files, path)
+        fd = self.files.open(path, create=True)
         try:
             at = 0
             for piece in export_pieces(view, pause):
-                write_exactly(self._files, fd, piece, at)
+                write_exactly(self.files, fd, piece, at)
                 at += len(piece)
                 pause()
-            self._files.fsync(fd)
+            self.files.fsync(fd)
         finally:
-            self._files.close(fd)
+            self.files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
         """Return a ``Scrub`` for each KV export file, for periodic background verification."""
@@ -207,14 +197,14 @@ class KvExports:
         base = self.newest_until(needed_until)
         for index in self.indexes()[KEPT:]:
             if base is None or index != base[0]:
-                self._files.unlink(self.path(index))
+                self.files.unlink(self.path(index))
 
     def remove_before(self, index: LogIndex) -> None:
         """Delete all KV export files older than log index ``index``. Raises ``OSError``."""
         for older in self.indexes():
             if older < index:
-                self._files.unlink(self.path(older))
-        self._files.fsync_dir(self._directory)
+                self.files.unlink(self.path(older))
+        self.files.fsync_dir(self._directory)
 
 
 def export_pieces(view: KvView, pause: Callable[[], None] = lambda: None) -> Iterator[bytes]:
@@ -328,14 +318,11 @@ class ExportReader:
         at, seed = _HEADER_BYTES, self._seed
         kind = 0
         while kind != _END:
-            try:
-                head = self._pread_exactly(_FRAME.size, at)
-                crc, kind, length = _FRAME.unpack(head)
-                if length > _MAX_FRAME_BYTES:
-                    raise EOFError(f"a frame claims to be {length} bytes long")
-                body = self._pread_exactly(length, at + _FRAME.size)
-            except EOFError as error:
-                raise CorruptLog(f"{self._path} is truncated or unreadable: {error}") from error
+            head = self._pread_exactly(_FRAME.size, at)
+            crc, kind, length = _FRAME.unpack(head)
+            if length > _MAX_FRAME_BYTES:
+                raise self._unreadable(f"a frame claims to be {length} bytes long")
+            body = self._pread_exactly(length, at + _FRAME.size)
             if crc32c(body, crc32c(head[_CRC_BYTES:], seed)) != crc or kind not in (_ITEMS, _HISTORY, _END):
                 raise CorruptLog(f"{self._path}: the frame at byte {at} fails its checksum")
             yield kind, body
@@ -345,11 +332,13 @@ class ExportReader:
             raise CorruptLog(f"{self._path} has unexpected data after its last frame")
 
     def _pread_exactly(self, length: int, position: int) -> bytes:
-        """Read exactly ``length`` bytes. Raises ``EOFError`` if the file is too short or unreadable; both count as damage."""
         data = pread_readable(self._files, self._fd, length, position)
         if len(data) != length:
-            raise EOFError(f"expected {length} bytes at position {position}, but could read only {len(data)}")
+            raise self._unreadable(f"expected {length} bytes at position {position}, but could read only {len(data)}")
         return data
+
+    def _unreadable(self, reason: str) -> CorruptLog:
+        return CorruptLog(f"{self._path} is truncated or unreadable: {reason}")
 
     @staticmethod
     def _items_in(body: bytes) -> Iterator[tuple[bytes, bytes]]:

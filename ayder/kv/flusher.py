@@ -1,6 +1,14 @@
 """Background tasks that flush applied KV changes to the backend and export the whole store to files.
 
-This module owns the backend's only writer thread (guarantee S-8), and decides which log segments the KV store still needs.
+A change moves through four stages:
+
+1. *Applied*: it is in the state machine's memory and in the log.
+2. *Flushed*: a batch has written it to the backend (LMDB), on the backend's only writer thread (guarantee S-8).
+3. *Durable*: the backend has been synced.
+4. *Exported*: it is in an export, a verified file that holds the whole store (``exports.py``).
+
+LMDB is only a cache that can be rebuilt from an export and the log after it. The log cleaner therefore calls ``release`` before
+it removes segments, and ``release`` syncs and exports as necessary.
 
 Invariants (ADR 0020):
 
@@ -82,7 +90,7 @@ class KvFlusher:
 
     def __init__(self, log: Log, exports: KvExports | None = None) -> None:
         self._store: KvStateMachine = log.state.kv
-        self._store.limit_overlay(2 * log.config.kv.max_overlay_bytes, self._wait_for_batch)
+        self._store.limit_overlay(2 * log.config.kv.max_overlay_bytes, self.wait_for_writer)
         self._exports = exports
         self._config, self._directory = log.config.kv, f"{log.config.storage.data_dir}/kv"
         self._export_bytes = log.config.kv.export_bytes
@@ -132,10 +140,12 @@ class KvFlusher:
             if self._retired:
                 await self._close_retired()
             waited_s = trio.current_time() - flushed_at
-            dirty_bytes, store = self._store.dirty_bytes, self._store
-            idle = store.applied_index > store.backend.stats.applied_index and waited_s >= _IDLE_FLUSH_S
-            if dirty_bytes >= _FLUSH_BYTES or (dirty_bytes and waited_s >= self._flush_interval_s) or idle:
-                await trio.sleep(0 if await self._try_flush() else _FULL_RETRY_S)
+            dirty_bytes = self._store.dirty_bytes
+            changes_are_due = dirty_bytes >= _FLUSH_BYTES or (dirty_bytes > 0 and waited_s >= self._flush_interval_s)
+            index_is_due = self._store.applied_index > self._store.backend.stats.applied_index and waited_s >= _IDLE_FLUSH_S
+            if changes_are_due or index_is_due:
+                flushed = await self._try_flush()
+                await trio.sleep(0 if flushed else _FULL_RETRY_S)
                 flushed_at = trio.current_time()
             elif self._store.backend.shortage and not self._store.damage:
                 await self._check_free_space()
@@ -147,11 +157,11 @@ class KvFlusher:
 
         A full disk is logged only when it is first detected.
         """
-        knew = self._store.backend.shortage
+        was_full = self._store.backend.shortage
         try:
             await self.flush()
         except StorageFull as full:
-            if not (knew or self._store.damage):
+            if not (was_full or self._store.damage):
                 logger.warning("cannot flush the KV store: out of space; the flush will be retried", extra={"reason": str(full)})
             return False
         return True
@@ -223,13 +233,6 @@ class KvFlusher:
         with fatal_on_error(StorageFull, KvDamaged):
             await self._writer.run(call)
 
-    def _wait_for_batch(self) -> None:
-        """Block the event loop until the current batch is written, because changes are arriving faster than they are flushed.
-
-        Admission control prevents this on a leader, but a follower must apply whatever the leader admitted.
-        """
-        self.wait_for_writer()
-
     async def flush_durably(self) -> LogIndex:
         """Flush and sync the backend, and return the log index up to which it is now durable."""
         index = await self._flush_using_reserve()
@@ -256,7 +259,7 @@ class KvFlusher:
 
     # -- log retention --------------------------------------------------------------------------------------------
     async def release(self, segments: Sequence[SegmentInfo], limit: LogIndex) -> list[SegmentInfo]:
-        """Return those of ``segments`` that the KV store no longer needs (``log_cleaner.LogDependent``). Raises ``CorruptLog``.
+        """Return those of the log's ``segments`` that the KV store no longer needs. Raises ``CorruptLog``.
 
         A lost backend is rebuilt from an export and the log after it, and a follower receives the same with a snapshot.
         Segments after the newest export at or before ``limit`` are therefore retained, unless no key has changed since. Once
@@ -269,14 +272,19 @@ class KvFlusher:
             free = list(segments)
         else:
             held_bytes = sum(info.size_bytes for info in segments if info.end_index > newest)
-            worth_bytes = 0 if self._store.backend.shortage else self._export_bytes
-            history_bytes = 0 if self._store.backend.shortage else self._exported_history_bytes
-            if held_bytes >= max(worth_bytes, self._store.live_bytes + history_bytes):
+            if held_bytes >= self._export_threshold_bytes():
                 await self._try_export(limit)
             free = [info for info in segments if info.end_index <= base]
-        if free and self._durable_index < max(info.end_index for info in free) and not await self._make_durable():
+        needs_sync = any(info.end_index > self._durable_index for info in free)
+        if needs_sync and not await self._make_durable():
             return []
         return free
+
+    def _export_threshold_bytes(self) -> int:
+        """Return the size of retained segments at which an export is worth writing. It is lower when the disk is full."""
+        if self._store.backend.shortage:
+            return self._store.live_bytes
+        return max(self._export_bytes, self._store.live_bytes + self._exported_history_bytes)
 
     async def _make_durable(self) -> bool:
         """Sync the backend, and return false if the disk is full.
@@ -307,19 +315,21 @@ class KvFlusher:
         base = exports.newest_until(limit)
         if base is None:
             return exports.newest_intact(), 0, EMPTY_STATS.state_hash
-        if exports.is_damaged(base[0]):
-            return exports.newest_intact(), 0, _UNKNOWN_HASH
-        try:
-            with closing(exports.open(base[0])) as export:
-                return exports.newest_intact(), base[0], export.stats.state_hash
-        except CorruptLog:
-            exports.verifies(base[0])  # remembers the damage, so that another export is written
-            return exports.newest_intact(), 0, _UNKNOWN_HASH
+        base_index, _ = base
+        if not exports.is_damaged(base_index):
+            try:
+                with closing(exports.open(base_index)) as export:
+                    return exports.newest_intact(), base_index, export.stats.state_hash
+            except CorruptLog:
+                exports.verifies(base_index)  # remembers the damage, so that another export is written
+        return exports.newest_intact(), 0, _UNKNOWN_HASH
 
     # -- exports --------------------------------------------------------------------------------------------------
     async def exported_index(self) -> LogIndex:
         """Return the log index of the newest intact KV export file, or 0 if there is none."""
-        return 0 if self._exports is None else await trio.to_thread.run_sync(self._exports.newest_intact)
+        if self._exports is None:
+            return 0
+        return await trio.to_thread.run_sync(self._exports.newest_intact)
 
     async def export_changes(self, needed_until: LogIndex) -> LogIndex:
         """Write a KV export file unless the newest one is still current, and return the current export's log index.
@@ -382,12 +392,12 @@ class KvFlusher:
         async with self.paused():
             self._require_undamaged()
             try:
-                backend, place = await trio.to_thread.run_sync(self._copied)
+                backend, path = await trio.to_thread.run_sync(self._copied)
             except KvDamaged as damage:
                 self._report_if_damaged(damage)
                 raise
             with fatal_on_error():  # the open backend must be the one that the next start finds
-                replace_kv(self._directory, place, backend)
+                replace_kv(self._directory, path, backend)
                 self.retire(self._store.backend)
                 self._store.replace_backend(backend)
         await self._close_retired()
@@ -410,7 +420,11 @@ class KvFlusher:
             yield
 
     def wait_for_writer(self) -> None:
-        """Block the event loop, for a few seconds at most, until the current batch is written."""
+        """Block the event loop, for a few seconds at most, until the current batch is written.
+
+        This is needed before a synchronous repair, and when changes arrive faster than they are flushed. Admission control
+        prevents the latter on a leader, but a follower must apply whatever the leader admitted.
+        """
         if self._store.flushing:
             self._batch_written.wait(_MAX_HOLD_S)
 

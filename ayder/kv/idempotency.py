@@ -34,8 +34,10 @@ _ONCE: Final = struct.Struct("<16sQIHBB")
 _SEEN: Final = struct.Struct("<16sQQQB7xQQ")
 _FORGET: Final = struct.Struct("<QIHBx")
 _WINDOW: Final = struct.Struct("<QQ")
-_PLACE: Final = struct.Struct(">Q")
+_SEQUENCE: Final = struct.Struct(">Q")
 _SPACE: Final = namespace_prefix("_retries")
+_USES: Final = _SPACE + b"k"
+_ORDER: Final = _SPACE + b"o"
 HEADS: Final = _SPACE + b"w"
 """Key prefix of the internal items that hold the bounds of each namespace's deduplication window."""
 _NAMESPACE: Final = re.compile(rb"[\x00-\x7f]*[\x80-\xff]")
@@ -73,7 +75,7 @@ class Window(NamedTuple):
     """Minimum time, in seconds, that a key is kept. Always 0 below feature level 2, because older releases ignore it."""
 
     def keeps(self, held: int, age_ms: int) -> bool:
-        """Return whether the oldest of ``held`` idempotency keys, aged ``age_ms``, is kept when another key is added."""
+        """Return whether the oldest key may stay when one is added. It is ``age_ms`` old, and the window has ``held`` keys."""
         if age_ms > self.maximum_ms:
             return False
         return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
@@ -91,7 +93,7 @@ class _Once(NamedTuple):
 
 
 class Use(NamedTuple):
-    """The use of an idempotency key by one request."""
+    """One request's idempotency key (``identity``), the digest of that request, and the limits of its ``Window``."""
 
     identity: bytes
     digest: bytes
@@ -101,19 +103,23 @@ class Use(NamedTuple):
 
 
 class Remembered(NamedTuple):
-    """The record of an idempotency key's first use. ``one`` and ``other`` are the result's values, from ``_encode_result``."""
+    """The stored record of an idempotency key's first use.
+
+    ``result_code`` gives the meaning of the two values: the version and expiry time of a put, the version of a delete, the
+    expected and current versions of a mismatch, or the length of a transaction's identity.
+    """
 
     digest: bytes
-    place: int
+    sequence: int
     log_index: int
     log_time_ms: int
     result_code: int
-    one: int
-    other: int
+    first_value: int
+    second_value: int
     identity: bytes
     """The namespace and idempotency key as one stored key. For a transaction, the encoded outcome follows it."""
 
-    def answer(self, identity: bytes, digest: bytes) -> KvResult:
+    def result_for(self, identity: bytes, digest: bytes) -> KvResult:
         """Return the original result for a retry, or an ``idempotency_key_reused`` error for a different request."""
         if self.digest != digest or self.identity != identity:
             return AyderError(
@@ -122,10 +128,10 @@ class Remembered(NamedTuple):
                 batch_id=self.log_index,
             )
         if self.result_code == _MISMATCH:
-            return mismatch(self.one, self.other, duplicate=True)
+            return mismatch(self.first_value, self.second_value, duplicate=True)
         if self.result_code == _STORED:
-            return KvRepeated(KvStored(self.one, self.other), self.log_index)
-        return KvRepeated(KvDeleted(self.result_code == _DELETED, self.one), self.log_index)
+            return KvRepeated(KvStored(self.first_value, self.second_value), self.log_index)
+        return KvRepeated(KvDeleted(self.result_code == _DELETED, self.first_value), self.log_index)
 
 
 def mismatch(expected: int, current: int, **details: bool) -> AyderError:
@@ -154,7 +160,10 @@ def namespace_of_once(body: bytes | bytearray) -> bytes:
 
 
 def once_with(body: bytes, change: Callable[[int, bytes], bytes]) -> bytes:
-    """Apply ``change`` to the command inside a KV_ONCE body. The digest is preserved, so that retries still match."""
+    """Return a KV_ONCE body whose wrapped command has the body ``change(tag, old body)``.
+
+    The digest is preserved, so that retries still match.
+    """
     inner = _decode(body, 0, len(body))
     return body[: inner.position] + change(inner.tag, body[inner.position :])
 
@@ -176,7 +185,7 @@ def apply_once(store: InternalItems, payload: bytes, position: int, length: int,
     once = _decode(payload, position, length)
     first = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
     if first is not None:
-        return first.answer(once.identity, once.digest)
+        return first.result_for(once.identity, once.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
     use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
     remember(store, use, _encode_result(result), once.identity, entry)
@@ -188,7 +197,7 @@ def repeated_result(store: InternalItems, body: bytes, log_time_ms: int) -> KvRe
     digest, window_ms, _, identity_length, _, _ = _ONCE.unpack_from(body)
     identity = body[_ONCE.size : _ONCE.size + identity_length]
     first = find(store, identity, window_ms, log_time_ms)
-    return None if first is None else first.answer(identity, digest)
+    return None if first is None else first.result_for(identity, digest)
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
@@ -198,7 +207,7 @@ def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_tim
 
 def find(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> Remembered | None:
     """Return the first use of an idempotency key, or ``None`` if there is none within the window at ``log_time_ms``."""
-    kept = store.recall(_SPACE + b"k" + _hash(identity))
+    kept = store.recall(_USES + _hash(identity))
     if kept is None:
         return None
     first_use = _decode_seen(kept)
@@ -215,24 +224,34 @@ def _hash(identity: bytes) -> bytes:
 
 def remember(store: InternalItems, use: Use, encoded_result: tuple[int, int, int], details: bytes, entry: LogEntry) -> None:
     """Record the first use of an idempotency key and its result. ``details`` must start with ``use.identity``."""
-    space = _NAMESPACE.match(use.identity)
-    if space is None:
+    match = _NAMESPACE.match(use.identity)
+    if match is None:
         raise CorruptLog("the idempotency key of a KV command has no namespace")
-    head, order = HEADS + space[0], _SPACE + b"o" + space[0]
-    first, place = _ends(store, space[0])
+    namespace = match[0]
+    order = _ORDER + namespace
+    first, end = _bounds(store, namespace)
     window = Window(use.window_entries, use.window_ms, use.minimum_s)
-    first = _forget(store, order, (first, place), window, entry.log_time_ms, MAX_EVICTIONS)
-    key = _hash(use.identity)
-    seen = _SEEN.pack(use.digest, place, entry.index, entry.log_time_ms, *encoded_result)
-    store.keep(_SPACE + b"k" + key, seen + details)
-    store.keep(order + _PLACE.pack(place), key)
-    store.keep(head, _WINDOW.pack(first, place + 1))
+    first = _forget(store, order, first, end, window, entry.log_time_ms, MAX_EVICTIONS)
+    hashed = _hash(use.identity)
+    seen = _SEEN.pack(use.digest, end, entry.index, entry.log_time_ms, *encoded_result)
+    store.keep(_USES + hashed, seen + details)
+    store.keep(order + _SEQUENCE.pack(end), hashed)
+    store.keep(HEADS + namespace, _WINDOW.pack(first, end + 1))
 
 
-def _ends(store: InternalItems, namespace: bytes) -> tuple[int, int]:
+def _bounds(store: InternalItems, namespace: bytes) -> tuple[int, int]:
     """Return the sequence numbers of a namespace's oldest remembered idempotency key and of the next one to be added."""
-    first, place = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
-    return first, place
+    first, end = _WINDOW.unpack(store.recall(HEADS + namespace) or bytes(_WINDOW.size))
+    return first, end
+
+
+def _use_at(store: InternalItems, hashed: bytes, sequence: int) -> Remembered | None:
+    """Return the use of a key that has this sequence number, or ``None`` if that use expired and the key was used again."""
+    kept = store.recall(_USES + hashed)
+    if kept is None:
+        return None
+    use = _decode_seen(kept)
+    return use if use.sequence == sequence else None
 
 
 def _encode_result(result: KvResult) -> tuple[int, int, int]:
@@ -244,22 +263,22 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
     return _MISMATCH, result.details["expected"], result.details["current"]
 
 
-def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: Window, now_ms: int, max_keys: int) -> int:
-    """Evict idempotency keys that are outside ``window``, at most ``max_keys``. Return the oldest remaining key's number."""
-    first, place = ends
+def _forget(store: InternalItems, order: bytes, first: int, end: int, window: Window, now_ms: int, max_keys: int) -> int:
+    """Evict up to ``max_keys`` idempotency keys that are outside ``window``, and return the new value of ``first``.
+
+    ``order`` is the prefix of the namespace's order items. ``first`` and ``end`` come from ``_bounds``.
+    """
     for _ in range(max_keys):
-        if first == place:
+        if first == end:
             break
-        key = store.recall(order + _PLACE.pack(first))
-        assert key is not None, (order, first)
-        kept = store.recall(_SPACE + b"k" + key)
-        oldest = None if kept is None else _decode_seen(kept)
-        is_its_own = oldest is not None and oldest.place == first  # otherwise it expired and the key was reused
-        if is_its_own and oldest is not None and window.keeps(place - first, now_ms - oldest.log_time_ms):
-            break
-        if is_its_own:
-            store.keep(_SPACE + b"k" + key, None)
-        store.keep(order + _PLACE.pack(first), None)
+        hashed = store.recall(order + _SEQUENCE.pack(first))
+        assert hashed is not None, (order, first)
+        oldest = _use_at(store, hashed, first)
+        if oldest is not None:
+            if window.keeps(end - first, now_ms - oldest.log_time_ms):
+                break
+            store.keep(_USES + hashed, None)
+        store.keep(order + _SEQUENCE.pack(first), None)
         first += 1
     return first
 
@@ -267,8 +286,8 @@ def _forget(store: InternalItems, order: bytes, ends: tuple[int, int], window: W
 # -- eviction without a new key -----------------------------------------------------------------------------------
 def held_keys(store: InternalItems, namespace: bytes) -> int:
     """Return how many idempotency keys are remembered for ``namespace``, given as its key prefix. Raises ``KvDamaged``."""
-    first, place = _ends(store, namespace)
-    return place - first
+    first, end = _bounds(store, namespace)
+    return end - first
 
 
 def oldest_index(store: InternalItems, namespace: bytes) -> int | None:
@@ -276,13 +295,12 @@ def oldest_index(store: InternalItems, namespace: bytes) -> int | None:
 
     Raises ``KvDamaged``.
     """
-    first, _ = _ends(store, namespace)
-    key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
-    if key is None:
+    first, _ = _bounds(store, namespace)
+    hashed = store.recall(_ORDER + namespace + _SEQUENCE.pack(first))
+    if hashed is None:
         return None
-    kept = store.recall(_SPACE + b"k" + key)
-    oldest = None if kept is None else _decode_seen(kept)
-    return oldest.log_index if oldest is not None and oldest.place == first else 0  # otherwise it expired and was reused
+    oldest = _use_at(store, hashed, first)
+    return 0 if oldest is None else oldest.log_index
 
 
 def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: int) -> bool:
@@ -290,13 +308,12 @@ def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: i
 
     Raises ``KvDamaged``.
     """
-    first, place = _ends(store, namespace)
-    key = store.recall(_SPACE + b"o" + namespace + _PLACE.pack(first))
-    if key is None:
+    first, end = _bounds(store, namespace)
+    hashed = store.recall(_ORDER + namespace + _SEQUENCE.pack(first))
+    if hashed is None:
         return False
-    kept = store.recall(_SPACE + b"k" + key)
-    oldest = None if kept is None else _decode_seen(kept)
-    return oldest is None or oldest.place != first or not window.keeps(place - first - 1, now_ms - oldest.log_time_ms)
+    oldest = _use_at(store, hashed, first)
+    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)
 
 
 def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:
@@ -310,9 +327,9 @@ def apply_forget(store: InternalItems, payload: bytes, position: int, length: in
         raise CorruptLog(f"a command to evict idempotency keys has no namespace ({length} bytes)")
     maximum_ms, entries, max_keys, minimum_s = _FORGET.unpack_from(payload, position)
     namespace = payload[position + _FORGET.size : position + length]
-    first, place = _ends(store, namespace)
+    first, end = _bounds(store, namespace)
     window = Window(entries + 1, maximum_ms, minimum_s)  # no slot is needed for a new key
-    new_first = _forget(store, _SPACE + b"o" + namespace, (first, place), window, entry.log_time_ms, max_keys)
+    new_first = _forget(store, _ORDER + namespace, first, end, window, entry.log_time_ms, max_keys)
     if new_first != first:
-        store.keep(HEADS + namespace, _WINDOW.pack(new_first, place))
+        store.keep(HEADS + namespace, _WINDOW.pack(new_first, end))
     return KvExpired(new_first - first)

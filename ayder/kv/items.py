@@ -1,5 +1,7 @@
 """The checksummed binary encoding of KV items and history records.
 
+An *item* is the stored form of a key's value. The *history* lists the recent changes by revision, for watchers.
+
 LMDB has no checksums of its own (guarantee S-6). An item's checksum also covers its key, so an item found under the wrong key
 fails verification. Layouts, little-endian::
 
@@ -106,9 +108,10 @@ class ChangeRun:
 
         Each change gives: u8 kind, u64 revision, u64 expiry, u32 item checksum, key.
         """
+        # An item starts with its checksum, then its version (which is the revision) and expiry. A removal has no checksum.
         return b"".join(
             [
-                _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key  # parts of the item
+                _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key
                 for revision, (kind, key, item) in enumerate(self.changes, self.first_revision)
             ]
         )
@@ -172,9 +175,8 @@ def _record(revision: int, changes: list[tuple[int, bytes, bytes]], log_index: i
 
 def decode_changes(revision: int, record: bytes) -> Iterator[Change]:
     """Decode a history record whose first change has ``revision``. Raises ``KvDamaged`` before yielding anything."""
-    if len(record) < _CRC.size + _CHANGE.size or crc32c(
-        memoryview(record)[CHECKSUM_BYTES:], crc32c(_REVISION.pack(revision))
-    ) != int.from_bytes(record[:CHECKSUM_BYTES], "little"):
+    checksum = crc32c(memoryview(record)[CHECKSUM_BYTES:], crc32c(_REVISION.pack(revision)))
+    if len(record) < _CRC.size + _CHANGE.size or checksum != int.from_bytes(record[:CHECKSUM_BYTES], "little"):
         raise KvDamaged(f"the change of revision {revision} fails its checksum")
     return _changes_in(revision, record)
 

@@ -9,22 +9,7 @@ from bisect import bisect_left, insort
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvStats, KvView
-
-
-class _Copy:
-    """A copy of the tables as a ``KvView``."""
-
-    def __init__(self, stats: KvStats, items: list[tuple[bytes, bytes]], history: list[tuple[int, bytes]]) -> None:
-        self.stats = stats
-        self._items = items
-        self._history = history
-
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        return iter(self._items)
-
-    def history(self) -> Iterator[tuple[int, bytes]]:
-        return iter(self._history)
+from ayder.kv.backend import EMPTY_STATS, ComputedView, Expiry, KvBatch, KvStats, KvView
 
 
 class MemoryKv:
@@ -76,7 +61,7 @@ class MemoryKv:
         size = 0
         if after >= self._stats.revision:
             return records
-        first = max(0, bisect_left(self._history, (after + 2,)) - 1)
+        first = max(0, bisect_left(self._history, (after + 2,)) - 1)  # the record that contains revision after + 1
         for at in range(first, len(self._history)):
             size += len(self._history[at][1])
             if records and size > max_bytes:
@@ -129,4 +114,5 @@ class MemoryKv:
     # -- worker ---------------------------------------------------------------------------------------------------
     @contextmanager
     def view(self) -> Iterator[KvView]:
-        yield _Copy(self._stats, [(key, self._items[key]) for key in self._keys], list(self._history))
+        items, history = [(key, self._items[key]) for key in self._keys], list(self._history)
+        yield ComputedView(self._stats, lambda: iter(items), lambda: iter(history))

@@ -1,6 +1,7 @@
 """The overlay: applied KV changes that are not yet in the backend, and their merge with the backend for reads.
 
-A frozen generation never changes, so the writer thread can read it safely.
+Changes collect in a *generation*. A flush *freezes* that generation and starts a new one. A frozen generation does not change,
+so the writer thread can read it safely.
 """
 
 from __future__ import annotations
@@ -14,6 +15,7 @@ from ayder.kv.backend import Expiry, KvBackend
 from ayder.kv.items import ChangeRun
 
 _ENTRY_OVERHEAD_BYTES: Final = 150
+_END: Final[tuple[bytes | None, bytes | None]] = (None, None)
 
 
 class Generation:
@@ -26,6 +28,7 @@ class Generation:
         """The encoded item (version, expiry and value) of each changed key, or ``None`` if the key was removed."""
         self.expiries: list[Expiry] = []
         self.ended: list[tuple[int, int]] = []
+        """The (expiry time, version) of keys that were overwritten or removed, and must leave the expiry index."""
         self.history: list[ChangeRun] = []
         self.size_bytes = 0
         """Approximate memory use in bytes. Items shared with the history are counted only once, there."""
@@ -56,7 +59,8 @@ class Generation:
     def keys_between(self, first: bytes, stop: bytes | None) -> list[bytes]:
         """Return the changed keys with ``first <= key < stop``, in order."""
         keys = self._in_order()
-        return keys[bisect_left(keys, first) : len(keys) if stop is None else bisect_left(keys, stop)]
+        end = len(keys) if stop is None else bisect_left(keys, stop)
+        return keys[bisect_left(keys, first) : end]
 
     def key_from(self, first: bytes) -> bytes | None:
         """Return the first changed key at or after ``first``, even if the change is a removal, or ``None``."""
@@ -80,18 +84,18 @@ def merged(
     ``generations`` must be ordered newest first. ``page`` is the number of items to read from the backend at a time.
     """
     recent = _recent(generations, first, stop)
-    overlaid = next(recent, None)
+    recent_key, recent_item = next(recent, _END)
     for key, item in _stored(backend, first, stop, page):
-        while overlaid is not None and overlaid[0] < key:
-            if overlaid[1] is not None:
-                yield overlaid[0], overlaid[1], False
-            overlaid = next(recent, None)
-        if overlaid is None or overlaid[0] != key:
+        while recent_key is not None and recent_key < key:
+            if recent_item is not None:
+                yield recent_key, recent_item, False
+            recent_key, recent_item = next(recent, _END)
+        if recent_key != key:
             yield key, item, True
-    while overlaid is not None:
-        if overlaid[1] is not None:
-            yield overlaid[0], overlaid[1], False
-        overlaid = next(recent, None)
+    while recent_key is not None:
+        if recent_item is not None:
+            yield recent_key, recent_item, False
+        recent_key, recent_item = next(recent, _END)
 
 
 def _stored(backend: KvBackend, first: bytes, stop: bytes | None, page: int) -> Iterator[tuple[bytes, bytes]]:

@@ -21,11 +21,11 @@ import logging
 import os
 import shutil
 from collections.abc import Callable, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, contextmanager
 from typing import Final, TypeVar
 
 from ayder.config.settings import KvConfig
-from ayder.kv.backend import EMPTY_STATS, Expiry, KvBatch, KvDamaged, KvView
+from ayder.kv.backend import EMPTY_STATS, ComputedView, Expiry, KvBatch, KvDamaged, KvView
 from ayder.kv.exports import ExportReader, KvExports
 from ayder.kv.items import item_metadata, verify_item
 from ayder.kv.lmdb.backend import LmdbKv
@@ -96,10 +96,8 @@ def prepare_kv(
     log time at ``index``, whose entry may no longer be in the log. ``keys_mark`` is the KV fingerprint in the checkpoint at
     ``index``. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
     """
-    place = f"{directory}{suffix}{index:016x}"
-    shutil.rmtree(place, ignore_errors=True)
-    backend = _open(config, place)
-    try:
+    path = f"{directory}{suffix}{index:016x}"
+    with _new_store(config, path) as backend:
         if export is not None:
             with closing(ExportReader(export)) as reader:
                 reader.verify()
@@ -113,12 +111,7 @@ def prepare_kv(
         if keys_mark and store.mark_at(index) != keys_mark:
             raise CorruptLog(f"the KV data in the snapshot at entry {index} does not match its checkpoint")
         store.flush()
-        backend.sync()
-    except BaseException:
-        backend.close()
-        shutil.rmtree(place, ignore_errors=True)
-        raise
-    return backend, place
+    return backend, path
 
 
 def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str]:
@@ -126,38 +119,37 @@ def copy_kv(config: KvConfig, directory: str, view: KvView) -> tuple[LmdbKv, str
 
     The copy has no history and no stale pages. Raises ``CorruptLog``, ``StorageFull`` or ``OSError``.
     """
-    place = f"{directory}{REPAIRED}{view.stats.applied_index:016x}"
-    shutil.rmtree(place, ignore_errors=True)
-    backend = _open(config, place)
+    path = f"{directory}{REPAIRED}{view.stats.applied_index:016x}"
+    with _new_store(config, path) as backend:
+        fill(backend, ComputedView(view.stats, view.items, history=lambda: iter(())))
+    return backend, path
+
+
+@contextmanager
+def _new_store(config: KvConfig, path: str) -> Iterator[LmdbKv]:
+    """Create an empty store for the block to fill. It is then synced and stays open, or is deleted if the block raises."""
+    shutil.rmtree(path, ignore_errors=True)
+    backend = _open(config, path)
     try:
-        fill(backend, _WithoutHistory(view))
+        yield backend
         backend.sync()
     except BaseException:
         backend.close()
-        shutil.rmtree(place, ignore_errors=True)
+        shutil.rmtree(path, ignore_errors=True)
         raise
-    return backend, place
-
-
-class _WithoutHistory:
-    def __init__(self, view: KvView) -> None:
-        self.stats, self.items = view.stats, view.items
-
-    def history(self) -> Iterator[tuple[int, bytes]]:
-        return iter(())
 
 
 def remove_aside(directory: str) -> None:
     """Remove the damaged stores that were kept for inspection. Raises ``CorruptLog`` if one cannot be removed."""
     for number in list(_numbers_aside(directory)):
-        place = _aside(directory, number)
-        shutil.rmtree(place, ignore_errors=True)
-        if os.path.exists(place):
-            raise CorruptLog(f"{place} contains deleted KV keys and could not be removed; remove it manually")
+        path = _aside(directory, number)
+        shutil.rmtree(path, ignore_errors=True)
+        if os.path.exists(path):
+            raise CorruptLog(f"{path} contains deleted KV keys and could not be removed; remove it manually")
 
 
-def replace_kv(directory: str, place: str, backend: LmdbKv, *, keep_old: bool = False) -> None:
-    """Replace the store in ``directory`` with the one that ``prepare_kv`` built in ``place``.
+def replace_kv(directory: str, path: str, backend: LmdbKv, *, keep_old: bool = False) -> None:
+    """Replace the store in ``directory`` with the one that ``prepare_kv`` built in ``path``.
 
     If ``keep_old`` is true, the old store is damaged and is kept for inspection. Otherwise it is deleted. If a crash
     interrupts the renames, the next start recovers.
@@ -167,16 +159,11 @@ def replace_kv(directory: str, place: str, backend: LmdbKv, *, keep_old: bool = 
     elif os.path.exists(directory):
         shutil.rmtree(directory + _REPLACED, ignore_errors=True)
         os.rename(directory, directory + _REPLACED)
-    os.rename(place, directory)
+    os.rename(path, directory)
     REAL_FILES.fsync_dir(os.path.dirname(directory))  # later syncs of the store rely on this rename being durable
     backend.moved_to(directory)
     backend.trace_crashes()
     shutil.rmtree(directory + _REPLACED, ignore_errors=True)
-
-
-def _newest_usable(exports: KvExports, log: LogStore) -> LogIndex:
-    newest = exports.newest_until(log.last_index)
-    return 0 if newest is None else newest[0]
 
 
 def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: KvExports) -> LmdbKv:
@@ -185,7 +172,8 @@ def _open_or_rebuild(config: KvConfig, directory: str, log: LogStore, exports: K
     try:
         backend = _open(config, directory)
         index = backend.stats.applied_index
-        if not _newest_usable(exports, log) <= index <= log.last_index:
+        export_index, _ = exports.newest_until(log.last_index) or (0, "")
+        if not export_index <= index <= log.last_index:
             backend.close()
             raise KvDamaged(f"{directory} is at entry {index}, but the log cannot be replayed from that entry")
     except KvDamaged as damage:
@@ -336,9 +324,9 @@ def _chunks(source: Iterable[tuple[K, bytes]]) -> Iterator[list[tuple[K, bytes]]
     """Yield lists of items bounded in count and size, because the store may be larger than memory."""
     chunk: list[tuple[K, bytes]] = []
     size = 0
-    for one in source:
-        chunk.append(one)
-        size += len(one[1])
+    for key, value in source:
+        chunk.append((key, value))
+        size += len(value)
         if len(chunk) == _ITEMS_PER_BATCH or size >= _FLUSH_BYTES:
             yield chunk
             chunk, size = [], 0

@@ -15,7 +15,7 @@ import logging
 import threading
 import time
 from collections.abc import Iterator
-from typing import Final
+from typing import Final, NamedTuple
 
 from ayder.config.settings import KvConfig
 from ayder.kv.backend import KvBackend, KvStats
@@ -32,6 +32,14 @@ logger = logging.getLogger("ayder.kv_upkeep")
 _READ_BYTES: Final = 4 << 20
 
 
+class _Built(NamedTuple):
+    """A rebuilt backend in the directory ``path``. It can replace a damaged one that has these ``stats``."""
+
+    stats: KvStats
+    backend: LmdbKv
+    path: str
+
+
 class KvRepair:
     """Rebuilds the damaged backend of ``store``, whose files are in ``directory``, while the node keeps running."""
 
@@ -42,8 +50,7 @@ class KvRepair:
         self._log = log
         self._exports = exports
         self._building = threading.Lock()
-        self._built: tuple[KvStats, LmdbKv, str] | None = None
-        """The rebuilt backend's stats, the backend itself and its directory."""
+        self._built: _Built | None = None
 
     def build(self) -> None:
         """Build a backend with the contents that the damaged one should have. Thread-safe; concurrent calls are serialised.
@@ -54,18 +61,19 @@ class KvRepair:
         with self._building:
             stats = self._store.stored
             if self._built is not None:
-                if self._built[0] == stats:
+                if self._built.stats == stats:
                     return
-                self._discard()
+                self._built.backend.close()  # its directory is removed when another one is built there, or by the next start
+                self._built = None
             started = time.perf_counter()
-            backend, place = self._build_from_newest_export(stats)
-            self._built = stats, backend, place
+            self._built = self._build_from_newest_export(stats)
             seconds = round(time.perf_counter() - started, 3)
             logger.info("rebuilt the KV store", extra={"index": stats.applied_index, "seconds": seconds})
 
-    def _build_from_newest_export(self, stats: KvStats) -> tuple[LmdbKv, str]:
+    def _build_from_newest_export(self, stats: KvStats) -> _Built:
         damaged: list[str] = []
-        for index in (*(index for index in self._exports.indexes() if index <= stats.applied_index), 0):
+        usable = [index for index in self._exports.indexes() if index <= stats.applied_index]
+        for index in (*usable, 0):
             if index and not self._exports.verifies(index):
                 damaged.append(self._exports.path(index))
             elif damaged and self._log.first_index > index + 1:
@@ -77,9 +85,9 @@ class KvRepair:
             "have been removed"
         )
 
-    def _build_from(self, index: LogIndex, stats: KvStats) -> tuple[LmdbKv, str]:
+    def _build_from(self, index: LogIndex, stats: KvStats) -> _Built:
         """Build a backend from the KV export file at ``index`` (or from nothing if it is 0) and the log entries after it."""
-        backend, place = prepare_kv(
+        backend, path = prepare_kv(
             self._config,
             self._directory,
             export=self._exports.path(index) if index else None,
@@ -93,7 +101,7 @@ class KvRepair:
             raise CorruptLog(
                 f"rebuilding from export {index} and the log produced different KV data at entry {stats.applied_index}"
             )
-        return backend, place
+        return _Built(stats, backend, path)
 
     def _entries(self, first: LogIndex, last: LogIndex) -> Iterator[LogEntry]:
         first = max(first, self._log.first_index)
@@ -107,16 +115,12 @@ class KvRepair:
 
         Returns ``None`` if the state has meanwhile advanced or been replaced by a snapshot.
         """
-        if self._built is None or not self._store.damage or self._built[0] != self._store.stored:
+        built = self._built
+        if built is None or not self._store.damage or built.stats != self._store.stored:
             return None
-        (_, backend, place), self._built = self._built, None
-        replace_kv(self._directory, place, backend, keep_old=True)
+        self._built = None
+        replace_kv(self._directory, built.path, built.backend, keep_old=True)
         old = self._store.backend
-        self._store.replace_backend(backend)
+        self._store.replace_backend(built.backend)
         logger.info("the KV store has been repaired", extra={"keys": self._store.keys})
         return old
-
-    def _discard(self) -> None:
-        assert self._built is not None
-        self._built[1].close()  # its directory is removed when another one is built there, or by the next start
-        self._built = None

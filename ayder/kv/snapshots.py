@@ -41,30 +41,25 @@ class KvSnapshots:
 
     def names(self, index: LogIndex) -> list[str]:
         """Return a list with the name of the KV export file for a snapshot at ``index``, or an empty list if none is needed."""
-        wanted = [at for at in self._exports.indexes() if at <= index]
-        for at in wanted:
-            if self._is_continued(at, newest=at == wanted[0]) and self._exports.verifies(at):
-                return [os.path.basename(self._exports.path(at))]
-        if wanted and self._log.first_index > 1:
+        candidates = [export_index for export_index in self._exports.indexes() if export_index <= index]
+        for export_index in candidates:
+            # The log has every change after the newest export. An older one is usable only if no later entry was removed.
+            is_replayable = export_index == candidates[0] or self._log.first_index - 1 <= export_index
+            if is_replayable and self._exports.verifies(export_index):
+                return [os.path.basename(self._exports.path(export_index))]
+        if candidates and self._log.first_index > 1:
             raise LookupError(
                 "cannot build a snapshot yet: there is no intact KV export file from which the log can be replayed; a new "
                 "export will be written"
             )
         return []
 
-    def _is_continued(self, index: LogIndex, *, newest: bool) -> bool:
-        """Return whether the log has every entry that changed a key after the export at ``index``.
-
-        That always holds for the newest export. An older one qualifies only if no later entry has been removed.
-        """
-        return newest or self._log.first_index - 1 <= index
-
     def prepare(self, incoming: IncomingSet, manifest: Manifest) -> None:
         """Build a KV store from a received snapshot, next to the store in use."""
         if self._prepared is not None:  # left by a snapshot that was never installed
-            (backend, place), self._prepared = self._prepared, None
+            (backend, path), self._prepared = self._prepared, None
             backend.close()
-            shutil.rmtree(place, ignore_errors=True)
+            shutil.rmtree(path, ignore_errors=True)
         export = next((incoming.path(part.name) for part in manifest.parts if part.name.startswith(_EXPORT)), None)
         segments = os.path.dirname(incoming.path(f"{LOG}/_"))
         self._prepared = prepare_kv(
@@ -80,7 +75,7 @@ class KvSnapshots:
     def installed(self) -> None:
         """Switch to the store built by ``prepare``."""
         assert self._prepared is not None
-        backend, place = self._prepared
+        backend, path = self._prepared
         self._prepared = None
-        replace_kv(self._directory, place, backend)
+        replace_kv(self._directory, path, backend)
         self._flusher.swap(backend)

@@ -1,5 +1,7 @@
 """The KV state machine, which applies KV commands and serves reads.
 
+A *stored key* is a namespace and a key joined together, and an *item* is its encoded version, expiry time and value.
+
 Commands modify an in-memory *overlay*, so applying them never waits for a disk write. The overlay has up to two generations:
 the active one receives changes, and the frozen one is being written to the backend in one transaction. A read checks the
 active generation, the frozen one, the last flushed batch and then the backend. The backend always holds the state at
@@ -178,7 +180,9 @@ class KvStateMachine:
             return apply_once(self, payload, position, length, entry)
         if tag == KV_TRANSACTION:
             return apply_transaction(self, payload, position, length, entry)
-        return apply_forget(self, payload, position, length, entry) if tag == KV_FORGET else KvExpired(0)  # KV_CLOCK_TICK
+        if tag == KV_FORGET:
+            return apply_forget(self, payload, position, length, entry)
+        return KvExpired(0)  # KV_CLOCK_TICK
 
     def applied(self, entry: LogEntry) -> None:
         """Finish ``entry`` after all its commands have been applied. Must be called for entries of every kind."""
@@ -235,7 +239,7 @@ class KvStateMachine:
         key = fence_key(command.name)
         old = self._current(key)
         fence = None if old is None else Fence(*_FENCE.unpack(item_value(old)))
-        counts, new = check_fence(fence, command)
+        is_accepted, new = check_fence(fence, command)
         if new is None and old is not None:
             self._remove(key, old, ChangeKind.DELETE)
         elif new is not None and new != fence:
@@ -243,7 +247,7 @@ class KvStateMachine:
             item = encode_item(key, version, 0, _FENCE.pack(*new))
             self._replace(key, old, item)
             self._changes.append((_PUT, key, item))
-        return counts
+        return is_accepted
 
     def recall(self, key: bytes) -> bytes | None:
         """Return the value of an internal item, or ``None``. Raises ``KvDamaged``."""
@@ -254,8 +258,11 @@ class KvStateMachine:
         """Set or remove an internal item. The change affects the state hash, but not the history, since clients cannot see it."""
         item = None if value is None else encode_item(key, self.revision, 0, value)
         self._replace(key, self._current(key), item)
-        self._active.size_bytes += 0 if item is None else len(item)
-        self._hidden_effects.append(key if item is None else item[:CHECKSUM_BYTES] + key)
+        if item is None:
+            self._hidden_effects.append(key)
+        else:
+            self._active.size_bytes += len(item)
+            self._hidden_effects.append(item[:CHECKSUM_BYTES] + key)
 
     def skip_to(self, index: LogIndex, log_time_ms: int = 0) -> None:
         """Advance to ``index``, given that no entry up to it changes a key. ``log_time_ms`` is the log time there, if known."""
@@ -265,8 +272,10 @@ class KvStateMachine:
     def _put(self, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
         expected, ttl_ms, key, value = decode_put(payload, position, length)
         old = self._current(key)
-        if expected >= 0 and expected != (current := self._visible_version(old, entry.log_time_ms)):
-            return mismatch(expected, current)
+        if expected >= 0:
+            current = self._visible_version(old, entry.log_time_ms)
+            if expected != current:
+                return mismatch(expected, current)
         self.revision = version = self.revision + 1
         expires_at_ms = entry.log_time_ms + ttl_ms if ttl_ms else 0
         item = encode_item(key, version, expires_at_ms, value)
@@ -296,8 +305,8 @@ class KvStateMachine:
             old = self._current(key)
             if old is None:
                 continue
-            there, expires_at_ms = item_metadata(old)
-            if there == version and has_expired(expires_at_ms, entry.log_time_ms):
+            current, expires_at_ms = item_metadata(old)
+            if current == version and has_expired(expires_at_ms, entry.log_time_ms):
                 self._remove(key, old, ChangeKind.EXPIRE)
                 self._remember_expiry(key)
                 removed += 1
@@ -331,7 +340,11 @@ class KvStateMachine:
             del self._recently_expired[next(iter(self._recently_expired))]
 
     def _current(self, key: bytes) -> bytes | None:
-        """Return a key's item, even if it has expired. Raises ``KvDamaged``."""
+        """Return a key's item, even if it has expired. Raises ``KvDamaged``.
+
+        While an entry is being applied, the result must be right. If the item is corrupt, or is absent from a backend that is
+        known to be damaged, the backend is therefore repaired first.
+        """
         active = self._active.items
         if key in active:
             return active[key]
@@ -346,7 +359,8 @@ class KvStateMachine:
             if not self._applying or self.repair_now is None:
                 raise
         else:
-            if item is not None or not self.damage or not self._applying or self.repair_now is None:
+            is_reliable = item is not None or not self.damage
+            if is_reliable or not self._applying or self.repair_now is None:
                 return item
         self.repair_now()
         return self._stored_item(key)
@@ -445,7 +459,8 @@ class KvStateMachine:
         """The oldest revision that ``changes_since`` can return, or ``revision + 1`` if there is none."""
         in_memory = self._ring.oldest_revision or self.revision + 1
         written = self.backend.stats.revision
-        oldest = min(in_memory, self.backend.history_first) if in_memory <= written + 1 else in_memory
+        follows_backend = in_memory <= written + 1  # so that there is no gap between the two histories
+        oldest = min(in_memory, self.backend.history_first) if follows_backend else in_memory
         return max(oldest, self._history_from)
 
     def hide_history(self) -> None:
@@ -464,7 +479,8 @@ class KvStateMachine:
                 f"since must not be greater than the newest revision, which is {self.revision}",
                 revision=self.revision,
             )
-        if revision + 1 < (oldest := self.oldest_revision):
+        oldest = self.oldest_revision
+        if revision + 1 < oldest:
             raise self._compacted(oldest)
         changes: list[Change] = []
         size, reached = 0, revision
@@ -527,8 +543,9 @@ class KvStateMachine:
     @property
     def stats(self) -> KvStats:
         """The counters of the store as of the last entry applied."""
-        counts = (self.keys, self.live_bytes, self.ttl_keys)
-        return KvStats(self.applied_index, self.log_time_ms, self.revision, *counts, self.state_hash)
+        return KvStats(
+            self.applied_index, self.log_time_ms, self.revision, self.keys, self.live_bytes, self.ttl_keys, self.state_hash
+        )
 
     @property
     def overlay_bytes(self) -> int:
@@ -565,13 +582,13 @@ class KvStateMachine:
         self._ring.trim(self.backend.stats.revision)
 
     def thaw(self) -> None:
-        """Return the changes of a batch that could not be written to the pending changes, so that they are flushed later."""
+        """Undo ``freeze`` after a failed write, so that the next batch includes the changes of the failed one."""
         assert self._frozen is not None
         self._frozen.absorb(self._active)
         self._active, self._frozen = self._frozen, None
 
     def replace_backend(self, backend: KvBackend) -> None:
-        """Switch to another backend with the same contents as the current one should have, keeping the unflushed changes."""
+        """Switch to a rebuilt or copied backend, which must have the same state hash. Unflushed changes are kept."""
         assert backend.stats.state_hash == self.stored.state_hash, "the new backend has a different state"
         self.backend, self.damage = backend, ""
         self._expiries = ExpiryQueue(backend, self._is_current)

@@ -67,23 +67,23 @@ def _changes_in(payload: bytes, at: int, end: int) -> Iterator[tuple[int, int, i
     """Yield the tag, position and length of each change."""
     while at < end:
         if at + _CHANGE.size > end:
-            raise _torn()
+            raise _malformed()
         tag, length = _CHANGE.unpack_from(payload, at)
         at += _CHANGE.size
         if at + length > end or tag not in (KV_PUT, KV_DELETE):
-            raise _torn()
+            raise _malformed()
         yield tag, at, length
         at += length
 
 
-def _torn() -> CorruptLog:
+def _malformed() -> CorruptLog:
     return CorruptLog("the KV command of a transaction is malformed: its length does not match its contents")
 
 
 def apply_transaction(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvDecided:
     """Apply a transaction's KV changes and record its outcome for retries. Raises ``CorruptLog`` or ``KvDamaged``."""
     if length < _HEAD.size:
-        raise _torn()
+        raise _malformed()
     digest, window_ms, window_entries, outcome_length, identity_length, minimum_s = _HEAD.unpack_from(payload, position)
     at = position + _HEAD.size
     identity = payload[at : at + identity_length]
@@ -91,7 +91,7 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
     outcome = payload[at : at + outcome_length]
     at += outcome_length
     if at > position + length:
-        raise _torn()
+        raise _malformed()
     versions = []
     for tag, change_at, change_length in list(_changes_in(payload, at, position + length)):
         result = store.apply(tag, payload, change_at, change_length, entry)
@@ -107,7 +107,10 @@ def apply_transaction(store: InternalItems, payload: bytes, position: int, lengt
 def first_outcome(store: InternalItems, use: Use, log_time_ms: int) -> tuple[Remembered, KvDecided] | None:
     """Return the first use of a transaction's idempotency key and its result, or ``None``. Raises ``KvDamaged``."""
     first = find(store, use.identity, use.window_ms, log_time_ms) if use.identity else None
-    if first is None or first.identity[: first.one] != use.identity:
+    if first is None:
         return None
-    details = _decode_outcome(first.identity[first.one :])
+    identity_length = first.first_value
+    if first.identity[:identity_length] != use.identity:
+        return None
+    details = _decode_outcome(first.identity[identity_length:])
     return first, KvDecided(details.outcome, details.versions, first.log_index, first.log_time_ms, True)

@@ -38,7 +38,10 @@ class Watch:
         self.changed.set()
 
     def quiet_until(self, revision: int) -> int:
-        """Return the revision up to which no watched key has changed. ``revision`` is the store's current revision."""
+        """Return the revision up to which no watched key has changed, or -1 if that is unknown.
+
+        ``revision`` is the store's current revision.
+        """
         return self._first_revision - 1 if self.changed.is_set() else revision
 
 
@@ -82,7 +85,7 @@ class Watches:
         if not self._lengths[length]:
             del self._lengths[length]
 
-    def tell(self, run: ChangeRun) -> None:
+    def notify(self, run: ChangeRun) -> None:
         """Fire the watches that match these changes."""
         if not self._lengths and not self._of_keys:
             return

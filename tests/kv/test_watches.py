@@ -22,7 +22,7 @@ def test_a_watch_fires_on_the_first_matching_change(asked: list[tuple[bytes, boo
     joined = [(stored, is_key, watches.join(stored, is_key=is_key)) for stored, is_key in asked]
     changed: list[bytes] = []
     for keys in runs:
-        watches.tell(run_of(len(changed) + 1, keys))
+        watches.notify(run_of(len(changed) + 1, keys))
         changed += keys
     for stored, is_key, watch in joined:
         matching = [at for at, key in enumerate(changed, 1) if (key == stored if is_key else key.startswith(stored))]
@@ -38,7 +38,7 @@ def test_identical_watches_are_shared_until_the_last_user_leaves() -> None:
     assert first is second and watches.join(b"ab", is_key=True) is not first
     watches.leave(first)
     assert len(watches) == 2
-    watches.tell(run_of(5, [b"abc"]))
+    watches.notify(run_of(5, [b"abc"]))
     again = watches.join(b"ab", is_key=False)
     assert second.quiet_until(5) == 4 and again is not second and again.quiet_until(5) == 5
     watches.leave(second)

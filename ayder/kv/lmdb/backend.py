@@ -20,12 +20,13 @@ import errno
 import struct
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from typing import Any, Final
 
 import lmdb
 from crc32c import crc32c
 
-from ayder.kv.backend import EMPTY_STATS, HASH_BYTES, Expiry, KvBatch, KvDamaged, KvStats, KvView
+from ayder.kv.backend import EMPTY_STATS, HASH_BYTES, ComputedView, Expiry, KvBatch, KvDamaged, KvStats, KvView
 from ayder.kv.lmdb.crash_markers import CONDEMNED, CrashTrace, condemn, count_start, forget_starts, require_intact, uncount_start
 from ayder.kv.lmdb.errors import is_ambiguous, storage_full_error, translate_error, translate_open_error
 from ayder.kv.lmdb.pages import PageReader, Steps
@@ -80,9 +81,10 @@ class LmdbKv:
         self._max_history = history
         self._items, self._expiries, self._history, self._meta = (environment.open_db(name) for name in _TREES)
         self._meta_state = self._read_meta()
+        """The stats, the history's first revision and the history's size, as of the last commit."""
         self._used_bytes = self._measure()
-        self._shortage = ""
-        self._reusable_bytes = 0
+        self.shortage = ""
+        self.reusable_bytes = 0
         self._poison = Poison()
         self._trace: CrashTrace | None = None
         self._has_reserve = False
@@ -121,16 +123,14 @@ class LmdbKv:
             return store
 
     def _read_meta(self) -> tuple[KvStats, int, int]:
-        """Return the stats, the history's first revision and the history's size."""
         with self._env.begin() as txn:
             data = txn.get(_META_KEY, db=self._meta)
             if data is None:
                 if any(txn.stat(db)["entries"] for db in (self._items, self._expiries, self._history)):
                     raise KvDamaged(f"{self._directory} contains items but no metadata record")
                 return EMPTY_STATS, 1, 0
-        if len(data) != _META.size or crc32c(memoryview(data)[_COVERED_FROM:]) != int.from_bytes(
-            data[_CRC_AT:_COVERED_FROM], "little"
-        ):
+        checksum = int.from_bytes(data[_CRC_AT:_COVERED_FROM], "little")
+        if len(data) != _META.size or crc32c(data[_COVERED_FROM:]) != checksum:
             raise KvDamaged(f"{self._directory}: the metadata record fails its checksum")
         magic, _, version, _, *stats, first, size = _META.unpack(data)
         if magic != _MAGIC or version not in _READABLE:
@@ -149,14 +149,6 @@ class LmdbKv:
     @property
     def history_bytes(self) -> int:
         return self._meta_state[2]
-
-    @property
-    def shortage(self) -> str:
-        return self._shortage
-
-    @property
-    def reusable_bytes(self) -> int:
-        return self._reusable_bytes
 
     def fill_ratio(self) -> float:
         """Return the fraction of the configured size taken by pages in use. Free pages in the file do not count."""
@@ -240,7 +232,7 @@ class LmdbKv:
         self._meta_state = self._commit_with_retries(batch)
         self._used_bytes = self._measure()
         self.check_free_space()
-        if self._shortage:  # LMDB reuses the pages that a commit has freed only after another one
+        if self.shortage:  # LMDB reuses the pages that a commit has freed only after another one
             with suppress(StorageFull):
                 self._commit_with_retries(_NOTHING._replace(stats=batch.stats))
             self.check_free_space()
@@ -253,17 +245,17 @@ class LmdbKv:
         the cause was a disk failure and not a lack of space.
         """
         self._poison.check()
-        before, reached, attempt = self._file.length, 0, 0
+        length_before, failed_length, attempt = self._file.length, 0, 0
         while True:
             try:
                 state = self._commit(batch)
                 break
             except _READ_ERRORS as error:
-                reached = self._file.length
-                self._file.cut(before)
+                failed_length = self._file.length
+                self._file.cut(length_before)
                 attempt += 1
                 self._raise_unless_retryable(error, batch, attempt)
-        if reached and self._file.length <= reached:
+        if failed_length and self._file.length <= failed_length:
             self._poison.raise_for(f"writing {self._directory}", OSError(errno.EIO, "written pages could not be synced"))
         return state
 
@@ -281,23 +273,23 @@ class LmdbKv:
         if isinstance(failure, OSError) and failure.errno == errno.EIO and attempt <= _MAX_RETRIES:
             wanted_bytes = _estimate_space(batch) * _PROBE_GROWTH ** (attempt - 1)
             try:
-                refusal = self._file.refusal(wanted_bytes)
-            except OSError as worse:
-                self._poison.raise_for(f"writing {self._directory}", worse)
-            if refusal is None:
+                no_space = self._file.growth_error(wanted_bytes)
+            except OSError as disk_error:
+                self._poison.raise_for(f"writing {self._directory}", disk_error)
+            if no_space is None:
                 return
-            failure = storage_full_error(self._directory, refusal.errno)
+            failure = storage_full_error(self._directory, no_space.errno)
         if isinstance(failure, OSError):
             self._poison.raise_for(f"writing {self._directory}", error)
         if isinstance(failure, StorageFull):
-            self._shortage, self._reusable_bytes = str(failure), 0
+            self.shortage, self.reusable_bytes = str(failure), 0
         raise failure from error
 
     def check_free_space(self) -> None:
         end = self._pages.newest_meta().end
-        refusal = self._file.reserve(end)
-        self._shortage = "" if refusal is None else str(storage_full_error(self._directory, refusal.errno))
-        self._reusable_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
+        no_space = self._file.reserve(end)
+        self.shortage = "" if no_space is None else str(storage_full_error(self._directory, no_space.errno))
+        self.reusable_bytes = max(0, end - self._used_bytes - _KEPT_FREE_BYTES)
         self._has_reserve = self._has_reserve or fill_reserve(self._directory)
 
     def allocate(self, files: Files, length: int) -> None:
@@ -314,7 +306,7 @@ class LmdbKv:
 
     def _write_expiries(self, txn: lmdb.Transaction, batch: KvBatch) -> None:
         ended = set(batch.ended)
-        new = [(_DUE.pack(*entry[:2]), entry.key) for entry in batch.expiries if entry[:2] not in ended]
+        new = [(_DUE.pack(time_ms, version), key) for time_ms, version, key in batch.expiries if (time_ms, version) not in ended]
         with txn.cursor(self._expiries) as cursor:
             cursor.putmulti(sorted(new))
         for entry in ended:
@@ -333,6 +325,7 @@ class LmdbKv:
             if not cursor.first():
                 return batch.stats.revision + 1, 0
             key, length = cursor.key(), len(cursor.value())
+            # A record can hold several revisions, so only the key of the next one tells whether all of them are too old.
             while _step(cursor, steps) and (_REVISION.unpack(cursor.key())[0] <= keep_from or size > max_bytes):
                 txn.delete(key, db=self._history)
                 size -= length
@@ -371,38 +364,23 @@ class LmdbKv:
     def view(self) -> Iterator[KvView]:
         """Yield a snapshot backed by a read transaction. Pages freed meanwhile are not reused until it ends."""
         with self._env.begin() as txn:
-            yield _View(self, txn)
+            data = txn.get(_META_KEY, db=self._meta)
+            stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
+            items = partial(self._records, txn, self._items, self._pages.steps(b"items", b"", txn.id()))
+            history = partial(self._records, txn, self._history, self._pages.steps(b"history", b"", txn.id()))
+            yield ComputedView(stats, items, lambda: ((_REVISION.unpack(key)[0], record) for key, record in history()))
 
-
-class _View:
-    """A read transaction as a ``KvView``."""
-
-    def __init__(self, store: LmdbKv, txn: lmdb.Transaction) -> None:
-        self._store = store
-        self._txn = txn
-        data = txn.get(_META_KEY, db=store._meta)  # noqa: SLF001  (a part of ``LmdbKv``)
-        self.stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
-        pages = store._pages  # noqa: SLF001
-        self._item_steps, self._history_steps = (pages.steps(name, b"", txn.id()) for name in (b"items", b"history"))
-
-    def items(self) -> Iterator[tuple[bytes, bytes]]:
-        return self._records(self._store._items, self._item_steps)  # noqa: SLF001
-
-    def history(self) -> Iterator[tuple[int, bytes]]:
-        for revision, change in self._records(self._store._history, self._history_steps):  # noqa: SLF001
-            yield _REVISION.unpack(revision)[0], change
-
-    def _records(self, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of one LMDB tree. This exhausts the page validator ``steps``, so it works only once per tree."""
+    def _records(self, txn: lmdb.Transaction, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
+        """Yield the records of one LMDB tree. This exhausts the page validator ``steps``, so only one pass is validated."""
         try:
-            with self._txn.cursor(tree) as cursor:
+            with txn.cursor(tree) as cursor:
                 more = cursor.first()
                 while more:
                     key, value = cursor.item()
                     yield bytes(key), bytes(value)
                     more = _step(cursor, steps)
         except _READ_ERRORS as error:
-            raise translate_error(self._store._directory, error) from error  # noqa: SLF001
+            raise translate_error(self._directory, error) from error
 
 
 def _step(cursor: lmdb.Cursor, steps: Steps) -> bool:

@@ -10,6 +10,8 @@ from __future__ import annotations
 import faulthandler
 import logging
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import IO, Final
 
 from ayder.kv.backend import KvDamaged
@@ -31,17 +33,23 @@ _IN_LMDB: Final = ("lmdb/backend.py", "lmdb_backend.py")
 """The backend's file name in a traceback, in this release and in earlier ones."""
 
 
+@contextmanager
+def _ignoring_full_disk() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        if error.errno not in NO_SPACE:
+            raise
+
+
 def condemn(directory: str, reason: str) -> None:
     """Mark the store as damaged. On a full disk the marker may be empty or missing, and the damage is then rediscovered."""
-    try:
+    with _ignoring_full_disk():
         with open(f"{directory}/{CONDEMNED}", "w", encoding="utf-8") as file:
             file.write(reason + "\n")
             file.flush()
             platform.fsync(file.fileno())
         REAL_FILES.fsync_dir(directory)
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
 
 
 def require_intact(directory: str, reason: str = "") -> None:
@@ -50,11 +58,8 @@ def require_intact(directory: str, reason: str = "") -> None:
     The store is verified only after signs of trouble, such as repeated crashes, or if ``reason`` is not empty. Raises
     ``OSError`` if the store cannot be read for some other reason.
     """
-    try:
-        with open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
-            raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
-    except FileNotFoundError:
-        pass
+    with suppress(FileNotFoundError), open(f"{directory}/{CONDEMNED}", encoding="utf-8") as file:
+        raise KvDamaged(f"{directory} was marked as damaged: {file.read().strip()}")
     path = f"{directory}/data.mdb"
     try:
         fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
@@ -109,12 +114,8 @@ def count_start(directory: str) -> None:
 
     Nothing is counted on a full disk, because a node must still be able to start (guarantee S-9).
     """
-    try:
-        with open(f"{directory}/{_STARTS}", "a", encoding="ascii") as file:
-            file.write(".")
-    except OSError as error:
-        if error.errno not in NO_SPACE:
-            raise
+    with _ignoring_full_disk(), open(f"{directory}/{_STARTS}", "a", encoding="ascii") as file:
+        file.write(".")
 
 
 def uncount_start(directory: str) -> None:
@@ -144,14 +145,10 @@ class CrashTrace:
         self._file: IO[str] | None = None
         if faulthandler.is_enabled() and CrashTrace._current is None:
             return
-        try:
+        with _ignoring_full_disk():
             self._file = open(f"{directory}/{_CRASH}", "w", encoding="utf-8")  # noqa: SIM115  (open as long as the store is)
-        except OSError as error:
-            if error.errno not in NO_SPACE:
-                raise
-            return
-        faulthandler.enable(self._file, all_threads=False)
-        CrashTrace._current = self
+            faulthandler.enable(self._file, all_threads=False)
+            CrashTrace._current = self
 
     def end(self) -> None:
         """Stop tracing, because the store is being closed."""

@@ -73,7 +73,7 @@ def translate_open_error(directory: str, error: Exception) -> KvDamaged | Storag
     """Translate an ``lmdb.Error`` or ``OSError`` from opening the store into the exception to raise."""
     if type(error).__name__ in _DAMAGE:
         return KvDamaged(f"{directory}: {error}")
-    number = error.errno or 0 if isinstance(error, OSError) else _system_error(error)
+    number = (error.errno or 0) if isinstance(error, OSError) else _system_error(error)
     if number in NO_SPACE or (number == errno.EIO and is_out_of_space(f"{directory}/data.mdb")):
         return StorageFull(f"the KV store in {directory} cannot be opened: {os.strerror(errno.ENOSPC)}")
     text = f"the KV store in {directory} cannot be opened and was left unchanged: {os.strerror(number)}"

@@ -20,6 +20,7 @@ from __future__ import annotations
 import errno
 import os
 import struct
+from bisect import bisect_right
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
@@ -42,6 +43,7 @@ _KINDS: Final = 0x0F
 _NO_PAGE: Final = (1 << 64) - 1
 _MAX_DEPTH: Final = 32
 _FAR: Final = 1 << 62
+"""A number greater than any valid file position or key count."""
 
 
 class Meta(NamedTuple):
@@ -60,7 +62,10 @@ class Meta(NamedTuple):
 
 
 class Steps:
-    """Validates leaf pages ahead of a cursor. ``leaves`` yields each leaf's key count, starting at the cursor's leaf."""
+    """Validates the leaf pages of a tree before a cursor reaches them. Call ``take`` before each move of the cursor.
+
+    Advancing ``leaves`` validates one more leaf and yields its number of keys. It starts at the cursor's leaf.
+    """
 
     __slots__ = ("_leaves", "_left")
 
@@ -68,6 +73,7 @@ class Steps:
         next(leaves, 0)  # the cursor may be at the end of this leaf, or already past it
         self._leaves = leaves
         self._left = next(leaves, _FAR)
+        """The number of moves that are certain to stay within validated leaves."""
 
     def take(self) -> None:
         """Validate pages ahead of the cursor's next move. Raises ``KvDamaged`` if a leaf that it may enter is corrupt."""
@@ -178,7 +184,8 @@ class PageReader:
     def _value(self, page: bytes, at: int, node_header: int) -> bytes:
         """Return a leaf node's value. ``node_header`` combines the node's first three fields."""
         length = node_header & 0xFFFFFFFF
-        if not node_header >> 32 & _NODE_OVERFLOW:
+        flags = node_header >> 32
+        if not flags & _NODE_OVERFLOW:
             return page[at : at + length]
         (number,) = _PAGE_NUMBER.unpack_from(page.ljust(at + _PAGE_NUMBER.size), at)
         start = number * self._page_bytes
@@ -193,9 +200,10 @@ class PageReader:
         size = self._page_bytes
         data = self._read(size, number * size) if depth and number * size < _FAR else b""
         if len(data) == size:
-            named, kind, lower, upper = _HEADER.unpack_from(data)
-            if named == number and kind & _KINDS in (_BRANCH, _LEAF) and _HEADER.size < lower <= upper <= size:
-                return data, kind & _KINDS == _LEAF, (lower - _HEADER.size) // _OFFSET.size
+            stored_number, flags, offsets_end, nodes_start = _HEADER.unpack_from(data)
+            kind = flags & _KINDS
+            if stored_number == number and kind in (_BRANCH, _LEAF) and _HEADER.size < offsets_end <= nodes_start <= size:
+                return data, kind == _LEAF, (offsets_end - _HEADER.size) // _OFFSET.size
         raise KvDamaged(f"{self._path}: page {number} is damaged")
 
 
@@ -203,7 +211,8 @@ def _meta_in(data: bytes) -> Meta | None:
     if len(data) != _META.size:
         return None
     magic, _, page_bytes, *rest = _META.unpack(data)
-    return Meta(page_bytes, *rest) if magic == _MAGIC and _SMALLEST_PAGE <= page_bytes <= _LARGEST_PAGE else None
+    is_valid = magic == _MAGIC and _SMALLEST_PAGE <= page_bytes <= _LARGEST_PAGE
+    return Meta(page_bytes, *rest) if is_valid else None
 
 
 def _node(page: bytes, at: int) -> tuple[bytes, int, int]:
@@ -217,12 +226,5 @@ def _node(page: bytes, at: int) -> tuple[bytes, int, int]:
 
 
 def _last_until(page: bytes, count: int, key: bytes) -> int:
-    """Return the last node whose key is at most ``key``, or else the first node, which has no key in a branch page."""
-    low, high = 0, count - 1
-    while low < high:
-        middle = (low + high + 1) // 2
-        if _node(page, middle)[0] <= key:
-            low = middle
-        else:
-            high = middle - 1
-    return low
+    """Return the last node whose key is at most ``key``, or else node 0. In a branch page, node 0 has no key."""
+    return bisect_right(range(1, count), key, key=lambda at: _node(page, at)[0])

@@ -63,8 +63,10 @@ class DataFile:
         if self.length < end:
             os.ftruncate(self.fd, end)  # takes no space
         error = None
-        if end + _AHEAD_BYTES // 2 > self._allocated and (error := self._extend(end, _AHEAD_BYTES)) is None:
-            self._allocated = end + _AHEAD_BYTES
+        if end + _AHEAD_BYTES // 2 > self._allocated:
+            error = self._extend(end, _AHEAD_BYTES)
+            if error is None:
+                self._allocated = end + _AHEAD_BYTES
         if self._first_hole < end and self._extend(self._first_hole, end - self._first_hole) is None:
             self._first_hole = end
         return error
@@ -87,7 +89,7 @@ class DataFile:
     def _disk_bytes(self) -> int:
         return os.fstat(self.fd).st_blocks * 512
 
-    def refusal(self, wanted_bytes: int) -> OSError | None:
+    def growth_error(self, wanted_bytes: int) -> OSError | None:
         """Return the error that prevents the file from growing by ``wanted_bytes``, or ``None``. Raises other disk errors."""
         platform.fdatasync(self.fd)  # a delayed write-back error is reported to every descriptor
         length = self.length
@@ -101,6 +103,7 @@ class DataFile:
             os.ftruncate(self.fd, length)
 
     def _extend(self, position: int, length: int, fallocate: Callable[[int, int, int], None] | None = None) -> OSError | None:
+        """Allocate a range of the file. Return the error if there is no space, and raise any other disk error."""
         before = self.length
         try:
             (fallocate or platform.fallocate)(self.fd, position, length)
@@ -147,7 +150,7 @@ def is_out_of_space(path: str) -> bool:
     try:
         file = DataFile(path)
         try:
-            return file.refusal(_PROBE_BYTES) is not None
+            return file.growth_error(_PROBE_BYTES) is not None
         finally:
             file.close()
     except OSError:

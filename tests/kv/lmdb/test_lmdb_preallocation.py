@@ -68,7 +68,7 @@ def test_a_resource_shortage_is_retryable(store: LmdbKv, monkeypatch: pytest.Mon
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT, errno.EFBIG], ids=errno.errorcode.get)
 def test_a_short_write_is_diagnosed_by_extending_the_file(store: LmdbKv, monkeypatch: pytest.MonkeyPatch, number: int) -> None:
     Failing(monkeypatch, errno.EIO, 1)
-    monkeypatch.setattr(DataFile, "refusal", lambda self, wanted: OSError(number, os.strerror(number)))
+    monkeypatch.setattr(DataFile, "growth_error", lambda self, wanted: OSError(number, os.strerror(number)))
     with pytest.raises(StorageFull, match=os.strerror(number)):
         store.write(batch(2))
     store.write(batch(2))
