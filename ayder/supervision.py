@@ -9,7 +9,8 @@ isolates them from each other::
             with supervisor.contain("retention", topic.name):
                 trim(topic)
 
-A ``FatalError``, or an exception that leaves a ``fatal_on_error`` block, is never contained, whichever task it reaches.
+To *contain* an exception is to log and suppress it, so that the node keeps running. A ``FatalError``, or an exception that leaves
+a ``fatal_on_error`` block, is never contained, whichever task it reaches.
 
 The retry delay of a task or subject starts at ``FIRST_DELAY_S`` and doubles up to ``MAX_DELAY_S``. A failure is current, and
 shown by ``/ready``, until it has not recurred for ``RECOVERY_S``. Contained failures, and nothing else, are logged on
@@ -76,7 +77,7 @@ class _Failure:
 
 @contextmanager
 def fatal_on_error(*expected: type[Exception]) -> Iterator[None]:
-    """Keep supervisors from containing any exception that leaves the block, except for the ``expected`` types."""
+    """Make any exception that leaves the block stop the node, unless it has one of the ``expected`` types."""
     try:
         yield
     except expected:
@@ -87,7 +88,7 @@ def fatal_on_error(*expected: type[Exception]) -> Iterator[None]:
 
 
 def mark_fatal(error: BaseException) -> None:
-    """Keep supervisors from containing this exception. Its type is unchanged, because that decides the exit status."""
+    """Make this exception stop the node, whichever task it reaches. Its type is kept, because that decides the exit status."""
     if not _is_fatal(error):
         error.add_note(_FATAL_NOTE)
 
@@ -122,7 +123,7 @@ class Supervisor:
         self._failures: dict[tuple[str, str], _Failure] = {}
         """The current failures by task and subject, oldest first."""
         self._logged_at: dict[tuple[str, str], float] = {}
-        """By task and exception type."""
+        """When a failure was last logged, by task and exception type."""
         self._totals: Counter[str] = Counter()
         self.tasks: dict[str, Task] = {}
         """Every task that has been started, by name."""
@@ -193,7 +194,8 @@ class Supervisor:
             delay_s = FIRST_DELAY_S if last is None else min(2 * last.delay_s, MAX_DELAY_S)
             self._failures[task, subject] = _Failure(now, delay_s, error_type)
             self._totals[task] += 1
-            if now < self._logged_at.get((task, error_type), -float("inf")) + _LOG_INTERVAL_S:
+            logged_at = self._logged_at.get((task, error_type))
+            if logged_at is not None and now < logged_at + _LOG_INTERVAL_S:
                 return
             self._logged_at[task, error_type] = now
         fields = {"task": task, "subject": subject, "failures": self._totals[task]}

@@ -64,6 +64,7 @@ MOVED_NAMES: Final = {
     ("ayder.broker.queues.shelf", "ayder.broker.queues.shared_partition"): "Shelf=SharedPartition key_number=key_hash",
     ("ayder.broker.queues.workers", "ayder.broker.queues.assignor"): "Workers=PartitionAssignor",
     ("ayder.broker.rocket", "ayder.broker.rocket"): "Taken=AppendResult demand_epoch=require_epoch",
+    ("ayder.broker.state.checkpoint", "ayder.broker.state.checkpoint"): "snapshot=Snapshot",
     ("ayder.broker.state.conditions", "ayder.broker.state.conditions"): "judge=evaluate_conditions",
     ("ayder.broker.state.ledger", "ayder.broker.state.in_flight"): "Ledger=InFlightRecords LedgerImage=InFlightImage",
     ("ayder.broker.state.machine", "ayder.broker.state.machine"): "BatchJudged=BatchChecked",

@@ -13,7 +13,7 @@ from ayder.model.errors import AyderError, ErrorCode
 
 
 class CallbackGuard:
-    """Passes each exception of a callback to ``report``, which raises it again if it must not be contained."""
+    """Calls callbacks and passes their exceptions to ``report``, which logs them, or raises those that must stop the node."""
 
     __slots__ = ("report",)
 

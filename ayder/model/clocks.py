@@ -88,7 +88,8 @@ class ClockReading:
         if self.boot_id and now.boot_id:
             return elapsed_ms if self.boot_id == now.boot_id else None
         wall_elapsed_ms = wall_ms - (self.wall_ms or self.log_time_ms)
-        return elapsed_ms if abs(wall_elapsed_ms - elapsed_ms) < _MAX_SKEW_MS + elapsed_ms * _MAX_DRIFT else None
+        clocks_agree = abs(wall_elapsed_ms - elapsed_ms) < _MAX_SKEW_MS + elapsed_ms * _MAX_DRIFT
+        return elapsed_ms if clocks_agree else None
 
 
 def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entry_ms: int, wall_ms: int) -> tuple[int, bool]:
@@ -104,7 +105,8 @@ def log_time_at_start(saved: ClockReading | None, now: ClockReading, newest_entr
         elapsed_ms = saved.elapsed_ms(now, wall_ms)
         if elapsed_ms is None:
             return max(newest_entry_ms, saved.log_time_ms), False
-        return max(newest_entry_ms, saved.log_time_ms + elapsed_ms if saved.log_time_ms else 0), True
+        continued_ms = saved.log_time_ms + elapsed_ms if saved.log_time_ms else 0
+        return max(newest_entry_ms, continued_ms), True
     trusted_until_ms = newest_entry_ms + _MAX_TRUSTED_GAP_MS
     return min(max(newest_entry_ms, wall_ms), trusted_until_ms), wall_ms <= trusted_until_ms
 

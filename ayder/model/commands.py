@@ -18,6 +18,7 @@ from typing import Annotated, Any, Final, Protocol
 import msgspec
 
 from ayder.model.errors import AyderError, CorruptLog
+from ayder.model.queue_ops import ReceiptRange
 from ayder.model.runs import RUN_HEADER_BYTES
 
 KV_PUT: Final = 8
@@ -220,7 +221,7 @@ class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
     """From here on, partitions store new idempotency keys in compact form.
 
     Topics whose window has ``window_entries`` keys also remember every key for ``minimum_ms``. When the keys kept only for that
-    reason take ``memory_bytes``, new ones are refused.
+    reason take ``memory_bytes``, new ones are rejected.
     """
 
     window_entries: int
@@ -231,8 +232,9 @@ class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
 class CorrectClock(msgspec.Struct, array_like=True, frozen=True):
     """From this entry on, a record's timestamp is its log time plus ``correction_ms``.
 
-    Up to ``uncounted_ms`` of the correction may be time that passed while no node could count it; ``None`` means that all
-    time was counted. No record is older than ``forget_before_ms``, so corrections that ended before then can be dropped.
+    Log time misses any downtime that no node could measure, as when all of them reboot. Up to ``uncounted_ms`` of the correction
+    may be such downtime; ``None`` means that there was none. No record is older than ``forget_before_ms``, so corrections that
+    ended before then can be dropped.
     """
 
     correction_ms: int
@@ -304,10 +306,10 @@ class CommittedAt(msgspec.Struct, array_like=True, frozen=True, tag=2):
 
 
 class LeasesHeld(msgspec.Struct, array_like=True, frozen=True, tag=3):
-    """Condition that each (partition, first offset, count, lease) range of a queue is still held by its lease."""
+    """Condition that each of these ranges of a queue's records is still held by its lease."""
 
     queue_id: int
-    ranges: tuple[tuple[int, int, int, int], ...]
+    ranges: tuple[ReceiptRange, ...]
 
 
 Condition = EndsAt | CommittedAt | LeasesHeld

@@ -1,5 +1,7 @@
 """Identify erased records without storing their keys, and define what an erased record looks like.
 
+An *erasure* removes all records with certain keys, on a user's request.
+
 An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
 offset, timestamp and size (``sizes.py``), and becomes an empty record with the header ``ayder-erased``. Readers see that form
 as soon as the erasure is applied, and the files are rewritten later. Both use ``Mask``.
@@ -41,7 +43,8 @@ def digest_of_stored(salt: bytes, key: bytes, deleted_at: LogIndex) -> bytes:
 
 def deleted_keys(digests: Iterable[bytes]) -> dict[bytes, LogIndex]:
     """Pick out the KV keys among ``digests``, and map each key's digest to the index of the entry that deleted it."""
-    return {one[:DIGEST_BYTES]: int.from_bytes(one[DIGEST_BYTES:], "little") for one in digests if len(one) > DIGEST_BYTES}
+    kv_keys = (digest for digest in digests if len(digest) > DIGEST_BYTES)
+    return {digest[:DIGEST_BYTES]: int.from_bytes(digest[DIGEST_BYTES:], "little") for digest in kv_keys}
 
 
 class Erasure(msgspec.Struct, array_like=True, frozen=True):
@@ -70,9 +73,7 @@ class Mask:
 
     def __init__(self, erasures: Iterable[Erasure] = ()) -> None:
         self.deleted = False
-        """Whether any of the erasures covers deleted KV keys, in which case commands that may contain those keys must be
-        removed.
-        """
+        """Whether any of the erasures covers deleted KV keys, so that commands that may contain them must be removed."""
         self._ends: dict[int, int] = {}
         """The highest end offset of any erasure, keyed by partition uid."""
         self._by_salt: dict[bytes, dict[bytes, list[Mapping[int, int]]]] = {}
@@ -95,7 +96,7 @@ class Mask:
         return self.erased_among(uid, base_offset, run.keys(0, run.count))
 
     def covers(self, uid: int, offset: int) -> bool:
-        """Return whether any record of the partition from ``offset`` on can be erased, depending on its key."""
+        """Return whether any erasure extends beyond ``offset`` in this partition. If not, no key needs to be checked."""
         return offset < self._ends.get(uid, 0)
 
     def erased_among(self, uid: int, base_offset: int, keys: Sequence[bytes]) -> list[int]:
@@ -109,10 +110,12 @@ class Mask:
         return bool(run.flags & KEYS and self._matching(run.keys(0, run.count), lambda _ends, _index: True))
 
     def _matching(self, keys: Sequence[bytes], in_scope: _InScope) -> list[int]:
+        """Return the indexes of the keys that an erasure names, and for which ``in_scope(erasure.ends, index)`` is true."""
         indexes = []
         for salt, digests in self._by_salt.items():
             for index, key in enumerate(keys):
-                if key and (erasures := digests.get(digest_of(salt, key))) and any(in_scope(ends, index) for ends in erasures):
+                erasures = digests.get(digest_of(salt, key)) if key else None
+                if erasures and any(in_scope(ends, index) for ends in erasures):
                     indexes.append(index)
         return indexes
 
@@ -145,6 +148,8 @@ def _without(run: Run, erased: set[int], producer: bytes = b"") -> bytes:
         own_ms = None if time_ms == -1 else time_ms
         if index in erased:
             sizes.setdefault(index, len(key) + len(value))
-        records.append(Record(b"", b"", ERASED_HEADERS, own_ms) if index in erased else Record(value, key, headers, own_ms))
+            records.append(Record(b"", b"", ERASED_HEADERS, own_ms))
+        else:
+            records.append(Record(value, key, headers, own_ms))
     data = encode_records(topic_of(run.uid), partition_of(run.uid), records, producer=producer)
     return with_record_bytes(with_erased_sizes(data, sizes), run.record_bytes)

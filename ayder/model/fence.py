@@ -1,7 +1,7 @@
 """Reject stale or duplicate commands of a continuous query, by its incarnation and its last step number.
 
 A step is one atomic batch of a query's output and progress. A duplicate step, or one from a deposed leader, does not have the
-next sequence number, so each step takes effect only once.
+next sequence number, so each step takes effect only once. The *incarnation* tells a query from a deleted one with the same name.
 
 The replicated state and the KV store each keep their own fence, because they may be at different log indexes after a restart.
 Both call ``check_fence``, so they reach the same decisions.
@@ -39,7 +39,7 @@ def check_fence(fence: Fence | None, command: StreamCommand) -> tuple[bool, Fenc
                 return False, fence
             return True, fence._replace(running=command.state == RUNNING)
         case StreamStep():
-            if fence is None or fence[:2] != (command.incarnation, command.seq - 1):
+            if fence is None or command.incarnation != fence.incarnation or command.seq != fence.seq + 1:
                 return False, fence
             if not (fence.running or isinstance(command, ErasingStep)):
                 return False, fence

@@ -1,4 +1,7 @@
-"""The reasons for which a request about single jobs refuses one, as the node and the CLI explain them."""
+"""Explanations of the reason codes with which a request for a queue's job, such as a cancellation, can be rejected.
+
+The node uses them in error messages, and the CLI in its output.
+"""
 
 from typing import Final
 

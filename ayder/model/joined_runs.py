@@ -1,8 +1,11 @@
 """Joins consecutive records of one partition that were written at different times, as a packed segment stores them.
 
-A run has one log time, which is kept in the offset index. Joined records each have their own, so those times travel next to
-the run that holds the records. In that run's timestamp column, a record without a producer's timestamp has one of two negative
-values. They are kept apart because the id of a webhook event depends on the difference.
+Records are written in *runs* (``runs.py``), and all records of a run have the same log time, which the offset index stores.
+Packing joins many small runs into one large run that compresses well. Each record then needs its own log time, so a list of
+those is kept next to the joined run.
+
+In the joined run's timestamp column, a record without a producer's timestamp has ``NO_TIMESTAMP`` or ``OMITTED_TIMESTAMP``. The
+id of a webhook event depends on whether the original run had that column, so the two cases must remain distinguishable.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ class JoinedRecords:
         self.headers: list[bytes] = []
         self.log_times: list[int] = []
         self._producer_times: list[int] = []
-        """Ends with the last run that had a timestamp column."""
+        """The producers' timestamps, up to the end of the last run that had any. ``producer_times`` pads the rest."""
         self.erased_sizes: dict[int, int] = {}
         """The original sizes of the erased records, by index."""
         self.record_bytes = 0
@@ -58,7 +61,7 @@ class JoinedRecords:
         return self._producer_times + [NO_TIMESTAMP] * (len(self.values) - len(self._producer_times))
 
     def add_single(self, data: bytes, log_time_ms: int) -> bool:
-        """Add an encoded run if it has one record and no rare features, and return whether it was added.
+        """Add an encoded run if it has just one record, not erased and without a timestamp. Return whether it was added.
 
         Most runs of a log that grows one record at a time qualify, and this is several times faster than ``add``.
         """
@@ -84,7 +87,8 @@ class JoinedRecords:
         start, timestamps = len(self.values), run.timestamps(first, last)
         if isinstance(log_times, int):
             self.log_times += [log_times] * (last - first)
-            timestamps = timestamps and [OMITTED_TIMESTAMP if time_ms < 0 else time_ms for time_ms in timestamps]
+            if timestamps:
+                timestamps = [OMITTED_TIMESTAMP if time_ms < 0 else time_ms for time_ms in timestamps]
         else:
             self.log_times += log_times[first:last]
         if timestamps and any(time_ms != NO_TIMESTAMP for time_ms in timestamps):

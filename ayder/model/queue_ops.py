@@ -16,6 +16,7 @@ reused, so a stale receipt is detected without a lookup table.
 from __future__ import annotations
 
 import enum
+import string
 import struct
 from array import array
 from collections.abc import Iterator, Sequence
@@ -41,6 +42,13 @@ BACKOFF_MS: Final = -1
 """Special nack delay that selects the queue's configured backoff for the current attempt."""
 RELEASE_LEVEL: Final = 2
 """Feature level required for ``QueueOpKind.RELEASE`` and ``QueueOpKind.END_DELAY``."""
+
+
+ReceiptRange = tuple[int, int, int, int]
+"""Consecutive records of one lease, as (partition, first offset, count, lease).
+
+It is a plain tuple because one is created for nearly every acknowledgement, and a named tuple takes about ten times as long.
+"""
 
 
 class QueueOpKind(enum.IntEnum):
@@ -131,7 +139,7 @@ def decode_ops(payload: bytes, position: int, length: int) -> Iterator[QueueOp]:
             if at > end:
                 raise CorruptLog("a queue command is truncated inside an operation's data")
             data = bytes(payload[start:at])
-        elif flags and (flags != _IS_EACH or kind not in _EACH_KINDS):
+        elif flags and not (flags == _IS_EACH and kind in _EACH_KINDS):
             raise CorruptLog(f"a queue operation of kind {kind} has flags {flags}, which this release does not support")
         yield QueueOp(kind, partition, first, count, lease, ms, keys, flags == _IS_EACH, data)
 
@@ -143,14 +151,15 @@ def write_receipts(partition: int, first: int, count: int, lease: int) -> list[b
     return [b"%016x%b" % (offset, tail) for offset in range(first, first + count)]
 
 
-def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
-    """Parse receipts into (partition, first offset, count, lease) ranges, preserving their order.
+def read_receipts(receipts: Sequence[str]) -> list[ReceiptRange]:
+    """Parse receipts into ranges, preserving their order.
 
     Raises ``ValueError``, with the receipt as its message, if one is malformed.
     """
-    for receipt in receipts if set(map(len, receipts)) != {_RECEIPT_CHARACTERS} else ():
-        if len(receipt) != _RECEIPT_CHARACTERS:
-            raise ValueError(receipt[:64])
+    if set(map(len, receipts)) != {_RECEIPT_CHARACTERS}:  # faster than the loop, in the usual case
+        for receipt in receipts:
+            if len(receipt) != _RECEIPT_CHARACTERS:
+                raise ValueError(receipt[:64])
     try:
         data = bytes.fromhex("".join(receipts))
     except ValueError:
@@ -158,10 +167,10 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
     if len(data) != len(receipts) * _RECEIPT_CHARACTERS // 2:  # ``fromhex`` ignores whitespace
         raise ValueError(next(filter(_is_malformed, receipts)))
     numbers = struct.unpack(f">{2 * len(receipts)}Q", data)
-    offsets, tails = numbers[::2], numbers[1::2]
+    offsets, tails = numbers[::2], numbers[1::2]  # a tail is the partition and the lease number
     if tails.count(tails[0]) == len(tails) and offsets == tuple(range(offsets[0], offsets[0] + len(offsets))):
         return [(tails[0] >> LEASE_BITS, offsets[0], len(offsets), tails[0] & _LEASE_MASK)]
-    ranges: list[tuple[int, int, int, int]] = []
+    ranges: list[ReceiptRange] = []
     first, last, held_by = offsets[0], offsets[0], tails[0]
     for offset, tail in zip(offsets[1:], tails[1:], strict=True):
         if tail != held_by or offset != last + 1:
@@ -172,17 +181,19 @@ def read_receipts(receipts: Sequence[str]) -> list[tuple[int, int, int, int]]:
     return ranges
 
 
-def coalesced(ranges: Sequence[tuple[int, int, int, int]]) -> list[tuple[int, int, int, int]]:
+def coalesced(ranges: Sequence[ReceiptRange]) -> list[ReceiptRange]:
     """Sort ranges by partition and offset, and merge adjacent ranges of the same lease. Duplicates are kept."""
-    joined: list[tuple[int, int, int, int]] = []
-    for one in sorted(ranges):
-        partition, first, count, lease = one
-        if joined and (last := joined[-1])[1] + last[2] == first and last[0] == partition and last[3] == lease:
-            joined[-1] = (partition, last[1], last[2] + count, lease)
-        else:
-            joined.append(one)
+    joined: list[ReceiptRange] = []
+    for receipt_range in sorted(ranges):
+        if joined:
+            partition, first, count, lease = receipt_range
+            last_partition, last_first, last_count, last_lease = joined[-1]
+            if first == last_first + last_count and partition == last_partition and lease == last_lease:
+                joined[-1] = (partition, last_first, last_count + count, lease)
+                continue
+        joined.append(receipt_range)
     return joined
 
 
 def _is_malformed(receipt: str) -> bool:
-    return not (receipt.isascii() and receipt.isalnum() and all(c in "0123456789abcdefABCDEF" for c in receipt))
+    return not all(character in string.hexdigits for character in receipt)

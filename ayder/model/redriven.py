@@ -1,7 +1,7 @@
 """Recognise the copies that a redrive appends to a topic.
 
-A redriven copy repeats an earlier record of the same topic for one group. Any other reader that counted it would count that
-record twice.
+A *redrive* retries a queue's dead letters by appending a copy of each to its original topic. The copy is meant only for that
+queue's group. Every other reader has already seen the original, and must skip the copy.
 """
 
 from __future__ import annotations
@@ -24,7 +24,8 @@ def redriven_indexes(run: Run, first: int, last: int, group: str = "") -> list[i
     """
     if not run.flags & HEADERS:
         return []
-    if _ENCODED_NAME not in (run.data if len(run.data) <= _SMALL_RUN_BYTES else bytes(run.blob_columns(HEADERS, first, last)[1])):
+    searched = run.data if len(run.data) <= _SMALL_RUN_BYTES else bytes(run.blob_columns(HEADERS, first, last)[1])
+    if _ENCODED_NAME not in searched:
         return []
     own = (b"", group.encode())
     return [

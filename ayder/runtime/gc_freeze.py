@@ -65,7 +65,8 @@ class SurvivorFreezer:
         before, self._collections = self._collections, self._count()
         if self._collections == before:
             return
-        self._added += 0 if self._is_full_pass else len(self._collector.get_objects(_OLDEST_GENERATION))
+        if not self._is_full_pass:
+            self._added += len(self._collector.get_objects(_OLDEST_GENERATION))
         self._collector.freeze()
         if self._is_full_pass:
             self._is_full_pass, self._added = False, 0

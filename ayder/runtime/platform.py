@@ -211,9 +211,11 @@ def boot_id() -> str:
 
 
 def clock_is_synchronised() -> bool | None:
-    """Whether the kernel considers the wall clock synchronised; ``None`` where it cannot be asked."""
+    """Return whether the kernel considers the wall clock synchronised, or ``None`` if that cannot be determined."""
     adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
-    state = -1 if adjtimex is None else int(adjtimex(ctypes.create_string_buffer(512)))
+    if adjtimex is None:
+        return None
+    state = int(adjtimex(ctypes.create_string_buffer(512)))
     return None if state == -1 else state != _TIME_ERROR  # a system call filter, as in a systemd unit, makes the call fail
 
 
@@ -224,7 +226,7 @@ _M_ARENA_MAX: Final = -8
 
 def cpu_count() -> int:
     """Return the number of CPUs, at least 1, that this process can use given its affinity mask and cgroup quota."""
-    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
+    count = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else (os.cpu_count() or 1)
     quota = cgroups.cpu_limit()
     return count if quota is None else max(1, min(count, math.floor(quota)))
 

@@ -84,7 +84,7 @@ class Poller:
             self._callbacks[descriptor] = read
 
     def watch_or_close(self, descriptor: int, read: Callable[[], None], close: Callable[[], None]) -> None:
-        """Like ``watch``, but an exception in ``read`` is passed to ``report``. ``close`` must then unregister the descriptor."""
+        """Like ``watch``, but if ``read`` raises, pass the exception to ``report`` and call ``close``, which must unregister."""
         self.watch(descriptor, partial(self._read_or_close, read, close))
 
     def _read_or_close(self, read: Callable[[], None], close: Callable[[], None]) -> None:

@@ -109,7 +109,10 @@ class TlsSocket:
         ``close_notify`` and also after a bare FIN: many clients send only that, and both HTTP requests and peer frames state
         their own length, so truncation is detected there. Sending remains possible in both cases.
         """
-        if self._received_close or not (ciphertext := self.socket.recv(size)):
+        if self._received_close:
+            return b""
+        ciphertext = self.socket.recv(size)
+        if not ciphertext:
             return b""
         incoming = self._incoming
         incoming.write(ciphertext)

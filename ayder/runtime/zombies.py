@@ -1,4 +1,4 @@
-"""Tells processes that are running from those that have exited but were not reaped."""
+"""Detects a process group that holds only zombies: processes that have exited, but which their parent has not waited for."""
 
 from __future__ import annotations
 

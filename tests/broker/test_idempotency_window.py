@@ -6,7 +6,7 @@ import msgspec
 from hypothesis import given
 from hypothesis import strategies as st
 
-from ayder.broker.state.checkpoint import decode_image, snapshot
+from ayder.broker.state.checkpoint import Snapshot, decode_image
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import IdempotencyWindow, Seen
 from ayder.broker.state.topics import TopicCatalogue
@@ -88,7 +88,7 @@ def test_incremental_encoding_matches_one_shot_encoding() -> None:
         for entries in (1, 16, 100_000):
             catalogue = catalogue_with(keys, entries)
             groups = ConsumerGroups({"g": {1: 2}})
-            taken = snapshot(catalogue, groups, index=7, term=2, log_time_ms=9, state_hash=b"12345678").encode()
+            taken = Snapshot(catalogue, groups, index=7, term=2, log_time_ms=9, state_hash=b"12345678").encode()
             assert taken == whole(catalogue)
             assert len(decode_image(taken).topics[0].partitions[0].seen) == min(keys, entries)
 
@@ -97,7 +97,7 @@ def test_a_snapshot_is_isolated_and_pauses_while_it_is_encoded() -> None:
     catalogue = catalogue_with(10_000, 8000)
     groups = ConsumerGroups({"g": {1: 2}})
     then = whole(catalogue)
-    taken = snapshot(catalogue, groups, index=7, term=2, log_time_ms=9, state_hash=b"12345678")
+    taken = Snapshot(catalogue, groups, index=7, term=2, log_time_ms=9, state_hash=b"12345678")
     pauses = 0
 
     def change() -> None:

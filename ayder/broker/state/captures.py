@@ -33,7 +33,7 @@ class Capture(Generic[S]):
 
 
 class Captures(Generic[S]):
-    """The open copy-on-write views of one topic catalogue. Each ends when it is completed or no longer referenced."""
+    """The open captures of one topic catalogue. Each ends when it is completed or no longer referenced."""
 
     __slots__ = ("_open", "newest")
 
@@ -51,7 +51,10 @@ class Captures(Generic[S]):
         return capture
 
     def keep(self, uid: int, since: int, state: Callable[[], S]) -> None:
-        """Save the state of a partition that is about to change into every open capture numbered above ``since``."""
+        """Save the state of a partition that is about to change into each open capture that began after its last change.
+
+        ``since`` is the number of the capture that was the newest at the time of that change.
+        """
         for reference in self._open:
             capture = reference()
             if capture is not None and not capture.is_complete and capture.number > since:

@@ -1,6 +1,7 @@
 """The versioned binary encoding of the state machine, as stored in checkpoints.
 
-``storage/snapshots/checkpoints.py`` writes the files and adds the checksum and fsync.
+A checkpoint holds an *image* of the state: a ``StateImage`` in MessagePack. It is decoded with msgspec, but encoded by hand, in
+pieces, so that the encoding thread can pause. ``storage/snapshots/checkpoints.py`` writes the files and adds the checksum.
 
 A snapshot is started on the event loop, between two entries, and encoded by a worker thread while further entries are
 applied. The event loop therefore only *shares* each part of the state: the snapshot gets a table that is immutable or
@@ -21,6 +22,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from copy import copy
 from functools import partial
+from itertools import islice
 from typing import Final, TypeVar
 
 import msgspec
@@ -30,7 +32,7 @@ from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.key_limits import KeyLimits
 from ayder.broker.state.key_window import CompactWindow, WindowImage
 from ayder.broker.state.partition import IdempotencyWindow, Partition, PartitionState, Seen
-from ayder.broker.state.queues import QueuesImage, QueuesSnapshot, QueueTable
+from ayder.broker.state.queues import QueuesImage, QueueTable
 from ayder.broker.state.streams import Stream, StreamTable
 from ayder.broker.state.timestamps import TimestampsImage
 from ayder.broker.state.topics import Growth, Topic, TopicCatalogue
@@ -39,10 +41,10 @@ from ayder.model.erasure import Erasure
 from ayder.model.errors import CorruptLog
 from ayder.model.records import TopicId, partition_uid
 
-_WITHOUT_MEMBERSHIP: Final = 1
-_WITHOUT_STREAMS: Final = 2
-_WITHOUT_SCHEMAS: Final = 3
-_WITHOUT_LEVEL: Final = 4
+_FIRST_VERSION: Final = 1
+_WITH_MEMBERSHIP: Final = 2
+_WITH_STREAMS: Final = 3
+_WITH_SCHEMAS: Final = 4
 _LEVEL_1: Final = 5
 _LEVEL_2: Final = 6
 IMAGE_VERSION: Final = 7
@@ -126,49 +128,69 @@ _decoder = msgspec.msgpack.Decoder(StateImage)
 _PAUSE_BYTES: Final = 64 << 10
 _CHUNK_COST_BYTES: Final = 64
 _PAUSE_PARTITIONS: Final = 1000
-_FIELDS_BEFORE_ADDED: Final = 8
 
 
 class Snapshot:
     """The state at one log index, which a worker thread collects and encodes while further entries are applied.
 
-    The cost of creating one depends on the number of topics and groups, but not on their partitions, offsets or idempotency
-    keys.
+    It encodes to the same bytes as a ``StateImage`` of that state. The cost of creating one depends on the number of topics and
+    groups, but not on their partitions, offsets or idempotency keys.
     """
 
-    __slots__ = ("_added", "_fixed_fields", "_groups", "_partitions", "_taken", "_topics")
-
     def __init__(
-        self, fixed_fields: tuple[object, ...], catalogue: TopicCatalogue, groups: ConsumerGroups, added: _Added
+        self,
+        catalogue: TopicCatalogue,
+        groups: ConsumerGroups,
+        *,
+        index: int,
+        term: int,
+        log_time_ms: int,
+        state_hash: bytes,
+        membership: bytes = b"",
+        membership_index: int = 0,
+        streams: StreamTable | None = None,
+        level: int = 0,
+        timestamps: TimestampsImage | None = None,
+        queues: QueueTable | None = None,
+        erasures: tuple[Erasure, ...] = (),
+        sections: Mapping[str, Section] | None = None,
     ) -> None:
-        """``fixed_fields`` are the fields of ``StateImage`` before the topics, and ``added`` holds those after the groups."""
-        self._fixed_fields = fixed_fields
+        self._leading_fields = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
         self._topics = [
             (_topic_fields(topic), _trailing_fields(topic), topic.partitions, len(topic.partitions))
             for topic in catalogue.by_id.values()
         ]
-        """Each topic's data with its current partition count, since partitions added later extend the same list."""
-        self._taken = catalogue.captures.begin()
+        """For each topic: its fields before and after the partitions, its partition list, and that list's current length."""
+        self._capture = catalogue.captures.begin()
         self._partitions: list[list[PartitionState]] | None = None
-        self._groups, self._added = groups.share(), added
+        self._committed, self._committed_at = groups.share()
+        self._membership = membership
+        self._membership_index = membership_index
+        self._streams = [] if streams is None else [copy(stream) for stream in streams.by_name.values()]
+        self._level = level
+        self._timestamps = timestamps or TimestampsImage()
+        self._queues = (queues or QueueTable()).share()
+        self._erasures = erasures
+        self._idempotency = catalogue.key_limits.policy
+        self._sections = sections or {}
 
     def collect(self, pause: Callable[[], None] = lambda: None) -> list[list[PartitionState]]:
-        """Return the state of every partition, by topic. Runs in a worker thread and calls ``pause`` about every 1,000
-        partitions.
+        """Return the state of every partition, by topic. Runs in a worker thread.
 
-        Call this early: until it finishes, each partition that changes must save its state for this snapshot.
+        ``pause`` is called about every 1,000 partitions. Call this method early: until it finishes, each partition that changes
+        must save its state for this snapshot.
         """
         if self._partitions is None:
             states = []
             since_pause = 0
             for _, _, partitions, count in self._topics:
-                states.append([partition.state_at(self._taken) for partition in partitions[:count]])
+                states.append([partition.state_at(self._capture) for partition in partitions[:count]])
                 since_pause += count + 1
                 if since_pause >= _PAUSE_PARTITIONS:
                     since_pause = 0
                     pause()
             self._partitions = states
-            self._taken.complete()
+            self._capture.complete()
         return self._partitions
 
     def offsets(self) -> tuple[dict[int, int], dict[int, int]]:
@@ -202,26 +224,64 @@ class Snapshot:
         return pieces
 
     def _pieces(self, pause: Callable[[], None]) -> Iterator[bytes | tuple[bytes, bytes]]:
-        committed, committed_at = self._groups
-        version, fields = self._added.needs(has_times=bool(committed_at))
-        if any(last for _, last, _, _ in self._topics):
-            version = max(version, _WITHOUT_LEVEL)
-        yield _MAGIC + bytes((version,)) + ARRAY.head(fields) + b"".join(map(_encoder.encode, self._fixed_fields))
+        version, last_field = self._oldest_format()
+        if any(trailing for _, trailing, _, _ in self._topics):
+            version = max(version, _WITH_SCHEMAS)
+        field_count = StateImage.__struct_fields__.index(last_field) + 1
+        yield _MAGIC + bytes((version,)) + ARRAY.head(field_count) + b"".join(map(_encoder.encode, self._leading_fields))
         yield ARRAY.head(len(self._topics))
-        for (fixed_fields, last, _, _), partitions in zip(self._topics, self.collect(pause), strict=True):
-            yield ARRAY.head(len(fixed_fields) + 1 + len(last)) + b"".join(map(_encoder.encode, fixed_fields))
+        for (leading, trailing, _, _), partitions in zip(self._topics, self.collect(pause), strict=True):
+            yield ARRAY.head(len(leading) + 1 + len(trailing)) + b"".join(map(_encoder.encode, leading))
             yield ARRAY.head(len(partitions))
             for partition in partitions:
                 yield from _partition_pieces(partition)
-            if last:
-                yield b"".join(map(_encoder.encode, last))
-        yield from _by_group(committed)
-        yield from self._added.pieces(fields - _FIELDS_BEFORE_ADDED, committed_at)
+            if trailing:
+                yield b"".join(map(_encoder.encode, trailing))
+        fields_written = len(self._leading_fields) + 1
+        for pieces in islice(self._fields_after_topics(), field_count - fields_written):
+            yield from pieces
+
+    def _oldest_format(self) -> tuple[int, str]:
+        """Return the oldest image version for the fields after the topics, and the last field that must be written."""
+        if self._level >= LEVEL_3:
+            return IMAGE_VERSION, "sections"
+        assert not self._sections, "an older release would ignore them"
+        if self._level > 1:
+            return _LEVEL_2, "idempotency"
+        version = _LEVEL_1 if self._level else _WITH_SCHEMAS
+        if self._erasures:
+            return version, "erasures"
+        if self._queues:
+            return version, "queues"
+        if self._level or self._committed_at:
+            return version, "committed_at"
+        if self._streams:
+            return _WITH_STREAMS, "streams"
+        if self._membership:
+            return _WITH_MEMBERSHIP, "membership_index"
+        return _FIRST_VERSION, "groups"
+
+    def _fields_after_topics(self) -> Iterator[Iterable[bytes]]:
+        """For each field of ``StateImage`` after the topics, yield the pieces of its encoding."""
+        yield _by_group(self._committed)
+        for value in (self._membership, self._membership_index, self._streams, self._level, self._timestamps):
+            yield [_encoder.encode(value)]
+        yield _by_group(self._committed_at)
+        yield self._queues.pieces()
+        yield [ARRAY.head(len(self._erasures)), *map(_encoder.encode, self._erasures)]
+        yield [_encoder.encode(self._idempotency)]
+        yield self._section_pieces()
+
+    def _section_pieces(self) -> Iterator[bytes]:
+        yield MAP.head(len(self._sections))
+        for name, section in self._sections.items():
+            yield _encoder.encode(name)
+            yield from section()
 
 
 def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, bytes]]:
-    """Yield the encoding of a ``PartitionImage``."""
-    counters, generations, compact = state[:4], state[4], state[5]
+    """Yield the encoding of a ``PartitionImage``. The generations of full keys are joined into one map, without their headers."""
+    *counters, generations, compact = state
     fields = ARRAY.head(len(counters) + (1 if compact is None else 2))
     yield fields + _encoder.encode(counters)[1:] + MAP.head(sum(map(len, generations)))
     for generation in generations:
@@ -232,94 +292,11 @@ def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, by
             yield binary_head(len(chunk)), chunk
 
 
-class _Added:
-    """Immutable copies of the ``StateImage`` fields that follow the groups."""
-
-    __slots__ = ("_erasures", "_idempotency", "_level", "_membership", "_queues", "_sections", "_streams", "_timestamps")
-
-    def __init__(
-        self,
-        membership: tuple[bytes, int],
-        streams: Iterable[Stream],
-        level: int,
-        timestamps: TimestampsImage,
-        queues: QueuesSnapshot,
-        erasures: tuple[Erasure, ...],
-        idempotency: SetIdempotencyPolicy | None,
-        sections: Mapping[str, Section],
-    ) -> None:
-        self._sections = sections
-        self._idempotency = idempotency
-        self._membership = membership
-        self._streams = [copy(stream) for stream in streams]
-        self._level = level
-        self._timestamps = timestamps
-        self._queues = queues
-        self._erasures = erasures
-
-    def needs(self, *, has_times: bool) -> tuple[int, int]:
-        """Return the oldest image version that can represent these fields, and the image's total number of fields."""
-        if self._level >= LEVEL_3:
-            return IMAGE_VERSION, 18
-        assert not self._sections, "an older release would ignore them"
-        if self._level > 1:
-            return _LEVEL_2, 17
-        if self._level or has_times or self._queues or self._erasures:
-            return _LEVEL_1 if self._level else _WITHOUT_LEVEL, 16 if self._erasures else 15 if self._queues else 14
-        if self._streams:
-            return _WITHOUT_SCHEMAS, 11
-        return (_WITHOUT_STREAMS, 10) if self._membership[0] else (_WITHOUT_MEMBERSHIP, _FIELDS_BEFORE_ADDED)
-
-    def pieces(self, count: int, committed_at: dict[str, dict[int, int]]) -> Iterator[bytes]:
-        """Yield the encoding of the first ``count`` of these fields."""
-        plain = (*self._membership, self._streams, self._level, self._timestamps)
-        yield from map(_encoder.encode, plain[:count])
-        if count > len(plain):
-            yield from _by_group(committed_at)
-        if count > len(plain) + 1:
-            yield from self._queues.pieces()
-        if count > len(plain) + 2:
-            yield from (ARRAY.head(len(self._erasures)), *map(_encoder.encode, self._erasures))
-        if count > len(plain) + 3:
-            yield _encoder.encode(self._idempotency)
-        if count > len(plain) + 4:
-            yield MAP.head(len(self._sections))
-            for name, section in self._sections.items():
-                yield _encoder.encode(name)
-                yield from section()
-
-
 def _by_group(table: dict[str, dict[int, int]]) -> Iterator[bytes]:
     """Yield the encoding of a per-group table, one consumer group at a time."""
     yield MAP.head(len(table))
     for group, offsets in table.items():
         yield _encoder.encode(group) + _encoder.encode(offsets)
-
-
-def snapshot(
-    catalogue: TopicCatalogue,
-    groups: ConsumerGroups,
-    *,
-    index: int,
-    term: int,
-    log_time_ms: int,
-    state_hash: bytes,
-    membership: bytes = b"",
-    membership_index: int = 0,
-    streams: StreamTable | None = None,
-    level: int = 0,
-    timestamps: TimestampsImage | None = None,
-    queues: QueueTable | None = None,
-    erasures: tuple[Erasure, ...] = (),
-    sections: Mapping[str, Section] | None = None,
-) -> Snapshot:
-    """Return a snapshot of the current state. It encodes to the same bytes as a ``StateImage`` of that state."""
-    fixed_fields = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
-    present = () if streams is None else streams.by_name.values()
-    times, shared = timestamps or TimestampsImage(), (queues or QueueTable()).share()
-    policy = catalogue.key_limits.policy
-    added = _Added((membership, membership_index), present, level, times, shared, erasures, policy, sections or {})
-    return Snapshot(fixed_fields, catalogue, groups, added)
 
 
 def _topic_fields(topic: Topic) -> tuple[object, ...]:
@@ -339,7 +316,9 @@ def _topic_fields(topic: Topic) -> tuple[object, ...]:
 
 def _trailing_fields(topic: Topic) -> tuple[object, ...]:
     """Return the ``TopicImage`` fields after the partitions, omitting trailing defaults."""
-    return (topic.schema, topic.growths) if topic.growths else () if topic.schema is None else (topic.schema,)
+    if topic.growths:
+        return topic.schema, topic.growths
+    return () if topic.schema is None else (topic.schema,)
 
 
 def decode_image(data: bytes) -> StateImage:
@@ -347,7 +326,7 @@ def decode_image(data: bytes) -> StateImage:
     if data[: len(_MAGIC)] != _MAGIC or len(data) < _PREFIX_BYTES:
         raise CorruptLog(f"invalid checkpoint: it begins with {data[:_PREFIX_BYTES]!r} instead of {_MAGIC!r}")
     version = data[len(_MAGIC)]
-    if not _WITHOUT_MEMBERSHIP <= version <= IMAGE_VERSION:
+    if not _FIRST_VERSION <= version <= IMAGE_VERSION:
         raise CorruptLog(f"the checkpoint has state version {version}, but this release reads only versions 1 to {IMAGE_VERSION}")
     try:
         return _decoder.decode(memoryview(data)[_PREFIX_BYTES:])
@@ -360,7 +339,7 @@ def without_membership(data: bytes) -> bytes:
     image = decode_image(data)
     if not image.membership:
         return data
-    kept = snapshot(
+    snapshot = Snapshot(
         catalogue_of(image),
         groups_of(image),
         index=image.applied_index,
@@ -374,7 +353,7 @@ def without_membership(data: bytes) -> bytes:
         erasures=image.erasures,
         sections={name: partial(list, (bytes(raw),)) for name, raw in image.sections.items()},
     )
-    return kept.encode()
+    return snapshot.encode()
 
 
 def section_of(image: StateImage, name: str, kind: type[_T]) -> _T | None:
@@ -392,17 +371,16 @@ def catalogue_of(image: StateImage) -> TopicCatalogue:
     limits = KeyLimits(image.idempotency)
     catalogue = TopicCatalogue(default_retention=image.default_retention, next_topic_id=image.next_topic_id, key_limits=limits)
     for topic in image.topics:
-        entries, window_ms = topic.idempotency_window_entries, topic.idempotency_window_ms
         partitions = [
             Partition(
                 uid=partition_uid(topic.topic_id, number),
                 window=_window_of(topic, number, limits),
-                next_offset=p.next_offset,
-                log_start_offset=p.log_start_offset,
-                bytes_taken=p.bytes_taken,
-                bytes_before_start=p.bytes_before_start,
+                next_offset=saved.next_offset,
+                log_start_offset=saved.log_start_offset,
+                bytes_taken=saved.bytes_taken,
+                bytes_before_start=saved.bytes_before_start,
             )
-            for number, p in enumerate(topic.partitions)
+            for number, saved in enumerate(topic.partitions)
         ]
         catalogue.add(
             Topic(
@@ -412,8 +390,8 @@ def catalogue_of(image: StateImage) -> TopicCatalogue:
                 write_mode=topic.write_mode,
                 retention=topic.retention,
                 partition_retention=dict(topic.partition_retention),
-                idempotency_window_entries=entries,
-                idempotency_window_ms=window_ms,
+                idempotency_window_entries=topic.idempotency_window_entries,
+                idempotency_window_ms=topic.idempotency_window_ms,
                 partitions=partitions,
                 created_index=topic.created_index,
                 schema=topic.schema,

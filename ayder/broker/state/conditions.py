@@ -32,9 +32,10 @@ def evaluate_conditions(
     """Evaluate the conditions in order and return the first failure, if any."""
     for number, condition in enumerate(conditions):
         if isinstance(condition, LeasesHeld):
-            refused = queues.refusals(condition.queue_id, condition.ranges)
-            if refused:
-                return Guarded(number, refused[0][0])
+            rejected = queues.refusals(condition.queue_id, condition.ranges)
+            if rejected:
+                offset, _reason = rejected[0]
+                return Guarded(number, offset)
             continue
         partition = catalogue.partition(condition.uid)
         if partition is None:

@@ -1,7 +1,7 @@
 """The erasures recorded in the replicated state: their key digests, partitions and end offsets.
 
-An erasure is kept until every member has completed it, and after that for as long as the limits allow, so that its status can
-be queried. ``broker/erasure.py`` rewrites the files.
+An *erasure* removes all records with certain keys, on a user's request. It is kept until every member has completed it, and
+after that for as long as the limits allow, so that its status can be queried. ``broker/erasure.py`` rewrites the files.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from ayder.model.erasure import Erasure
 from ayder.model.errors import AyderError, ErrorCode
 
 MAX_ERASURES: Final = 1000
-_MAX_PLACES: Final = 200_000
+_MAX_PARTITIONS: Final = 200_000
 """Maximum total number of partitions across all erasures. The newest erasure alone may exceed it."""
 
 
@@ -43,13 +43,14 @@ class Erasures:
             for partition in topic.partitions
             if partition.next_offset  # even if retention removed every record, a continuous query may still hold their data
         }
-        kept, places = self.known, len(ends) + sum(len(erasure.ends) for erasure in self.known)
-        while kept and (len(kept) >= MAX_ERASURES or places > _MAX_PLACES):
+        kept = self.known
+        partitions = len(ends) + sum(len(erasure.ends) for erasure in self.known)
+        while kept and (len(kept) >= MAX_ERASURES or partitions > _MAX_PARTITIONS):
             if kept[0].index > command.forget_until:
                 return AyderError(
                     ErrorCode.OVERLOADED, "too many erasures are in progress; retry after one has completed", retry_after=60
                 )
-            places -= len(kept[0].ends)
+            partitions -= len(kept[0].ends)
             kept = kept[1:]
         erasure = Erasure(entry.index, entry.log_time_ms, command.salt, command.digests, ends, command.deleted)
         self.known = (*kept, erasure)

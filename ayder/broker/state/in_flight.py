@@ -4,12 +4,19 @@ Every record before ``frontier`` has been read once. Those not yet acknowledged 
 record, or 34 in a queue ordered by key. The columns are split into chunks of a few thousand records, so that a change moves
 little memory and checkpoints can share chunks copy-on-write. ``broker/queues/`` decides which record to deliver next.
 
-An unread record that was cancelled or told to run now is only marked, because reading up to it would cost as much as the
-backlog before it. The mark takes effect when the frontier reaches the record.
+A record is in one of these states:
 
-Invariants: every mark is at or after ``frontier``. Offsets increase within and across chunks, and all are below
-``frontier``. A record with a lease number belongs to a worker until the lease expires and another lease replaces it. A record
-without one is either delayed or available.
+* *Unread*: at or after ``frontier``. ``add`` makes it leased or delayed, and ``skip`` finishes it.
+* *Leased*: it has a lease number, and ``until`` is in the future. ``release`` (a nack) delays it, and ``revoke`` makes it
+  available.
+* *Delayed*: it has no lease number, and ``until`` is in the future.
+* *Available*: ``until`` has passed, so ``lease_again`` can lease it. Until then, the receipt of an expired lease stays valid.
+* *Finished*: before ``frontier`` and no longer stored, because it was acknowledged, dead-lettered, cancelled or trimmed.
+
+A request to cancel an unread record, or to run it now, only adds a *mark* to ``cancelled`` or ``expedited``. Reading up to the
+record would cost as much as the backlog before it. The mark takes effect when the frontier reaches the record.
+
+Invariants: every mark is at or after ``frontier``. Offsets increase within and across chunks, and all are below ``frontier``.
 """
 
 from __future__ import annotations
@@ -58,9 +65,10 @@ class RecordState(NamedTuple):
 
 
 class _Hidden(NamedTuple):
-    """The counts of a chunk, valid from ``from_ms`` to ``until_ms`` while it has ``size`` records.
+    """A chunk's cached numbers of leased and delayed records.
 
-    Acknowledgements only shrink a chunk, so their fast paths need not discard the counts.
+    They are valid from log time ``from_ms`` to ``until_ms``, while the chunk has ``size`` records. An acknowledgement changes
+    the size, so its fast path need not clear the cache.
     """
 
     leased: int
@@ -106,7 +114,8 @@ class Chunk:
         if hidden is None or hidden.size != len(self.until) or not hidden.from_ms <= now_ms < hidden.until_ms:
             leases = [lease for lease, until_ms in zip(self.leases, self.until, strict=True) if until_ms > now_ms]
             next_ms = min((until_ms for until_ms in self.until if until_ms > now_ms), default=1 << 63)
-            hidden = self.hidden = _Hidden(len(leases) - leases.count(0), leases.count(0), len(self.until), now_ms, next_ms)
+            delayed = leases.count(0)
+            hidden = self.hidden = _Hidden(len(leases) - delayed, delayed, len(self.until), now_ms, next_ms)
         return hidden.leased, hidden.delayed
 
     def has_expired(self, now_ms: int) -> bool:
@@ -122,9 +131,8 @@ class Chunk:
 
     def copy(self) -> Chunk:
         """Return an unshared copy."""
-        return Chunk(
-            self.offsets[:], self.until[:], self.leases[:], self.attempts[:], None if self.keys is None else self.keys[:]
-        )
+        keys = None if self.keys is None else self.keys[:]
+        return Chunk(self.offsets[:], self.until[:], self.leases[:], self.attempts[:], keys)
 
 
 class InFlightImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
@@ -242,8 +250,9 @@ class InFlightRecords:
         if not read and not self.cancelled:
             return offsets
         in_flight = set[int]()
-        for number, begin, end in self.pieces(offsets[0], offsets[read - 1] - offsets[0] + 1) if read else ():
-            in_flight.update(self.chunks[number].offsets[begin:end])
+        if read:
+            for number, begin, end in self.pieces(offsets[0], offsets[read - 1] - offsets[0] + 1):
+                in_flight.update(self.chunks[number].offsets[begin:end])
         unread = [offset for offset in offsets[read:] if offset not in self.cancelled]
         return sorted(in_flight.intersection(offsets[:read])) + unread
 
@@ -255,7 +264,9 @@ class InFlightRecords:
         """Return the reason why a record is not held under ``lease``, or an empty string if it is."""
         for number, at, _ in self.pieces(offset, 1):
             held_by = self.chunks[number].leases[at]
-            return "" if held_by == lease and lease else TAKEN_OVER if held_by else GIVEN_BACK
+            if not held_by:
+                return GIVEN_BACK
+            return "" if held_by == lease else TAKEN_OVER
         return FINISHED if offset < self.frontier else ENDED
 
     def held(self, first: int, count: int, lease: int) -> bool:
@@ -323,9 +334,9 @@ class InFlightRecords:
             self.frontier = offset
 
     def cancel(self, offset: int, now_ms: int) -> str:
-        """Finish an existing record that no worker is processing. Return the reason if that is refused, else ""."""
-        if refusal := self._control_refusal(offset, now_ms):
-            return refusal
+        """Finish an existing record that no worker is processing. Return ``""``, or the reason why that is not possible."""
+        if reason := self._why_not_controllable(offset, now_ms):
+            return reason
         if offset < self.frontier:
             self.finish(offset, 1)
             return ""
@@ -336,28 +347,29 @@ class InFlightRecords:
         return ""
 
     def run_now(self, offset: int, now_ms: int) -> str:
-        """End the delay of an existing record that no worker is processing. Return the reason if that is refused, else ""."""
-        if refusal := self._control_refusal(offset, now_ms):
-            return refusal
+        """End the delay of an existing record that no worker is processing. The result is like that of ``cancel``."""
+        if reason := self._why_not_controllable(offset, now_ms):
+            return reason
         if offset >= self.frontier:
             self.expedited.add(offset)
         elif not self.is_free(offset, now_ms):
             self.release(offset, 0)
         return ""
 
-    def _control_refusal(self, offset: int, now_ms: int) -> str:
+    def _why_not_controllable(self, offset: int, now_ms: int) -> str:
         if offset in self.cancelled:
             return FINISHED
         if offset >= self.frontier:
             needs_mark = offset > self.frontier and offset not in self.expedited
-            return TOO_MANY if needs_mark and len(self.cancelled) + len(self.expedited) >= MAX_MARKS else ""
+            has_max_marks = len(self.cancelled) + len(self.expedited) >= MAX_MARKS
+            return TOO_MANY if needs_mark and has_max_marks else ""
         state = self.state_of(offset)
         if state is None:
             return FINISHED
         return LEASED if state.lease and state.until_ms > now_ms else ""
 
     def note_failure(self, offset: int, lease: int, encrypted: bytes, limit: int) -> None:
-        """Keep the reason for a record's current attempt if ``lease`` holds it, and forget all but the newest ``limit``."""
+        """Store why a record's current attempt failed, if ``lease`` holds the record. The newest ``limit`` reasons are kept."""
         state = self.state_of(offset)
         if state is None or not lease or state.lease != lease:
             return
@@ -519,11 +531,12 @@ class InFlightRecords:
 
     def end_leases(self, from_offset: int) -> None:
         """Revoke all leases from this offset on, so that the records are redelivered in order."""
-        stop, unseen = 0, self.leased
+        stop, leases_left = 0, self.leased
         for chunk in self.chunks:  # stop after the last lease, which a million waiting records may follow
-            if not unseen:
+            if not leases_left:
                 break
-            stop, unseen = chunk.offsets[-1] + 1, unseen - len(chunk.leases) + chunk.leases.count(0)
+            stop = chunk.offsets[-1] + 1
+            leases_left -= len(chunk.leases) - chunk.leases.count(0)
         if stop > from_offset:
             self.revoke(from_offset, stop - from_offset)
 
@@ -570,8 +583,11 @@ class InFlightRecords:
 
 
 def _take_range(marks: set[int], start: int, stop: int) -> list[int]:
-    """Remove the marks from ``start`` up to ``stop`` and return them in order, visiting the smaller of the two collections."""
+    """Remove the offsets in ``range(start, stop)`` from ``marks``, and return them in order."""
     offsets = range(start, stop)
-    taken = sorted(marks.intersection(offsets) if len(offsets) < len(marks) else filter(offsets.__contains__, marks))
+    if len(offsets) < len(marks):  # either can be large, so iterate over the smaller one
+        taken = sorted(marks.intersection(offsets))
+    else:
+        taken = sorted(filter(offsets.__contains__, marks))
     marks.difference_update(taken)
     return taken

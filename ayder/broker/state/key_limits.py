@@ -1,4 +1,8 @@
-"""The minimum lifetime of idempotency keys, and the memory limit that all partitions share for it (ADR 0011)."""
+"""The minimum lifetime of idempotency keys, and the limit on the memory that it may cost (ADR 0011).
+
+Each partition remembers a fixed number of recent idempotency keys, its *window*. A burst of requests could push a key out before
+its retry arrives, so a window also keeps every key for a minimum time. All partitions share one memory limit for those keys.
+"""
 
 from __future__ import annotations
 

@@ -1,5 +1,7 @@
 """The idempotency window of one partition from feature level 2 on, at about 70 bytes per key (ADR 0011).
 
+The window remembers the result of each recent idempotent produce request, so that a retry gets the same result.
+
 Keys are fixed-size records in arrival order, stored in *chunks*. A full chunk is an immutable ``bytes`` object that
 checkpoints share, so neither taking nor writing a checkpoint does any work per key. A record has this little-endian layout::
 
@@ -10,7 +12,11 @@ set and the other bits are a position in the *tail*, the bytes after the chunk's
 of runs and, for each run, a u64 base offset and a u32 count.
 
 ``find`` decides from a key's age and position whether it has expired. Memory is released later, a chunk at a time, and at the
-same log entry on every node. The hash index is derived from the chunks and is not part of the replicated state.
+same log entry on every node.
+
+The index is a linear hash table, derived from the chunks and not part of the replicated state. Each bucket is a byte string of
+8-byte slots. A key's bucket number is its hash masked with ``_mask``, or with one bit fewer if that bucket does not exist yet.
+That calculation is repeated inline, because a call would slow every request.
 """
 
 from __future__ import annotations
@@ -122,7 +128,7 @@ class CompactWindow:
 
     @property
     def is_full(self) -> bool:
-        """Whether new keys must be refused. A partition that stays within ``entries`` is never refused."""
+        """Whether new keys must be rejected. That never happens in a window with at most ``entries`` keys."""
         return self.excess_bytes > 0 and self._limits.is_reached(self.entries)
 
     # -- lookup ---------------------------------------------------------------------------------------------------
@@ -139,7 +145,7 @@ class CompactWindow:
         bucket, fingerprint = buckets[number], hashed[:4]
         at = bucket.rfind(fingerprint)  # newest first, because an expired key may have been used again
         while at >= 0:
-            if not at % _SLOT.size:
+            if not at % _SLOT.size:  # otherwise the match is not at the start of a slot
                 place = (_SLOT.unpack_from(bucket, at)[1] - self._first) & _POSITION_MASK
                 first = self._read(place, hashed)
                 if first is not None:
@@ -148,7 +154,7 @@ class CompactWindow:
         return None if self.older is None else self.older.find(key, now_ms)
 
     def candidates(self, keys: Sequence[bytes], hashes: Sequence[bytes]) -> Sequence[bytes]:
-        """Return those of ``keys`` that ``find`` might find, which is rarely any new key. ``hashes`` are from ``hash_keys``."""
+        """Return the ``keys`` that may be in the window. The others are certainly new. ``hashes`` is ``hash_keys(keys)``."""
         if self.older is not None:
             return keys
         buckets, mask, size, unpack = self._buckets, self._mask, len(self._buckets), _U32.unpack_from
@@ -163,8 +169,10 @@ class CompactWindow:
         """Return the log index of the oldest key held, or ``None`` if there is none."""
         if self.older:
             return self.older.oldest_index()
-        index: int | None = _RECORD.unpack_from(self._chunks[0] if self._chunks else self._open)[3] if self._count else None
-        return index
+        if not self._count:
+            return None
+        _, _, _, log_index, _, _ = _RECORD.unpack_from(self._chunks[0] if self._chunks else self._open)
+        return int(log_index)
 
     def _remembers(self, rank: int, time_ms: int, now_ms: int) -> bool:
         """Return whether the ``rank``-th newest key, first used at ``time_ms``, is still in the window."""
@@ -253,7 +261,8 @@ class CompactWindow:
             self._mask = self._mask << 1 | 1
         old, bit = new & (self._mask >> 1), (self._mask >> 1) + 1
         slots = memoryview(self._buckets[old]).cast("Q").tolist()
-        stay, move = [one for one in slots if not one & bit], [one for one in slots if one & bit]
+        stay = [slot for slot in slots if not slot & bit]
+        move = [slot for slot in slots if slot & bit]
         self._buckets[old] = struct.pack(f"<{len(stay)}Q", *stay)
         self._buckets.append(struct.pack(f"<{len(move)}Q", *move))
 
@@ -303,7 +312,8 @@ class CompactWindow:
                 return
 
     def _report_excess(self) -> None:
-        excess_chunks = max(len(self._chunks) + -self.entries // self._chunk_keys, 0)
+        chunks_in_window = (self.entries + self._chunk_keys - 1) // self._chunk_keys
+        excess_chunks = max(len(self._chunks) - chunks_in_window, 0)
         self.excess_bytes = self._sizes[excess_chunks] - self._sizes[0]
         self._limits.set_excess(self._uid, self.excess_bytes)
 

@@ -3,6 +3,9 @@
 This module holds the queue settings and applies queue operations (``model/queue_ops.py``). The leader chooses which records
 to deliver (``broker/queues/``); applying a lease only checks that its records are available.
 
+A *lease* gives records to one worker for a time. The worker presents a *receipt*, which contains the lease number, to *settle* a
+record: to acknowledge, nack, release or dead-letter it, or to extend the lease. ``in_flight.py`` describes a record's states.
+
 Invariants:
 
 * A record is held by at most one lease at a time.
@@ -29,7 +32,7 @@ from ayder.broker.state.partition import Partition
 from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.model.commands import ClaimPartitions, DeleteQueue, PutQueue, QueueSettings
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, decode_ops
+from ayder.model.queue_ops import BACKOFF_MS, QUEUE_HEAD, QueueOp, QueueOpKind, ReceiptRange, decode_ops
 from ayder.model.records import partition_uid, topic_of
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -180,15 +183,18 @@ class QueueTable:
         self, body: tuple[bytes, int, int], now_ms: int, groups: ConsumerGroups, catalogue: TopicCatalogue
     ) -> OpsApplied | AyderError:
         """Apply the operations of one command. ``body`` is (block payload, position of the command's body, its length)."""
-        queue = self.by_id.get(QUEUE_HEAD.unpack_from(*body[:2])[0])
+        payload, position, length = body
+        (queue_id,) = QUEUE_HEAD.unpack_from(payload, position)
+        queue = self.by_id.get(queue_id)
         if queue is None:
             return _queue_deleted()
         outcomes: list[int | tuple[Refused, ...]] = []
         moved: set[int] = set()
-        in_order, in_flight, topic_at = queue.settings.order == BY_PARTITION, queue.in_flight, queue.topic_id << 16
-        for op in decode_ops(*body):
+        in_order = queue.settings.order == BY_PARTITION
+        in_flight, first_uid = queue.in_flight, queue.topic_id << 16
+        for op in decode_ops(payload, position, length):
             kind, partition, first, count, lease, _, _, is_each, _ = op
-            records = in_flight.get(topic_at | partition)
+            records = in_flight.get(first_uid | partition)
             if kind == _LEASE:
                 outcomes.append(0 if records is None else self._lease(queue, records, op, now_ms, catalogue))
                 continue
@@ -200,7 +206,7 @@ class QueueTable:
             elif kind >= _FIRST_CONTROL:
                 outcomes.append(_control(queue, records, op, now_ms, catalogue))
             elif records is None:
-                outcomes.append(tuple(_refusals(None, first, count, lease)))
+                outcomes.append(tuple(_rejections(None, first, count, lease)))
             elif kind == _ACK and count == 1 and not in_order and records.finish_one(first, lease):
                 outcomes.append(())
             else:
@@ -213,6 +219,7 @@ class QueueTable:
         return OpsApplied(outcomes)
 
     def _lease(self, queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int, catalogue: TopicCatalogue) -> int:
+        """Lease either the next unread records or available ones that were read before. Return the lease number, or 0."""
         lease = self.last_lease + 1
         if op.first == records.frontier:
             if not _records_exist(queue, op, catalogue) or (records.cancelled and _covers_cancelled(records, op)):
@@ -228,19 +235,19 @@ class QueueTable:
         self.last_lease = lease + op.count - 1 if op.is_each else lease
         return lease
 
-    def refusals(self, queue_id: int, ranges: tuple[tuple[int, int, int, int], ...]) -> tuple[Refused, ...]:
-        """Return the receipts in ``ranges``, each (partition, first offset, count, lease), that could not be acknowledged now."""
+    def refusals(self, queue_id: int, ranges: tuple[ReceiptRange, ...]) -> tuple[Refused, ...]:
+        """Return the offset and reason for each receipt in ``ranges`` that could not be acknowledged now."""
         queue = self.by_id.get(queue_id)
-        refused: list[Refused] = []
+        rejected: list[Refused] = []
         finished: dict[int, int] = {}  # per partition, the first unfinished offset after the ranges so far
         for partition, first, count, lease in ranges:
             records = None if queue is None else queue.in_flight.get(partition_uid(queue.topic_id, partition))
-            refused += _refusals(records, first, count, lease)
+            rejected += _rejections(records, first, count, lease)
             if queue is not None and records is not None and queue.settings.order == BY_PARTITION:
                 if first > finished.get(partition, records.floor):
-                    refused.append((first, TOO_EARLY))
+                    rejected.append((first, TOO_EARLY))
                 finished[partition] = records.unfinished_from(first + count)
-        return tuple(refused)
+        return tuple(rejected)
 
     # -- changes to groups and topics -----------------------------------------------------------------------------
     def commit_conflict(self, group: str, uid: int, now_ms: int) -> AyderError | None:
@@ -334,6 +341,7 @@ class QueuesSnapshot:
         ]
 
     def __bool__(self) -> bool:
+        """Return whether any queue has ever existed."""
         return self._counters != (1, 0)
 
     def pieces(self) -> Iterator[bytes]:
@@ -394,7 +402,7 @@ def _covers_cancelled(records: InFlightRecords, op: QueueOp) -> bool:
 def _control(
     queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int, catalogue: TopicCatalogue
 ) -> tuple[Refused, ...]:
-    """Apply a pause, a cancellation, a run-now or a failure note, and return the records that were refused."""
+    """Apply a pause, a cancellation, a run-now or a failure note, and return the records that were rejected."""
     if op.kind == QueueOpKind.PAUSE:
         queue.is_paused = bool(op.ms)
         return ()
@@ -405,10 +413,11 @@ def _control(
         records.note_failure(op.first, op.lease, op.data, max(1, MAX_FAILURES // len(queue.in_flight)))
         return ()
     change = records.cancel if op.kind == QueueOpKind.CANCEL else records.run_now
-    return tuple([(offset, refusal) for offset in offsets if (refusal := change(offset, now_ms))])
+    return tuple([(offset, reason) for offset in offsets if (reason := change(offset, now_ms))])
 
 
 def _is_finished_before(queue: Queue, ends: Sequence[int]) -> bool:
+    """Return whether, in each partition ``n``, all records before offset ``ends[n]`` are finished."""
     return all(queue.in_flight[partition_uid(queue.topic_id, number)].floor >= end for number, end in enumerate(ends))
 
 
@@ -443,18 +452,19 @@ def _settle(queue: Queue, records: InFlightRecords, op: QueueOp, now_ms: int) ->
             if not records.lease_of(offset):
                 records.release(offset, 0)
         return ()
-    ends = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
-    if records.held(op.first, op.count, op.lease) and not (ends and records.floor < op.first):
+    must_be_oldest = in_order and op.kind in (QueueOpKind.ACK, QueueOpKind.DEAD_LETTER)
+    if records.held(op.first, op.count, op.lease) and not (must_be_oldest and records.floor < op.first):
         _settle_held(queue, records, op, op.first, op.count, now_ms)
         return ()
-    refused = []
+    rejected = []
     for offset in range(op.first, op.first + op.count):
-        reason = records.refusal(offset, op.lease) or (TOO_EARLY if ends and records.floor < offset else "")
-        if reason:
-            refused.append((offset, reason))
+        if reason := records.refusal(offset, op.lease):
+            rejected.append((offset, reason))
+        elif must_be_oldest and records.floor < offset:
+            rejected.append((offset, TOO_EARLY))
         else:
             _settle_held(queue, records, op, offset, 1, now_ms)
-    return tuple(refused)
+    return tuple(rejected)
 
 
 def _settle_each(queue: Queue, records: InFlightRecords | None, op: QueueOp, now_ms: int) -> tuple[Refused, ...]:
@@ -463,14 +473,17 @@ def _settle_each(queue: Queue, records: InFlightRecords | None, op: QueueOp, now
     if records is not None and queue.settings.order != BY_PARTITION:
         stale = records.finish_each(first, count, lease)
         return tuple([(offset, records.refusal(offset, lease + offset - first)) for offset in stale])
-    refused = list[Refused]()
+    rejected = list[Refused]()
     for nth in range(count):
         single = QueueOp(op.kind, partition, first + nth, 1, lease + nth, 0)
-        refused += _refusals(None, single.first, 1, single.lease) if records is None else _settle(queue, records, single, now_ms)
-    return tuple(refused)
+        if records is None:
+            rejected.append((single.first, ENDED))
+        else:
+            rejected += _settle(queue, records, single, now_ms)
+    return tuple(rejected)
 
 
-def _refusals(records: InFlightRecords | None, first: int, count: int, lease: int) -> list[Refused]:
+def _rejections(records: InFlightRecords | None, first: int, count: int, lease: int) -> list[Refused]:
     if records is None:
         return [(offset, ENDED) for offset in range(first, first + count)]
     if records.held(first, count, lease):
@@ -496,7 +509,8 @@ def _settle_held(queue: Queue, records: InFlightRecords, op: QueueOp, first: int
         if queue.settings.order == BY_PARTITION:
             records.end_leases(first + count)
     else:
-        queue.dead += count if op.kind == QueueOpKind.DEAD_LETTER else 0
+        if op.kind == QueueOpKind.DEAD_LETTER:
+            queue.dead += count
         records.finish(first, count)
 
 

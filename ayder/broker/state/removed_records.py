@@ -1,9 +1,9 @@
-"""Counts the records that were deleted before a consumer group had committed them.
+"""Counts the records that a consumer group missed, because retention deleted them before the group had committed them.
 
-The count for a partition is the current gap between the group's position and the log start, plus the gaps that the group's
-earlier commits passed over. The current gap follows from the replicated state. The rest is kept only in this node's memory, so
-it starts from 0 with the process, like other counters. Records that were gone before a group began to read, or before it was
-moved back to them, are not counted.
+If a group's next offset is 10 and the log now starts at 25, the group has missed 15 records. That much follows from the
+replicated state. Once the group commits beyond 25, the gap is no longer visible there, so this module adds it to a running total.
+The totals are kept only in this node's memory and start from 0 with the process, like other counters. Records that were gone
+before a group began to read, or before it was reset to their offsets, are not counted.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class RemovedRecords:
             return
         log_start = partition.log_start_offset
         if previous is not None and min(previous, offset) + 1 >= log_start:
-            return
+            return  # neither position is before the log start
         removed = self.count(group, partition, previous)
         if removed or offset + 1 < log_start:
             self._store(group, partition, removed)

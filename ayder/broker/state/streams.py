@@ -3,7 +3,8 @@
 A *step* of a continuous query is one atomic group of commands: its output rows, its operator state and the offsets that its
 sources have reached. ``model/fence.py`` decides which steps are accepted.
 
-Invariant: within one incarnation of a query, ``seq`` increases by one with each accepted step.
+A query that is deleted and created again under the same name is a new *incarnation*. Invariant: within one incarnation, ``seq``
+increases by one with each accepted step.
 """
 
 from __future__ import annotations
@@ -61,11 +62,11 @@ class Stream(msgspec.Struct, array_like=True):
     @property
     def topic_ids(self) -> set[int]:
         """Ids of the topics that the query has read. Empty before its first step."""
-        return {topic_of(place & _UID_BITS) for place in self.next_offsets}
+        return {topic_of(key & _UID_BITS) for key in self.next_offsets}
 
     def sides_of(self, topic_ids: Collection[int]) -> set[int]:
         """Return the numbers of the query's sources that read any of these topics."""
-        return {place >> _SOURCE_SHIFT for place in self.next_offsets if topic_of(place & _UID_BITS) in topic_ids}
+        return {key >> _SOURCE_SHIFT for key in self.next_offsets if topic_of(key & _UID_BITS) in topic_ids}
 
 
 @attrs.define(slots=True, eq=False)
@@ -78,22 +79,22 @@ class StreamTable:
     def apply(self, command: StreamCommand, index: int, log_time_ms: int) -> StreamChanged | StreamStepped | AyderError:
         """Apply a command from the entry at ``index``. A rejected step is reported in the result and is not an error."""
         stream = self.by_name.get(command.name)
-        counts, _ = check_fence(None if stream is None else stream.fence, command)
+        is_accepted, _ = check_fence(None if stream is None else stream.fence, command)
         if isinstance(command, StreamStep):
-            if counts and stream is not None:
+            if is_accepted and stream is not None:
                 stream.seq, stream.facts, stream.stepped_at_ms = command.seq, command.facts, log_time_ms
                 stream.next_offsets = {**stream.next_offsets, **command.next_offsets}
-            return StreamStepped(counts)
-        return self._changed(command, stream, counts, index)
+            return StreamStepped(is_accepted)
+        return self._changed(command, stream, is_accepted, index)
 
     def _changed(
-        self, command: PutStream | DeleteStream | SetStreamState, stream: Stream | None, counts: bool, index: int
+        self, command: PutStream | DeleteStream | SetStreamState, stream: Stream | None, is_accepted: bool, index: int
     ) -> StreamChanged | AyderError:
         if isinstance(command, PutStream):
             if stream is not None:
                 return StreamChanged(False) if stream.spec == command.spec else _exists(command.name)
             self.by_name[command.name] = Stream(command.name, command.incarnation, command.spec, index)
-        elif stream is None or not counts:
+        elif stream is None or not is_accepted:
             return AyderError(ErrorCode.STREAM_NOT_FOUND, f"there is no continuous query {command.name!r}", stream=command.name)
         elif isinstance(command, DeleteStream):
             del self.by_name[command.name]

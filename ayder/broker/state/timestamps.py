@@ -84,12 +84,11 @@ def correction_at(stretches: tuple[Stretch, ...], log_time_ms: int) -> int:
 
 def log_times_from(stretches: tuple[Stretch, ...], timestamp_ms: int) -> Iterator[tuple[int, int | None]]:
     """Yield the log time spans whose timestamps are at or after ``timestamp_ms``, oldest first, as (start, end or ``None``)."""
-    begins: int | None = None
-    correction_ms = 0
-    for following in (*stretches, None):
-        ends = None if following is None else following.since_ms
-        first = timestamp_ms - correction_ms if begins is None else max(begins, timestamp_ms - correction_ms)
-        if ends is None or first < ends:
-            yield first, ends
-        if following is not None:
-            begins, correction_ms = following.since_ms, following.correction_ms
+    boundaries = [stretch.since_ms for stretch in stretches]
+    corrections = [0, *(stretch.correction_ms for stretch in stretches)]
+    for start, end, correction_ms in zip([None, *boundaries], [*boundaries, None], corrections, strict=True):
+        first = timestamp_ms - correction_ms
+        if start is not None:
+            first = max(first, start)
+        if end is None or first < end:
+            yield first, end
