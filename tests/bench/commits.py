@@ -1,4 +1,4 @@
-"""This tree against an earlier commit: ``python -m tests.bench.commits [--commit 2d9d09e] [--only one,three]``.
+"""This tree against an earlier commit: ``python -m tests.bench.commits [--commit 0195812f] [--only one,three]``.
 
 Measures typical ("app") produce requests, batches and reads, on one node and on three. The two versions take turns, each time on
 a new data directory, and the medians are compared. The earlier commit runs on today's libraries. ``--source FOLDER`` replaces
@@ -73,7 +73,7 @@ def on_three(root: Path, seconds: float) -> Figures:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--commit", default="2d9d09e")
+    parser.add_argument("--commit", default="0195812f")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=2)
     parser.add_argument("--only", default="one,three")

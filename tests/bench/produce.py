@@ -120,7 +120,7 @@ def compare(name: str, nodes: dict[str, Node], peer: Redis, options: argparse.Na
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--only", default=",".join(WORKLOADS), help="default: %(default)s")
-    parser.add_argument("--commit", default="2d9d09e", help="the commit to compare with; empty for none")
+    parser.add_argument("--commit", default="0195812f", help="the commit to compare with; empty for none")
     parser.add_argument("--compiled", type=Path)
     parser.add_argument("--python", action="append", default=[])
     parser.add_argument("--connections", type=int, default=64)

@@ -4,7 +4,7 @@ import json
 
 import trio
 
-from ayder.broker.queues import move_tasks
+from ayder.broker.queues.dead_letters import DeadLetterWriter
 from tests.support.in_process import running
 from tests.support.sqs import Sqs, arn, redrive_policy
 
@@ -64,11 +64,11 @@ async def test_a_message_without_an_origin_fails_the_task_and_stays(sqs, clocks)
 
 
 async def test_a_purge_between_the_lease_and_the_move_wins(sqs, clocks, monkeypatch):
-    async def purge_first(*arguments, move=move_tasks.move_to_origin):
+    async def purge_first(*arguments, move=DeadLetterWriter.move_to_origin):
         await sqs.client.post("/broker/queue/dead/sqs/purge")
         return await move(*arguments)
 
-    monkeypatch.setattr(move_tasks, "move_to_origin", purge_first)
+    monkeypatch.setattr(DeadLetterWriter, "move_to_origin", purge_first)
     await dead_letters(sqs, clocks, "q", "a")
     await sqs.ok("StartMessageMoveTask", SourceArn=arn("dead"))
     assert ((await newest(sqs))["Status"], await sqs.bodies("q")) == ("COMPLETED", [])
