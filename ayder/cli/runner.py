@@ -14,18 +14,24 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
 from importlib import import_module
 from types import ModuleType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from ayder.cli.exit_codes import DONE, INTERRUPTED, USAGE_ERROR, CommandExit, UsageError, outcome_of
 from ayder.cli.output.progress import say
 from ayder.cli.output.standard_streams import discard_output, flush_or_discard, prepare_streams
-from ayder.cli.parser import CommandParser
 from ayder.cli.registry import CLIENT_COMMANDS, SYNONYMS, module_of, move_flags_after_command
 
 Options = argparse.Namespace
 """A command's parsed arguments, plus ``closing``, an ``ExitStack`` that is closed when the command finishes."""
 _RUN_PROGRAMS: Final = ("work", "kv lock", "kv watch")
 """Commands that accept a program and its arguments after ``--``. These are stored in ``options.program``."""
+_ERROR_REWRITES: Final = {
+    r"^argument (?=\S+: )": "",
+    r"the following arguments are required: ": "missing: ",
+    r"invalid (?:int|float) value: (.+)": r"\1 is not a number",
+    r"invalid choice: (.+) \(choose from (.+)\)": r"\1 is not one of \2",
+    r"expected one argument": "a value is missing",
+}
 
 
 class Action(NamedTuple):
@@ -166,3 +172,38 @@ def _add_common_flags(parser: argparse.ArgumentParser) -> None:
     )
     common.add_argument("-q", "--quiet", action="store_true", help="do not print progress or a summary")
     common.add_argument("--curl", action="store_true", help="print the request as a curl command instead of sending it")
+
+
+class CommandParser(argparse.ArgumentParser):
+    """An argument parser that raises ``UsageError`` with one sentence, and suggests the flag that was probably meant.
+
+    Plain ``argparse`` prints the full usage first, which makes the error hard to spot.
+    Set ``takes_program`` if the command accepts a program to run after ``--``.
+    """
+
+    takes_program = False
+
+    def error(self, message: str) -> NoReturn:
+        """Raise ``UsageError`` with a simplified version of argparse's message."""
+        for theirs, ours in _ERROR_REWRITES.items():
+            message = re.sub(theirs, ours, message)
+        end = "" if message.endswith("?") else "."
+        raise UsageError(f"{message}{end} See `{self.prog} --help`")
+
+    def parse_flags(self, arguments: Sequence[str]) -> argparse.Namespace:
+        """Parse the arguments, allowing flags between and after positional arguments."""
+        options, unknown = self.parse_known_intermixed_args(arguments)
+        if unknown:
+            self.error(self._explained(unknown[0]))
+        return options
+
+    def _explained(self, word: str) -> str:
+        if not word.startswith("-"):
+            if self.takes_program:
+                return f"put the program after --, as in `-- {word}`"
+            return f"unexpected argument {word!r}; quote values that contain spaces"
+        from difflib import get_close_matches  # noqa: PLC0415  (needed only after a typo)
+
+        flag = word.partition("=")[0]
+        near = get_close_matches(flag, self._option_string_actions, n=1, cutoff=0.8)
+        return f"unknown flag {flag}" + (f"; did you mean {near[0]}?" if near else "")

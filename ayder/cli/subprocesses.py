@@ -18,15 +18,15 @@ import subprocess
 import tempfile
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
 from typing import Final, Self
 
 from ayder.cli.environment import environment
 from ayder.cli.exit_codes import UsageError
 from ayder.cli.parsing.values import duration_ms
-from ayder.cli.process_groups import Watchdog, foreground_group, has_members, set_foreground_group, signal_group
 from ayder.cli.runner import value_of
+from ayder.runtime.zombies import has_only_zombies
 
 _GRACE_MS: Final = 10_000
 """Default time between SIGTERM and SIGKILL."""
@@ -36,6 +36,9 @@ _LEFTOVER_S: Final = 0.25
 _KILL_WAIT_S: Final = 5.0
 """Maximum wait after SIGKILL, which cannot end a process that is stuck in the kernel or belongs to another user."""
 _TERMINAL_ACCESS: Final = (signal.SIGTTIN, signal.SIGTTOU)
+_WATCHDOG: Final = (
+    "trap '' HUP INT TERM; while read -r line; do last=$line; done; for group in $last; do kill -s KILL -- -$group; done"
+)
 
 
 def add_grace_argument(parser: argparse.ArgumentParser) -> None:
@@ -256,3 +259,65 @@ class _Job:
             set_foreground_group(self._process.pid)
             self._wants_terminal, self._was_given_terminal = False, True
             self._send(signal.SIGCONT)
+
+
+def signal_group(group: int, number: int) -> bool:
+    """Send a signal to a process group. Return whether any process received it."""
+    try:
+        os.killpg(group, number)
+    except (ProcessLookupError, PermissionError):
+        return False
+    return True
+
+
+def has_members(group: int) -> bool:
+    """Return whether a process of the group is still running.
+
+    Zombies do not count, because the first process of a container often does not reap them.
+    """
+    return signal_group(group, 0) and not has_only_zombies(group)
+
+
+def foreground_group() -> int | None:
+    """Return the foreground process group of the controlling terminal, or ``None`` if there is no terminal."""
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        return os.tcgetpgrp(terminal.fileno())
+    return None
+
+
+def set_foreground_group(group: int) -> None:
+    """Give the controlling terminal, if there is one, to a process group."""
+    mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTTOU})  # It would suspend a caller in the background.
+    with suppress(OSError), open("/dev/tty", "rb", buffering=0) as terminal:
+        os.tcsetpgrp(terminal.fileno(), group)
+    signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+
+class Watchdog:
+    """A shell process that kills the watched groups if this process dies, even of SIGKILL.
+
+    It reads the current list of groups from a pipe, and acts when the pipe closes. Without ``/bin/sh``, nothing is watched.
+    """
+
+    def __enter__(self) -> Self:
+        self._shell: subprocess.Popen[bytes] | None = None
+        with suppress(OSError):
+            self._shell = subprocess.Popen(  # noqa: S603  (a constant)
+                ["/bin/sh", "-c", _WATCHDOG],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.DEVNULL,
+                stderr=subprocess.DEVNULL,
+                bufsize=0,
+                start_new_session=True,
+            )
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._shell is not None:
+            self._shell.communicate()
+
+    def watch(self, groups: Iterable[int]) -> None:
+        """Replace the list of watched groups."""
+        if self._shell is not None and self._shell.stdin is not None:
+            with suppress(OSError):
+                self._shell.stdin.write(" ".join(map(str, groups)).encode() + b"\n")

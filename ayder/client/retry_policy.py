@@ -112,7 +112,7 @@ class RetryPolicy:
     def execute(self, call: Call[T]) -> Plan[T]:
         """Send a request, retrying until a response is conclusive or time runs out. Raises ``AyderError``."""
         deadline = self.now() + (self._timeout if call.timeout is None else seconds_of("timeout", call.timeout)) + call.wait_s
-        unknown = False
+        unknown = False  # whether an earlier attempt may have taken effect
         untrusted: set[str] = set()
         problem: AyderError = Unavailable("the timeout expired before the request could be sent")
         while True:

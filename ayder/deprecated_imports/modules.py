@@ -81,7 +81,7 @@ MOVED_MODULES: Final = {
     "ayder.cli.token": "ayder.cli.commands.local.token",
     "ayder.cli.top": "ayder.cli.commands.admin.top",
     "ayder.cli.topic": "ayder.cli.commands.data.topic",
-    "ayder.cli.usage": "ayder.cli.parser",
+    "ayder.cli.usage": "ayder.cli.runner",
     "ayder.cli.values": "ayder.cli.parsing.values",
     "ayder.cli.waiting": "ayder.cli.remote.waiting",
     "ayder.cli.work": "ayder.cli.commands.data.work",

@@ -74,6 +74,7 @@ MOVED_NAMES: Final = {
         "Found=RecordTally LEAST_SIZE=MIN_SIZE MOST_RECORDS=MAX_RECORDS"
     ),
     ("ayder.cli.completion", "ayder.cli.commands.local.completion"): "propose=complete",
+    ("ayder.cli.json_input", "ayder.cli.parsing.json_input"): "BrokenDocument=InvalidFile",
     ("ayder.cli.listing", "ayder.cli.remote.listing"): "each=paginate tell=report_result",
     ("ayder.cli.manual", "ayder.cli.commands.local.manual"): "found=find_file",
     ("ayder.cli.names", "ayder.cli.registry"): "flags_behind_the_command=move_flags_after_command",
@@ -86,7 +87,7 @@ MOVED_NAMES: Final = {
     ("ayder.cli.query_text", "ayder.streams.one_line.query"): "Question=ParsedQuery",
     ("ayder.cli.record_input", "ayder.cli.parsing.record_input"): "NoCsv=InvalidCsv NoKey=MissingKey",
     ("ayder.cli.record_output", "ayder.cli.output.records"): "LETTERS=PLACEHOLDERS",
-    ("ayder.cli.usage", "ayder.cli.parser"): "WordParser=CommandParser",
+    ("ayder.cli.usage", "ayder.cli.runner"): "WordParser=CommandParser",
     ("ayder.cli.waiting", "ayder.cli.remote.waiting"): "waits_are_told=report_retries",
     ("ayder.client.awaiting", "ayder.client.async_backend"): "Awaiting=AsyncBackend",
     ("ayder.client.awaiting_http", "ayder.client.async_transport"): "AwaitingHttp=AsyncTransport",

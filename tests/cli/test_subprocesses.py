@@ -11,8 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from ayder.cli.process_groups import has_members
-from ayder.cli.subprocesses import Supervisor
+from ayder.cli.subprocesses import Supervisor, has_members
 
 ROOT = Path(__file__).parents[2]
 SUPERVISE = """

@@ -234,7 +234,7 @@ def trim(pipe, partition, offset):
     pipe.client.api("POST", "/broker/delete-before", {"topic": pipe.name, "partition": partition, "before_offset": offset})
 
 
-def test_deleted_records_are_noticed_in_a_partition_that_has_given_none(pipe, ayder):
+def test_deleted_records_are_noticed_in_a_partition_that_was_never_read(pipe, ayder):
     ayder.api("PUT", f"/broker/topics/{pipe.name}", {"partitions": 3})
     pipe.send({"n": 0}, partition=1)
     trim(pipe, 1, 1)  # before the group existed, so nothing is lost
@@ -334,7 +334,7 @@ def test_schemas_on_both_topics(pipe, ayder):
         pipe.run(f'from "{pipe.into.name}"', into=pipe.name)
 
 
-def test_mistakes_change_nothing(pipe, ayder):
+def test_invalid_arguments_change_nothing(pipe, ayder):
     pipe.send({"n": 1})
     for query, options, message in [
         ("from SRC", {"into": pipe.name}, "its own output"),

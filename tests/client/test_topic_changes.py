@@ -26,7 +26,7 @@ def cursor(ayder, topic):
 @pytest.mark.parametrize("storage", ["sealed", "rocket"])
 @pytest.mark.parametrize("as_group", [False, True])
 @pytest.mark.parametrize("partitions", [1, 2])
-def test_a_follower_reads_added_partitions_from_their_start(ayder, topic, partitions, as_group, storage):
+def test_a_following_reader_reads_added_partitions_from_their_start(ayder, topic, partitions, as_group, storage):
     topic.create(partitions, storage=storage)
     topic.send("first", partition=0)
     records = ayder.group("g").read(topic.name, -1, follow=True) if as_group else topic.read(-1, follow=True)

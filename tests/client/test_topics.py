@@ -54,7 +54,7 @@ def test_a_batch_returns_a_receipt_for_each_partition(ayder: Client) -> None:
 
 
 @pytest.mark.parametrize("key", [0, 17])
-def test_a_key_that_is_a_number_is_refused(ayder: Client, key: Any) -> None:
+def test_a_key_that_is_a_number_is_rejected(ayder: Client, key: Any) -> None:
     with pytest.raises(TypeError, match=rf"write str\({key}\)"):
         ayder.topic("numbered").send("v", key=key)
     with pytest.raises(TypeError, match=rf"write str\({key}\)"):

@@ -70,7 +70,7 @@ def test_a_slow_handler_does_not_delay_earlier_acknowledgements(queue: Queue) ->
 
 
 @pytest.mark.usefixtures("no_timer")
-def test_everything_is_acknowledged_before_a_long_poll(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_finished_jobs_are_acknowledged_before_a_long_poll(queue: Queue, monkeypatch: pytest.MonkeyPatch) -> None:
     original = BlockingTransport.exchange
 
     def exchange(self, request):

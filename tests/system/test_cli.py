@@ -171,7 +171,7 @@ def serve(monkeypatch: pytest.MonkeyPatch, run_node: RunNode, *argv: str) -> int
 
 
 async def node_that_stops(config: Config, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
-    task_status.started("http://127.0.0.1:40000")
+    task_status.started(["http://127.0.0.1:40000"])
 
 
 def test_a_node_prints_its_banner_and_exits_with_status_0_after_a_clean_stop(
@@ -201,7 +201,7 @@ def test_flags_alone_start_a_node_as_the_predecessor_did(in_tmp: pathlib.Path, m
 
     async def run_node(config: Config, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
         seen.append(config)
-        task_status.started()
+        task_status.started(["http://127.0.0.1:7"])
 
     assert serve(monkeypatch, run_node, "--port", "7", "--aof", "always") == 0
     assert seen[0].http.port == 7
@@ -244,7 +244,7 @@ def test_a_failing_node_exits_with_status_1_and_an_error_message(
 ) -> None:
     async def run_node(config: Config, *, task_status: trio.TaskStatus[object] = trio.TASK_STATUS_IGNORED) -> None:
         if late:
-            task_status.started()
+            task_status.started(["http://127.0.0.1:1109"])
         raise error
 
     assert serve(monkeypatch, run_node, "serve") == 1

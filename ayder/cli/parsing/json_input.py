@@ -17,8 +17,6 @@ from typing import Final
 from ayder.formats.json_documents import is_unfinished
 from ayder.formats.record_files import InvalidFile, check_utf8, json_values, lines_start_with_objects, unquoted
 
-BrokenDocument = InvalidFile
-
 _READ_BYTES: Final = 1 << 18
 _READ_AHEAD_BYTES: Final = 8 << 20
 _READ_AHEAD_S: Final = 0.2

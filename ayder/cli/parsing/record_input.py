@@ -1,5 +1,11 @@
 """Splits the input of ``ayder produce`` into batches and encodes them.
 
+``input_batches`` first reads ahead (``json_input.py``). Input that has ended by then is treated as a file, which may be a JSON
+array, multi-line JSON objects or lines, in UTF-8 or UTF-16. Other input is a stream of multi-line JSON values or of lines.
+
+``encode`` sends plain lines as they are, if the API would store them unchanged. Otherwise it builds a *typed batch*, in which
+each line is a JSON object with a record's value, key and headers.
+
 Without a linger time, lines are split only by count and size, so the same input always gives the same batches. ``--once``
 depends on this if any run cannot use the KV store.
 """

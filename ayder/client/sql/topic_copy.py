@@ -305,6 +305,7 @@ class TopicCopy:
         if not (columns.is_ascii or is_text(pa.array(columns.values, pa.binary()))):
             return False
         hidden = columns.hidden()
+        # The fast path decodes the whole page in one call.
         if not hidden and columns.lines is not None and columns.count == page.records and self._is_parsing():
             decoded = self.inference.decode_lines(columns.lines, page.records)
             if decoded is not None:
@@ -315,8 +316,9 @@ class TopicCopy:
             rows = [index for index in range(page.records) if index not in hidden]
             values = [values[index] for index in rows]
         decoded = self.inference.decode(values) if self._is_parsing() else None
-        if decoded is None:
-            if self._add_types(values):
+        if decoded is None:  # widen the type to fit the values, and try again
+            rejected = self._add_types(values)
+            if rejected:
                 return False
             decoded = self.inference.decode(values) if self._is_parsing() else None
         metadata = self._metadata(columns, page, rows)
@@ -356,8 +358,8 @@ class TopicCopy:
                 self._examples.append({"partition": page.partition, "offset": lines[index].offset, "reason": reason})
         accepted = iter(without_repeated_fields([value for index, value in enumerate(values) if index not in rejected]))
         objects = pa.array([None if index in rejected else next(accepted) for index in kept], pa.string())
-        stored = [(values[at] or columns.values[lines[at].offset - page.start]) if at in rejected else None for at in kept]
         rows = [lines[index].offset - page.start for index in kept]
+        stored = [(values[at] or columns.values[row]) if at in rejected else None for at, row in zip(kept, rows, strict=True)]
         self._write("json", {"json": objects, **self._metadata(columns, page, rows, stored)})
 
     def _add_types(self, values: list[bytes]) -> list[int]:

@@ -13,9 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from ayder.cli.parsing import json_input, record_input
-from ayder.cli.parsing.json_input import BrokenDocument
 from ayder.cli.parsing.record_input import Batch, MissingKey, RecordForm, batches, encode, input_batches
 from ayder.cli.requests import RECORDS
+from ayder.formats.record_files import InvalidFile
 from ayder.http.handlers.produce.ndjson import parse_records, split_lines
 
 
@@ -165,13 +165,13 @@ def test_a_file_gives_the_same_records_as_over_http(text, count, end, encoding, 
 @pytest.mark.parametrize("data", [GEOJSON[:-2], INDENTED.decode()[:-9], '[{"a":1},\n{"a":2}', '{\n"a":1\n}\n{\n"a"'])
 def test_a_truncated_document_is_rejected(data, tmp_path):
     (tmp_path / "in").write_text(data)
-    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="ends in the middle"):
+    with (tmp_path / "in").open("rb") as file, pytest.raises(InvalidFile, match="ends in the middle"):
         next(input_batches(file.fileno(), 1, None))
 
 
 def test_invalid_json_is_rejected_with_its_position(tmp_path: Path) -> None:
     (tmp_path / "in").write_bytes(b'\n[\n  {\n    "a": 1,\n  }\n]')
-    with (tmp_path / "in").open("rb") as file, pytest.raises(BrokenDocument, match="invalid JSON in line 5"):
+    with (tmp_path / "in").open("rb") as file, pytest.raises(InvalidFile, match="invalid JSON in line 5"):
         list(input_batches(file.fileno(), 10, None))
 
 

@@ -22,7 +22,7 @@ from pyspark.sql import SparkSession  # noqa: E402
 from pyspark.sql import functions as f  # noqa: E402
 from pyspark.sql.streaming.datasource import ReadAllAvailable  # noqa: E402
 
-from ayder.spark import AyderDataSource, AyderError, BatchReader, StreamReader, _numbers, _Topic  # noqa: E402
+from ayder.spark import AyderDataSource, AyderError, BatchReader, StreamReader, _partition_offsets, _Topic  # noqa: E402
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -185,11 +185,11 @@ def test_a_limit_is_shared_between_partitions_and_never_exceeded(url: str) -> No
     at = reader.initialOffset()
     for _ in range(20):
         after = reader.latestOffset(at, ReadMaxRows(7))
-        before, now = (sum(offset for _, offset in _numbers(one)) for one in (at, after))
+        before, now = (sum(offset for _, offset in _partition_offsets(one)) for one in (at, after))
         assert now - before == min(7, 90 - before)
         assert all(after[number] >= at[number] for number in at)
         at = after
-    assert dict(_numbers(at)) == {"0": 30, "1": 30, "2": 30}
+    assert dict(_partition_offsets(at)) == {"0": 30, "1": 30, "2": 30}
 
 
 def made_anew(url: str, topic: str, values: list[Any], partitions: int = 2) -> None:
@@ -279,7 +279,7 @@ def test_starting_offsets_mean_what_they_do_for_kafka(url: str) -> None:
     options = {"url": url, "token": "dev", "topic": "named"}
 
     def start(offsets: str) -> dict[str, int]:
-        return dict(_numbers(StreamReader({**options, "startingoffsets": offsets}).initialOffset()))
+        return dict(_partition_offsets(StreamReader({**options, "startingoffsets": offsets}).initialOffset()))
 
     assert start('{"0": -1, "1": -2}') == {"0": 10, "1": 0}
     assert start('{"0": 3}') == {"0": 3, "1": 0}

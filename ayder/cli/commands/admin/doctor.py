@@ -105,10 +105,10 @@ def _inspect_node(options: Options) -> dict[str, Any]:
     if "nodes" in data:
         data["nodes"] = data["nodes"]["nodes"]
     about: dict[str, Any] = data.pop("checkup", {})
-    return data | about | _synced(data.get("history"))
+    return data | about | _sync_times(data.get("history"))
 
 
-def _synced(history: dict[str, Any] | None) -> dict[str, list[float]]:
+def _sync_times(history: dict[str, Any] | None) -> dict[str, list[float]]:
     """Return the node's disk sync times for the last hour, as the ``sync_s`` input of the checks.
 
     These are the median log append time of each interval, plus the highest p99.

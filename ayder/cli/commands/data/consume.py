@@ -11,9 +11,12 @@ Examples:
 from __future__ import annotations
 
 import argparse
+import dataclasses
 import inspect
+import json
 import signal
 import time
+from base64 import b64encode
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Final
@@ -24,17 +27,20 @@ from ayder.cli.output.progress import Progress, say
 from ayder.cli.output.records import PLACEHOLDERS, Printer, formatter
 from ayder.cli.output.standard_streams import write_bytes
 from ayder.cli.parsing.values import Position
-from ayder.cli.remote.decoding import RecordDecoder
 from ayder.cli.remote.offsets import Offsets, offsets_at, position_argument
 from ayder.cli.remote.session import Node
 from ayder.cli.remote.waiting import add_idle_timeout_argument
 from ayder.cli.requests import Call, path_of
 from ayder.cli.runner import Options
 from ayder.cli.subprocesses import handle_signals
-from ayder.client import Group, OutcomeUnknown, Record, Refused, Topic, Unavailable
+from ayder.client import Client, Group, OutcomeUnknown, Record, Refused, Topic, Unavailable
+from ayder.client.retry_policy import RETRY_INTERVAL_S
 
 _COMMIT_S: Final = 1.0
 """Interval, in seconds, between offset commits while reading without ``--follow``."""
+_MAX_BATCH_VALUES: Final = 1000
+_MAX_VALUE_BYTES: Final = 1 << 20
+"""The size of the largest value that a schema accepts, which also limits a batch."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -110,7 +116,7 @@ def _raise_stopped(number: int) -> None:
 def _print_records(node: Node, options: Options, text_of: Printer) -> None:
     ends = offsets_at(node, options.topic, options.partition, options.end) if options.end else None
     commits = _Commits(node, options)
-    decoder = RecordDecoder(node.client, options.topic, outlasts_outages=options.follow and options.idle_timeout is None)
+    decoder = _RecordDecoder(node.client, options.topic, outlasts_outages=options.follow and options.idle_timeout is None)
     # A progress line would mix with the records on a terminal.
     progress = Progress("records", quiet=options.quiet or is_terminal(error=False))
     try:
@@ -216,3 +222,55 @@ def _print_call(node: Node, options: Options) -> None:
     node.print_call(Call("GET", path, {**query, "limit": options.count}, headers={"Accept": kind}))
     if not options.partition:
         say("this command reads partition 0 only; each partition needs its own request")
+
+
+class _RecordDecoder:
+    """Implements ``--decode``: sends the values to the node, which converts them to JSON with their topic's schema.
+
+    As in an export, an undecodable value becomes an object with the field ``_error``.
+    """
+
+    def __init__(self, client: Client, topic: str, *, outlasts_outages: bool) -> None:
+        self._client = client
+        self._outlasts_outages = outlasts_outages
+        self._path = path_of("broker", "topics", topic, "decode")
+        self.failures = 0
+
+    def decode(self, records: Sequence[Record]) -> list[Record]:
+        outcomes = [outcome for batch in _value_batches(records) for outcome in self._outcomes(batch)]
+        return [self._with_outcome(record, outcome) for record, outcome in zip(records, outcomes, strict=True)]
+
+    def _outcomes(self, values: list[bytes]) -> list[dict[str, str]]:
+        if len(values[0]) > _MAX_VALUE_BYTES:
+            return [{"error": f"the value has {len(values[0])} bytes, but at most {_MAX_VALUE_BYTES} can be decoded"}]
+        body = {"values_b64": [b64encode(value).decode() for value in values]}
+        while True:
+            try:
+                return list(self._client.api("POST", self._path, body, repeatable=True).json()["values"])
+            except (Unavailable, OutcomeUnknown) as error:
+                if not self._outlasts_outages:  # Decoding changes nothing, so its outcome is never unknown.
+                    raise Unavailable(f"cannot decode the records: {error.message}") from error
+                say(f"{error.message} (retrying until a node is available)")
+                time.sleep(RETRY_INTERVAL_S)
+
+    def _with_outcome(self, record: Record, outcome: dict[str, str]) -> Record:
+        if "json" in outcome:
+            return dataclasses.replace(record, value=outcome["json"].encode())
+        if not self.failures:
+            say(f"cannot decode offset {record.offset} of partition {record.partition}: {outcome['error']}")
+        self.failures += 1
+        line = {"_error": outcome["error"], "_value_b64": b64encode(record.value).decode()}
+        return dataclasses.replace(record, value=json.dumps(line, separators=(",", ":")).encode())
+
+
+def _value_batches(records: Sequence[Record]) -> Iterator[list[bytes]]:
+    """Yield the values in batches that fit in a request. A value that is too large to decode is alone in its batch."""
+    batch, size = list[bytes](), 0
+    for record in records:
+        if batch and (len(batch) == _MAX_BATCH_VALUES or size + len(record.value) > _MAX_VALUE_BYTES):
+            yield batch
+            batch, size = [], 0
+        batch.append(record.value)
+        size += len(record.value)
+    if batch:
+        yield batch

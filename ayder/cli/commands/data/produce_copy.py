@@ -1,4 +1,8 @@
-"""Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic."""
+"""Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic.
+
+Two things can go wrong in such a copy. A *redriven copy*, which is a dead letter that was appended again for one queue only,
+would become an ordinary record. And a key may end up in another partition than later records with that key will.
+"""
 
 from __future__ import annotations
 

@@ -13,7 +13,6 @@ import shlex
 import sys
 import traceback
 from collections.abc import Awaitable, Callable, Sequence
-from typing import Any
 
 from ayder import __version__
 from ayder.cli.commands.local import restore as restoring
@@ -332,18 +331,8 @@ async def _run_and_announce(run_node: Callable[..., Awaitable[None]], config: Co
 
     async with trio.open_nursery() as nursery:
         urls = await nursery.start(functools.partial(run_node, config))
-        print("\n".join(greeting(config, generated, _first_url(urls, config))), flush=True)
-
-
-def _first_url(urls: Any, config: Config) -> str:
-    """Return the node's first URL, with a wildcard address replaced by loopback. Fall back to the configured address."""
-    if isinstance(urls, (list, tuple)) and urls:
-        urls = urls[0]
-    if isinstance(urls, str) and "://" in urls:
-        return urls.replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")
-    host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(config.http.host, config.http.host)  # noqa: S104  (compared, not bound)
-    scheme = "https" if config.http.tls_certificate else "http"
-    return f"{scheme}://{f'[{host}]' if ':' in host else host}:{config.http.port}"
+        url = urls[0].replace("//0.0.0.0:", "//127.0.0.1:").replace("//[::]:", "//[::1]:")  # clients cannot use a wildcard
+        print("\n".join(greeting(config, generated, url)), flush=True)
 
 
 def greeting(config: Config, generated: str | None, url: str) -> list[str]:
