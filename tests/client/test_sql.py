@@ -19,6 +19,7 @@ import trio
 from ayder.client import AsyncClient, Invalid, Message, NotFound, Refused
 from ayder.client.records import Record, records_of
 from ayder.client.sql import topic_copy
+from ayder.client.sql.database import Database
 from ayder.client.sql.page_columns import PageColumns
 from ayder.client.sql.value_types import TypeInference
 
@@ -340,6 +341,29 @@ async def test_cancellation_stops_duckdb(ayder_node):
         if thread.name.startswith("ayder sql"):
             thread.join(60)
             assert not thread.is_alive()
+
+
+async def test_a_database_that_opens_after_a_cancellation_is_closed(ayder_node, monkeypatch):
+    is_opening, is_cancelled, is_closed = threading.Event(), threading.Event(), threading.Event()
+    open_database, close_database = Database.__init__, Database.close
+
+    def open_slowly(*arguments):
+        is_opening.set()
+        is_cancelled.wait(60)
+        open_database(*arguments)
+
+    def close(database):
+        close_database(database)
+        is_closed.set()
+
+    monkeypatch.setattr(Database, "__init__", open_slowly)
+    monkeypatch.setattr(Database, "close", close)
+    async with AsyncClient(ayder_node.url) as client, trio.open_nursery() as nursery:
+        nursery.start_soon(client.sql, "select 1")
+        await trio.to_thread.run_sync(is_opening.wait, 60)
+        nursery.cancel_scope.cancel()
+    is_cancelled.set()
+    assert await trio.to_thread.run_sync(is_closed.wait, 20)
 
 
 def test_page_columns_match_the_record_decoder(ayder):

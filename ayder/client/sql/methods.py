@@ -153,17 +153,27 @@ def with_database(client: Resource[Any], run: Callable[[Database], Plan[T]], pro
     session: Session = client._session  # noqa: SLF001
     worker = Worker(may_block=not session.backend.is_async)
     database: Database | None = None
+
+    def open_database() -> Database:
+        nonlocal database  # assigned in the worker's thread, so that it is closed even if this plan is cancelled meanwhile
+        database = module.Database(session.policy, worker, progress)
+        assert database is not None
+        return database
+
+    def close_database() -> None:
+        if database is not None:
+            database.close()
+
     try:
         module = yield from worker.run_brief(_import_database)
-        database = yield from worker.run_brief(lambda: module.Database(session.policy, worker, progress))
-        assert database is not None
-        return (yield from run(database))
+        opened = yield from worker.run_brief(open_database)
+        return (yield from run(opened))
     except BaseException:
         if database is not None:
             database.interrupt()
         raise
     finally:
-        worker.close(database.close if database is not None else lambda: None)
+        worker.close(close_database)
 
 
 def _import_database() -> Any:
