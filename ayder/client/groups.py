@@ -11,7 +11,7 @@ from ayder.client.errors import Invalid
 from ayder.client.plans import Backend, Pages, Plan, Reply, ResourceBase, W, call, pages
 from ayder.client.reading import Options, Reader, Start, from_parameter, partition_numbers
 from ayder.client.records import Record, as_bytes
-from ayder.client.retry_policy import Call, json_of
+from ayder.client.retry_policy import Call, RetryPolicy, json_of
 from ayder.client.session import Resource, Session, path_segment
 
 T = TypeVar("T")
@@ -76,7 +76,7 @@ class Group(Resource[W]):
         def request() -> Call[Reply]:
             return Call("POST", "/broker/commit", lambda reply: reply, body=as_bytes(commits))
 
-        return execute_commits(self._session.policy.execute, request, commits)
+        return execute_commits(self._session.policy, request, commits)
 
     @call
     def seek(self, topic: str, to: Start, *, partition: int | None = None) -> Plan[None]:
@@ -145,13 +145,17 @@ def commit_fields(group: str, record: Record) -> dict[str, object]:
 
 
 def execute_commits(
-    execute: Callable[[Call[T]], Plan[T]], request: Callable[[], Call[T]], commits: Sequence[dict[str, object]]
+    policy: RetryPolicy,
+    request: Callable[[], Call[T]],
+    commits: Sequence[dict[str, object]],
+    execute: Callable[[Call[T]], Plan[T]] | None = None,
 ) -> Plan[T]:
-    """Build a request that contains ``commits``, and send it with ``execute``.
+    """Build a request that contains ``commits``, and send it with ``execute``, which defaults to ``policy.execute``.
 
     During a rolling upgrade, the leader may be older than the node from which the records came, and reject the field
     ``topic_id``. That field is then removed from ``commits``, and the request is built and sent again.
     """
+    execute = execute or policy.execute
     try:
         return (yield from execute(request()))
     except Invalid as error:

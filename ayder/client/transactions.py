@@ -101,7 +101,7 @@ class Transaction(Resource[W]):
             yield from job._send_earlier_acks()  # noqa: SLF001 - not for users of Job
         if self._operations:
             commits = [operation["commit"] for operation in self._operations if "commit" in operation]
-            self.results = yield from execute_commits(self._execute, self._request, commits)
+            self.results = yield from execute_commits(self._session.policy, self._request, commits, self._execute)
             self._is_applied = True
         for job in self._jobs:
             job.is_settled = True

@@ -87,7 +87,7 @@ def test_a_record_of_a_deleted_topic_cannot_be_committed_in_its_successor(ayder,
 def test_a_commit_omits_the_topic_id_for_an_older_leader():
     unknown = answer(400, {"error": "invalid_request", "message": "unknown field `topic_id`"})
     nodes, commits = FakeCluster(a=[unknown, answer(200)]), [{"topic_id": "x"}]
-    nodes.run(execute_commits(nodes.policy().execute, lambda: Call("POST", "/", str, body=repr(commits).encode()), commits))
+    nodes.run(execute_commits(nodes.policy(), lambda: Call("POST", "/", str, body=repr(commits).encode()), commits))
     assert [one.body for one in nodes.asked] == [b"[{'topic_id': 'x'}]", b"[{}]"]
 
 
