@@ -28,8 +28,8 @@ from ayder.model.erasure import Erasure, digest_of, digest_of_stored
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.driver import Driver
 from ayder.storage.capabilities import erases_records
-from ayder.storage.erasure import forget_erased, load_erased, save_erased
 from ayder.storage.interface import LogStore
+from ayder.storage.json_files import forget_erased, load_erased, save_erased
 from ayder.storage.snapshots.install import has_received
 from ayder.storage.snapshots.snapshot_set import pinned_files
 

@@ -22,8 +22,7 @@ from ayder.broker.proposer import Proposer
 from ayder.broker.state.key_window import KEY_BYTES, CompactWindow
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.partition import Partition
-from ayder.config.settings import Config
-from ayder.config.topics_settings import DEFAULT_WINDOW_ENTRIES
+from ayder.config.settings import DEFAULT_WINDOW_ENTRIES, Config
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import KvExpired
 from ayder.kv.idempotency import HEADS, Window, can_forget, encode_forget, held_keys

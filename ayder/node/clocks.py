@@ -23,8 +23,8 @@ from ayder.model.errors import AyderError
 from ayder.raft.driver import Driver
 from ayder.raft.peers.network import PeerClocks, PeerNetwork
 from ayder.runtime import clocks as system_clocks
-from ayder.storage.clock_file import save_clock
 from ayder.storage.interface import LogStore
+from ayder.storage.json_files import save_clock
 
 logger = logging.getLogger("ayder.clocks")
 

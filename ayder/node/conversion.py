@@ -30,7 +30,7 @@ from ayder.raft.peers.network import PeerNetwork, PeerTls
 from ayder.storage.capabilities import can_join_cluster, serves_member
 from ayder.storage.files import NO_SPACE
 from ayder.storage.interface import LogStore, MemberLogStore, StorageFull
-from ayder.storage.member_file import MemberFile, OtherMember, save_member
+from ayder.storage.json_files import MemberFile, OtherMember, save_member
 from ayder.storage.snapshots.install import IncomingSet
 from ayder.storage.start_record import StartFile, StartRecord, begin_start
 from ayder.supervision import Policy, Supervisor, Task

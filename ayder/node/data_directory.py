@@ -31,7 +31,7 @@ from ayder.storage.capabilities import missing_names, serves_member
 from ayder.storage.directory_lock import DirectoryLock
 from ayder.storage.files import REAL_FILES
 from ayder.storage.interface import CheckpointStore, LogStore, MemberLogStore
-from ayder.storage.member_file import MemberFile, load_member, remove_member
+from ayder.storage.json_files import MemberFile, load_member, remove_member
 from ayder.storage.reserve import reserve_of
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, MemoryCheckpointStore
 from ayder.storage.snapshots.install import finish_switch

@@ -27,7 +27,7 @@ from ayder.model.clocks import next_wake
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.peer_releases import PeerReleases
 from ayder.raft.driver import Driver
-from ayder.storage.peers_file import Upgrade
+from ayder.storage.json_files import Upgrade
 
 logger = logging.getLogger("ayder.node")
 

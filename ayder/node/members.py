@@ -23,7 +23,7 @@ from ayder.raft.consensus import Consensus
 from ayder.raft.membership import MemberAddress, Membership
 from ayder.storage.capabilities import serves_member
 from ayder.storage.interface import LogStore
-from ayder.storage.member_file import MemberFile
+from ayder.storage.json_files import MemberFile
 
 Address = tuple[str, int]
 

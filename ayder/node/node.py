@@ -62,8 +62,7 @@ from ayder.schedules.registry import Schedules
 from ayder.schemas.registry import SchemaRegistry
 from ayder.schemas.value_check import SchemaCheck
 from ayder.storage.capabilities import serves_member
-from ayder.storage.clock_file import load_clock
-from ayder.storage.peers_file import load_upgrade
+from ayder.storage.json_files import load_clock, load_upgrade
 from ayder.streams.continuous.supervisor import StreamSupervisor
 from ayder.supervision import Policy, Supervisor, Task
 

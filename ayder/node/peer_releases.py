@@ -24,7 +24,7 @@ from ayder.raft.driver import Driver
 from ayder.raft.peers.handshake import NEWEST_VERSION
 from ayder.raft.peers.network import PeerNetwork
 from ayder.storage.capabilities import serves_member
-from ayder.storage.peers_file import Upgrade, load_peer_versions, save_peer_versions
+from ayder.storage.json_files import Upgrade, load_peer_versions, save_peer_versions
 
 logger = logging.getLogger("ayder.node")
 

@@ -23,8 +23,8 @@ from ayder.raft.driver import Network
 from ayder.raft.membership import Membership
 from ayder.raft.snapshot_stream import SnapshotStreams
 from ayder.storage.capabilities import has_segment_files
-from ayder.storage.erasure import forget_erased
 from ayder.storage.interface import CheckpointStore, SnapshotLogStore
+from ayder.storage.json_files import forget_erased
 from ayder.storage.snapshots.checkpoints import read_checkpoint
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, prepare_switch
 from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet, SnapshotSets

@@ -7,7 +7,7 @@ from pathlib import Path
 import msgspec
 import pytest
 
-from ayder.storage.clock_file import CLOCK_FILE
+from ayder.storage.json_files import CLOCK_FILE
 from tests.support.clocks import Clocks
 from tests.support.in_process import BELOW_LEVEL_3, Client
 from tests.support.lives import living

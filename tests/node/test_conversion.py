@@ -12,7 +12,7 @@ import pytest
 import trio
 
 from ayder.node import conversion
-from ayder.storage.member_file import MEMBER_FILE, MemberFile, load_member
+from ayder.storage.json_files import MEMBER_FILE, MemberFile, load_member
 from tests.support.growing import FIRST, Growing, growing
 from tests.support.in_process import Client, running
 from tests.support.three_nodes import until

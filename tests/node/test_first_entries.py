@@ -9,7 +9,7 @@ from typing import Any
 import pytest
 
 from ayder.node.clocks import NodeClocks, start_log_clock
-from ayder.storage.clock_file import load_clock
+from ayder.storage.json_files import load_clock
 from tests.support.clocks import Clocks
 
 MONTH_MS = 30 * 86_400_000

@@ -6,7 +6,7 @@ from ayder.cli.commands.admin.diagnosis import findings
 from ayder.model.commands import RequireLevel, encode_block, encode_command
 from ayder.model.entries import EntryKind, LogEntry, Placement
 from ayder.model.errors import CorruptLog
-from ayder.storage.peers_file import load_upgrade
+from ayder.storage.json_files import load_upgrade
 from tests.support.backups import download, restored
 from tests.support.clocks import Clocks
 from tests.support.in_process import BELOW_LEVEL_3, running

@@ -1,6 +1,6 @@
 """A cluster accepts the first use of a feature while a member is down, unless that member's release is unknown."""
 
-from ayder.storage.peers_file import load_peer_versions
+from ayder.storage.json_files import load_peer_versions
 from tests.support import three_nodes as support
 from tests.support.backups import download, restored
 from tests.support.growing import FIRST, growing

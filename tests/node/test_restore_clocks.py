@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from ayder.storage.clock_file import load_clock
+from ayder.storage.json_files import load_clock
 from tests.node.test_backup_cluster import SMALL, TOML
 from tests.node.test_clocks import DAY_MS, HOUR_MS, MINUTE_MS, left_ms, produce, stamps, warnings
 from tests.support.backups import download, restored

@@ -11,7 +11,7 @@ from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog, NewerFormat
 from ayder.storage.aof import AofLogStore
 from ayder.storage.files import REAL_FILES, Files, RealFiles
-from ayder.storage.member_file import MEMBER_FILE, MemberFile, load_member, remove_member, save_member
+from ayder.storage.json_files import MEMBER_FILE, MemberFile, load_member, remove_member, save_member
 
 NAMED, JOINED = "11" * 16, "22" * 16
 

@@ -23,7 +23,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, Queue, QueueTable
 from ayder.broker.state.topics import Topic, TopicCatalogue, murmur2, partition_for_key
 from ayder.broker.time_slices import TimeSlice
-from ayder.config.topics_settings import TopicsConfig
+from ayder.config.settings import TopicsConfig
 from ayder.model.commands import LEVEL_3, QUEUE_OPS, RUN, Condition, EndsAt, Guard, LeasesHeld
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QUEUE_HEAD, QueueOp, QueueOpKind, encode_op

@@ -26,7 +26,7 @@ from ayder.broker.state.in_flight import TOO_EARLY, Refused
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.config.topics_settings import TopicsConfig
+from ayder.config.settings import TopicsConfig
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 from ayder.model.records import Record, partition_uid

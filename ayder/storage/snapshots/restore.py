@@ -22,9 +22,9 @@ import attrs
 from ayder.model.clocks import ClockReading
 from ayder.model.entries import HardState
 from ayder.model.errors import CorruptLog
-from ayder.storage.clock_file import save_clock
 from ayder.storage.directory_lock import DirectoryLock
 from ayder.storage.files import REAL_FILES, Files, Poison, remove_if_exists, write_pieces
+from ayder.storage.json_files import save_clock
 from ayder.storage.meta import MetaFile, MetaState
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark, write_checkpoint

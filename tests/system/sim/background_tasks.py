@@ -22,7 +22,7 @@ from ayder.model.entries import NodeId
 from ayder.model.errors import CorruptLog
 from ayder.node.data_directory import DataDirectory, StartingPoint
 from ayder.raft.messages import Message, Outbound
-from ayder.storage.clock_file import load_clock
+from ayder.storage.json_files import load_clock
 from ayder.storage.snapshots.checkpoints import MemoryCheckpointStore
 from tests.system.sim.data_directory_disk import DataDirectoryDisk
 from tests.system.sim.knobs import Knobs

@@ -37,9 +37,7 @@ import ayder.runtime.clocks as system_clocks
 from ayder.kv.exports import ExportReader
 from ayder.model.clocks import LogClock
 from ayder.raft import snapshot_stream
-from ayder.storage.clock_file import save_clock
-from ayder.storage.erasure import forget_erased, load_erased, save_erased
-from ayder.storage.peers_file import save_peer_versions
+from ayder.storage.json_files import forget_erased, load_erased, save_clock, save_erased, save_peer_versions
 from ayder.storage.segments.sealed_entries import sealed_entries
 from ayder.storage.snapshots.install import IncomingSet, finish_switch, has_received, prepare_switch
 from ayder.storage.snapshots.snapshot_set import SnapshotSets, pinned_files
