@@ -1,11 +1,10 @@
 """The ``[archive]`` section of the settings."""
 
-import re
 from urllib.parse import urlsplit
 
 import attrs
 
-from ayder.config.declaration import MIB, milliseconds, not_empty, server_url, setting, size
+from ayder.config.declaration import MIB, matching, milliseconds, not_empty, server_url, setting, size
 
 
 def archive_url(value: str) -> str | None:
@@ -13,20 +12,14 @@ def archive_url(value: str) -> str | None:
     parts = urlsplit(value)
     is_bucket = parts.scheme == "s3" and bool(parts.netloc)
     is_directory = parts.scheme == "file" and not parts.netloc and len(parts.path) > 1
-    plain = not parts.query and not parts.fragment and "@" not in parts.netloc
-    return None if not value or (plain and (is_bucket or is_directory)) else "must be s3://BUCKET/PREFIX or file:///DIRECTORY"
+    has_extras = parts.query or parts.fragment or "@" in parts.netloc
+    if value and (has_extras or not (is_bucket or is_directory)):
+        return "must be s3://BUCKET/PREFIX or file:///DIRECTORY"
+    return None
 
 
 def _endpoint(value: str) -> str | None:
     return "must be http://HOST[:PORT] or https://HOST[:PORT]" if server_url(value) else None
-
-
-def _encryption_key(value: str) -> str | None:
-    return (
-        None
-        if re.fullmatch(r"([0-9a-fA-F]{64})?", value)
-        else "must be 64 hexadecimal digits; generate a key with `openssl rand -hex 32`"
-    )
 
 
 @attrs.frozen(kw_only=True)
@@ -41,7 +34,7 @@ class ArchiveConfig:
     encryption_key: str = setting(
         "",
         "key for encrypting archive objects, as 64 hexadecimal digits; empty disables encryption",
-        check=_encryption_key,
+        check=matching(r"([0-9a-fA-F]{64})?", "must be 64 hexadecimal digits; generate a key with `openssl rand -hex 32`"),
         shown=False,
     )
     interval_ms: int = milliseconds(

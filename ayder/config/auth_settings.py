@@ -4,20 +4,19 @@ import re
 
 import attrs
 
-from ayder.config.declaration import not_empty, path_prefixes, setting
+from ayder.config.declaration import matching, not_empty, path_prefixes, setting
 from ayder.config.misplaced_tokens import shown_scope
 
 SCOPE = re.compile(r"\*|admin|metrics|(produce|consume|read|kv)(:[A-Za-z0-9._:*-]+)?|schemas(:(read|write))?")
 _SCOPES = "*, admin, metrics, produce:TOPIC, consume:TOPIC, read:TOPIC, kv:NAMESPACE, schemas:read, schemas:write"
 
+_sha256 = matching(r"[0-9a-f]{64}", "must be the 64 lower-case hex digits of the token's SHA-256")
+_access_key_id = matching(r"[A-Za-z0-9._-]{1,128}", "must be 1 to 128 letters, digits, '.', '_' or '-'")
+
 
 def _scopes(values: tuple[str, ...]) -> str | None:
     wrong = [value for value in values if not SCOPE.fullmatch(value)]
     return f"invalid scope (expected {_SCOPES}): {', '.join(map(shown_scope, wrong))}" if wrong else None
-
-
-def _sha256(value: str) -> str | None:
-    return None if re.fullmatch(r"[0-9a-f]{64}", value) else "must be the 64 lower-case hex digits of the token's SHA-256"
 
 
 def _limit(value: int | None) -> str | None:
@@ -41,7 +40,9 @@ class TokenConfig:
 def _unique_tokens(tokens: tuple[TokenConfig, ...]) -> str | None:
     if len({token.name for token in tokens}) < len(tokens):
         return "two tokens have the same name"
-    return "two entries have the same sha256" if len({token.sha256 for token in tokens}) < len(tokens) else None
+    if len({token.sha256 for token in tokens}) < len(tokens):
+        return "two entries have the same sha256"
+    return None
 
 
 @attrs.frozen(kw_only=True)
@@ -62,10 +63,6 @@ class AuthConfig:
     )
     insecure_dev: bool = setting(False, "accept the token `dev`, with full access, from any address")
     rate_limits: bool = setting(True, "enforce the tokens' rate limits")
-
-
-def _access_key_id(value: str) -> str | None:
-    return None if re.fullmatch(r"[A-Za-z0-9._-]{1,128}", value) else "must be 1 to 128 letters, digits, '.', '_' or '-'"
 
 
 @attrs.frozen(kw_only=True)

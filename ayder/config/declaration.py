@@ -15,13 +15,15 @@ KIB = 1024
 MIB = 1024 * KIB
 ONE_DAY_MS = 24 * 3600 * 1000
 
+Validator = Callable[[Any], str | None]
+
 
 class InvalidValue(ValueError):
-    """An invalid setting value. ``complaint`` is the message without the value, for settings that may be secret."""
+    """An invalid setting value. ``problem`` is the message without the value, which is shown if the setting may be secret."""
 
-    def __init__(self, complaint: str, value: object, why: str = "") -> None:
-        super().__init__(f"{complaint} got {value!r}{why}")
-        self.complaint = complaint.rstrip(",;")
+    def __init__(self, problem: str, value: object, suffix: str = "") -> None:
+        super().__init__(f"{problem} got {value!r}{suffix}")
+        self.problem = problem.rstrip(",;")
 
 
 def setting(
@@ -32,7 +34,7 @@ def setting(
     at_least: float | None = None,
     at_most: float | None = None,
     one_of: tuple[str | int, ...] = (),
-    check: Callable[[Any], str | None] | None = None,
+    check: Validator | None = None,
     shown: bool = True,
 ) -> Any:
     """Declare a setting. Limits are inclusive, ``check`` is a validator, and ``shown=False`` marks a secret."""
@@ -46,8 +48,8 @@ def setting(
             raise ValueError(f"must be at most {at_most}, got {value}")
         if one_of and value not in one_of:
             raise InvalidValue(f"must be one of {', '.join(map(str, one_of))};", value)
-        if check is not None and (complaint := check(value)):
-            raise ValueError(complaint)
+        if check is not None and (problem := check(value)):
+            raise ValueError(problem)
 
     limits = {"at_least": at_least, "at_most": at_most, "one_of": one_of}
     return attrs.field(default=default, validator=validate, repr=shown, metadata={"help": help, "unit": unit, **limits})
@@ -66,6 +68,11 @@ def size(default: int, help: str, *, at_least: int = 1, at_most: int = 1 << 40) 
 def count(default: int, help: str, *, at_least: int = 1, at_most: int = 1_000_000) -> Any:
     """Declare a setting that is a count."""
     return setting(default, help, at_least=at_least, at_most=at_most)
+
+
+def matching(pattern: str, message: str) -> Validator:
+    """Return a validator that reports ``message`` unless the whole value matches the regular expression ``pattern``."""
+    return lambda value: None if re.fullmatch(pattern, value) else message
 
 
 def not_empty(value: str) -> str | None:
@@ -87,11 +94,9 @@ def path_prefixes(values: tuple[str, ...]) -> str | None:
 
 def node_name(value: str) -> str | None:
     """Validate a node or cluster name."""
-    return (
-        None
-        if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", value)
-        else f"not a name: {value!r}; use up to 128 letters, digits, '.', '_' or '-', starting with a letter or digit"
-    )
+    if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}", value):
+        return None
+    return f"not a name: {value!r}; use up to 128 letters, digits, '.', '_' or '-', starting with a letter or digit"
 
 
 def server_url(value: str) -> str | None:
@@ -102,5 +107,5 @@ def server_url(value: str) -> str | None:
         port = urlsplit(value).port
     except ValueError:
         port = 0
-    fits = re.fullmatch(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?", value) and port != 0
-    return None if fits else f"not the URL of a node (http://HOST[:PORT]): {value!r}"
+    is_valid = re.fullmatch(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]+)?", value) and port != 0
+    return None if is_valid else f"not the URL of a node (http://HOST[:PORT]): {value!r}"

@@ -49,8 +49,9 @@ def config_from_process(
 
     Pass ``bind_known=False`` if an ASGI server opens the listener. Raise ``ConfigError`` if the settings are invalid.
     """
-    # --config "" is an error, not a default.
-    path = (os.environ.get(CONFIG_FILE_VARIABLE) or None) if config_path is None else config_path
+    path = config_path
+    if path is None:  # an empty --config is an error, whereas an empty variable counts as unset
+        path = os.environ.get(CONFIG_FILE_VARIABLE) or None
     text = None if path is None else _read_config_file(path)
     flags = argv_settings or {}
     config = load_config(flags, os.environ, text, bind_known=bind_known, host_name=os.uname().nodename, cpus=platform.cpu_count())

@@ -44,7 +44,7 @@ WHOLE_NUMBERS = {
     "RF_HA_ELECTION_TIMEOUT_MS": "raft.election_timeout_ms",
 }
 
-HONOURED = {
+SUPPORTED = {
     *WHOLE_NUMBERS,
     *(name for name, _default in RATE_DEFAULTS),
     "PORT",
@@ -59,8 +59,8 @@ HONOURED = {
     "LOG_LEVEL",
 }
 
-WITHOUT_MEANING = re.compile(r"RF_.+|RAMFORGE_.+|RL_DEFAULT_.+|BP_MAX_SEALED_Q|LOG_TIMESTAMP")
-"""Matches the C implementation's variables. Those that are not in ``HONOURED`` are ignored with a warning."""
+LEGACY_NAME = re.compile(r"RF_.+|RAMFORGE_.+|RL_DEFAULT_.+|BP_MAX_SEALED_Q|LOG_TIMESTAMP")
+"""Matches the C implementation's variables. Those that are not in ``SUPPORTED`` are ignored with a warning."""
 
 
 @attrs.define
@@ -69,28 +69,28 @@ class LegacySettings:
 
     settings: dict[str, tuple[object, str]] = attrs.Factory(dict)
     warnings: list[str] = attrs.Factory(list)
-    mistakes: list[str] = attrs.Factory(list)
+    errors: list[str] = attrs.Factory(list)
 
 
 def translate(environ: Mapping[str, str], host_name: str = "") -> LegacySettings:
     """Translate all legacy variables in ``environ``. Errors are collected, not raised.
 
-    A cluster member's node id is the first that is set of ``RF_HA_NODE_ID``, ``host_name`` and ``HOSTNAME``.
+    A cluster member's node id is ``RF_HA_NODE_ID``, or else ``host_name``, or else the variable ``HOSTNAME``.
     """
     present = {name: value for name, value in environ.items() if value}
-    found = LegacySettings()
-    _rocket(present, found)
-    _listener(present, found)
-    _numbers(present, WHOLE_NUMBERS, found)
-    _auth(present, found)
+    result = LegacySettings()
+    _translate_rocket(present, result)
+    _translate_listener(present, result)
+    _translate_numbers(present, WHOLE_NUMBERS, result)
+    _translate_auth(present, result)
     if "RF_HA_NODE_ID" in present:
-        found.settings["raft.node_id"] = (present["RF_HA_NODE_ID"], "RF_HA_NODE_ID")
-    member = present.get("RF_HA_ENABLED") == "1"
-    if member:
-        _member(present, host_name or present.get("HOSTNAME", ""), found)
-    _log_level(present, found)
-    _warn_of_ignored(present, HONOURED | MEMBER_NAMES if member else HONOURED, found)
-    return found
+        result.settings["raft.node_id"] = (present["RF_HA_NODE_ID"], "RF_HA_NODE_ID")
+    is_member = present.get("RF_HA_ENABLED") == "1"
+    if is_member:
+        _translate_member(present, host_name or present.get("HOSTNAME", ""), result)
+    _translate_log_level(present, result)
+    _warn_of_ignored(present, SUPPORTED | MEMBER_NAMES if is_member else SUPPORTED, result)
+    return result
 
 
 def parse_tokens(text: str, defaults: tuple[int, int, int]) -> list[tuple[str, tuple[int, int, int]]]:
@@ -119,17 +119,17 @@ def _leading_number(text: str) -> int:
     return int(digits[1]) if digits else 0
 
 
-def _rocket(present: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_rocket(present: Mapping[str, str], result: LegacySettings) -> None:
     """Translate ``RF_ROCKET``, which used to disable the log, into the default topic storage, and add a warning."""
     if not present.get("RF_ROCKET", "0").startswith("0"):
-        found.settings["topics.default_storage"] = ("rocket", "RF_ROCKET")
-        found.warnings.append(
+        result.settings["topics.default_storage"] = ("rocket", "RF_ROCKET")
+        result.warnings.append(
             "environment RF_ROCKET: new topics are kept in memory only by default, and are lost on a restart or "
             "leader change; existing topics keep their storage"
         )
 
 
-def _listener(present: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_listener(present: Mapping[str, str], result: LegacySettings) -> None:
     """Translate ``RF_HTTP_PORT``, ``PORT`` or ``RF_HTTP_ADDR``, whichever is set first, into the address to listen on.
 
     Only ``RF_HTTP_ADDR`` can include a host.
@@ -137,44 +137,46 @@ def _listener(present: Mapping[str, str], found: LegacySettings) -> None:
     name = next((name for name in ("RF_HTTP_PORT", "PORT", "RF_HTTP_ADDR") if name in present), None)
     if name is None:
         return
-    host, colon, port = present[name].rpartition(":") if name == "RF_HTTP_ADDR" else ("", "", present[name])
+    host, port = "", present[name]
+    if name == "RF_HTTP_ADDR":
+        host, _, port = port.rpartition(":")
     if not re.fullmatch(r"[0-9]{1,5}", port.strip()):
-        found.mistakes.append(f"environment {name}: expected a port, got {present[name]!r}")
+        result.errors.append(f"environment {name}: expected a port, got {present[name]!r}")
         return
-    found.settings["http.port"] = (int(port), name)
-    if colon and host:
-        found.settings["http.host"] = (host.strip("[]"), name)
+    result.settings["http.port"] = (int(port), name)
+    if host:
+        result.settings["http.host"] = (host.strip("[]"), name)
 
 
-def _numbers(present: Mapping[str, str], names: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_numbers(present: Mapping[str, str], names: Mapping[str, str], result: LegacySettings) -> None:
     for name, path in names.items():
         if name not in present:
             continue
         if re.fullmatch(r"[0-9]{1,18}", present[name].strip()):
-            found.settings[path] = (int(present[name]), name)
+            result.settings[path] = (int(present[name]), name)
         else:
-            found.mistakes.append(f"environment {name}: expected a whole number, got {present[name]!r}")
+            result.errors.append(f"environment {name}: expected a whole number, got {present[name]!r}")
 
 
-def _member(present: Mapping[str, str], host_name: str, found: LegacySettings) -> None:
+def _translate_member(present: Mapping[str, str], host_name: str, result: LegacySettings) -> None:
     """Translate the cluster variables. ``RF_HA_NODES`` is required, or the node would acknowledge unreplicated writes."""
     if "RF_HA_NODES" not in present:
-        found.mistakes.append("environment RF_HA_ENABLED=1: RF_HA_NODES must name the nodes (id:host:raft_port[:priority],...)")
+        result.errors.append("environment RF_HA_ENABLED=1: RF_HA_NODES must name the nodes (id:host:raft_port[:priority],...)")
         return
     try:
-        found.settings["cluster.nodes"] = (parse_nodes(present["RF_HA_NODES"]), "RF_HA_NODES")
+        result.settings["cluster.nodes"] = (parse_nodes(present["RF_HA_NODES"]), "RF_HA_NODES")
     except ValueError as exc:
-        found.mistakes.append(f"environment RF_HA_NODES: {exc}")
+        result.errors.append(f"environment RF_HA_NODES: {exc}")
     if "RF_HA_NODE_ID" not in present and host_name:
-        found.settings["raft.node_id"] = (host_name, "RF_HA_NODES (the name of this machine)")
+        result.settings["raft.node_id"] = (host_name, "RF_HA_NODES (the name of this machine)")
     if "RF_HA_SYNC_MODE" in present:
         mode = WRITE_MODES.get(present["RF_HA_SYNC_MODE"].strip())
         if mode is None:
-            found.mistakes.append(f"environment RF_HA_SYNC_MODE: must be 0, 1 or 2, got {present['RF_HA_SYNC_MODE']!r}")
+            result.errors.append(f"environment RF_HA_SYNC_MODE: must be 0, 1 or 2, got {present['RF_HA_SYNC_MODE']!r}")
         else:
-            found.settings["cluster.write_mode"] = (mode, "RF_HA_SYNC_MODE")
-    _numbers(present, MEMBER_NUMBERS, found)
-    _member_tls(present, found)
+            result.settings["cluster.write_mode"] = (mode, "RF_HA_SYNC_MODE")
+    _translate_numbers(present, MEMBER_NUMBERS, result)
+    _translate_member_tls(present, result)
 
 
 def parse_nodes(text: str) -> list[dict[str, object]]:
@@ -185,13 +187,15 @@ def parse_nodes(text: str) -> list[dict[str, object]]:
         if parts is None:
             raise ValueError(f"expected id:host:raft_port[:priority], got {entry!r}")
         table: dict[str, object] = {"id": parts[1], "host": parts[2].strip("[]"), "raft_port": int(parts[3])}
-        tables.append(table | ({"priority": int(parts[4])} if parts[4] else {}))
+        if parts[4]:
+            table["priority"] = int(parts[4])
+        tables.append(table)
     if not tables:
         raise ValueError("must list at least one node")
     return tables
 
 
-def _member_tls(present: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_member_tls(present: Mapping[str, str], result: LegacySettings) -> None:
     """Translate the variables that name the TLS files for peer connections.
 
     ``RF_HA_TLS=1`` requires all three files and ``RF_HA_TLS=0`` ignores them. If it is unset, any that are given are used.
@@ -200,29 +204,29 @@ def _member_tls(present: Mapping[str, str], found: LegacySettings) -> None:
     if switch == "0":
         return
     if switch not in ("", "1"):
-        found.mistakes.append(f"environment RF_HA_TLS: must be 0 or 1, got {present['RF_HA_TLS']!r}")
+        result.errors.append(f"environment RF_HA_TLS: must be 0 or 1, got {present['RF_HA_TLS']!r}")
     missing = [name for name in TLS_FILES if name not in present]
     if switch == "1" and missing:
-        found.mistakes.append(f"environment RF_HA_TLS=1: {', '.join(missing)} must be set")
+        result.errors.append(f"environment RF_HA_TLS=1: {', '.join(missing)} must be set")
         return
-    found.settings.update((path, (present[name], name)) for name, path in TLS_FILES.items() if name in present)
+    result.settings.update((path, (present[name], name)) for name, path in TLS_FILES.items() if name in present)
 
 
-def _auth(present: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_auth(present: Mapping[str, str], result: LegacySettings) -> None:
     if "RF_AUTH_SKIP_PREFIXES" in present:
         prefixes = [part.strip() for part in re.split("[,;]", present["RF_AUTH_SKIP_PREFIXES"]) if part.strip()]
-        found.settings["auth.skip_prefixes"] = (prefixes, "RF_AUTH_SKIP_PREFIXES")
+        result.settings["auth.skip_prefixes"] = (prefixes, "RF_AUTH_SKIP_PREFIXES")
     if not present.get("RF_HTTP_DISABLE_RL", "0").startswith("0"):
-        found.settings["auth.rate_limits"] = (False, "RF_HTTP_DISABLE_RL")
+        result.settings["auth.rate_limits"] = (False, "RF_HTTP_DISABLE_RL")
     if "RF_BEARER_TOKENS" in present:
         rps, burst, daily = (_leading_number(present.get(name, "")) or default for name, default in RATE_DEFAULTS)
         try:
             tokens = parse_tokens(present["RF_BEARER_TOKENS"], (rps, burst, daily))
         except ValueError as exc:
-            found.mistakes.append(f"environment RF_BEARER_TOKENS: {exc}")
+            result.errors.append(f"environment RF_BEARER_TOKENS: {exc}")
         else:
             tables = [_token_table(f"legacy-{number}", *token) for number, token in enumerate(tokens, start=1)]
-            found.settings["auth.tokens"] = (tables, "RF_BEARER_TOKENS")
+            result.settings["auth.tokens"] = (tables, "RF_BEARER_TOKENS")
 
 
 def _token_table(name: str, token: str, limits: tuple[int, int, int]) -> dict[str, object]:
@@ -231,20 +235,20 @@ def _token_table(name: str, token: str, limits: tuple[int, int, int]) -> dict[st
     return {"name": name, "sha256": digest, "scopes": ["*"], "requests_per_second": rps, "burst": burst, "daily": daily}
 
 
-def _log_level(present: Mapping[str, str], found: LegacySettings) -> None:
+def _translate_log_level(present: Mapping[str, str], result: LegacySettings) -> None:
     """Translate ``LOG_LEVEL``. An unknown level is only a warning, because other programs read this variable too."""
     if "LOG_LEVEL" not in present:
         return
     level = LEVELS.get(present["LOG_LEVEL"].strip().lower())
     if level is None:
-        found.warnings.append(f"environment LOG_LEVEL: {present['LOG_LEVEL']!r} is not a log level, so it is ignored")
+        result.warnings.append(f"environment LOG_LEVEL: {present['LOG_LEVEL']!r} is not a log level, so it is ignored")
     else:
-        found.settings["logging.level"] = (level, "LOG_LEVEL")
+        result.settings["logging.level"] = (level, "LOG_LEVEL")
 
 
-def _warn_of_ignored(present: Mapping[str, str], honoured: set[str], found: LegacySettings) -> None:
-    rest = sorted(name for name in present if WITHOUT_MEANING.fullmatch(name) and name not in honoured)
-    if "RF_HA_NODES" in rest or present.get("RF_HA_ENABLED", "0") not in ("0", "1"):
-        found.warnings.append("RF_HA_ENABLED is not exactly 1, so this node runs standalone, not as a cluster member")
-    if rest:
-        found.warnings.append(f"these variables of the C implementation are not supported and are ignored: {', '.join(rest)}")
+def _warn_of_ignored(present: Mapping[str, str], supported: set[str], result: LegacySettings) -> None:
+    ignored = sorted(name for name in present if LEGACY_NAME.fullmatch(name) and name not in supported)
+    if "RF_HA_NODES" in ignored or present.get("RF_HA_ENABLED", "0") not in ("0", "1"):
+        result.warnings.append("RF_HA_ENABLED is not exactly 1, so this node runs standalone, not as a cluster member")
+    if ignored:
+        result.warnings.append(f"these variables of the C implementation are not supported and are ignored: {', '.join(ignored)}")

@@ -2,6 +2,9 @@
 
 ``load_config`` is a pure function; ``launch.py`` reads the real file and environment. An unknown setting is an error. All
 errors are reported together, each with its path and source, and the source of every value is recorded.
+
+A setting's *path* is ``section.name``, such as ``http.port``. Loading has two steps. First the raw values of all sources are
+collected in ``Sources``. Then cattrs *structures* them: it checks their types, runs the validators and builds the ``Config``.
 """
 
 import difflib
@@ -9,7 +12,7 @@ import json
 import operator
 import re
 import tomllib
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from types import GenericAlias
 from typing import Any
@@ -23,14 +26,7 @@ from ayder.config import legacy_environment
 from ayder.config.auth_settings import AccessKeyConfig
 from ayder.config.declaration import InvalidValue
 from ayder.config.misplaced_tokens import HIDDEN, is_secret, shown_name, token_hash
-from ayder.config.settings import (
-    SECTIONS,
-    Config,
-    MemberConfig,
-    TokenConfig,
-    is_loopback,
-    settings,
-)
+from ayder.config.settings import SECTIONS, Config, MemberConfig, TokenConfig, is_loopback, settings
 from ayder.config.webhook_settings import InboundHookConfig, OutboundHookConfig
 
 __all__ = ["CONFIG_FILE_VARIABLE", "DEV_TOKEN", "ConfigError", "load_config", "token_hash"]
@@ -50,11 +46,11 @@ LISTS_OF_TEXT = tuple[str, ...]
 
 
 class ConfigError(Exception):
-    """The settings are invalid. ``mistakes`` has one message per error, starting with the setting's path."""
+    """The settings are invalid. ``errors`` has one message per error, starting with the setting's path."""
 
-    def __init__(self, mistakes: list[str]) -> None:
-        super().__init__("\n".join(mistakes))
-        self.mistakes = tuple(mistakes)
+    def __init__(self, errors: list[str]) -> None:
+        super().__init__("\n".join(errors))
+        self.errors = tuple(errors)
 
 
 @attrs.define
@@ -64,8 +60,8 @@ class Sources:
     values: dict[str, Any] = attrs.Factory(dict)
     """Raw values by section and setting, in the structure of the TOML file."""
     origins: dict[str, str] = attrs.Factory(dict)
-    mistakes: list[str] = attrs.Factory(list)
-    near_settings: list[tuple[str, str, str]] = attrs.Factory(list)
+    errors: list[str] = attrs.Factory(list)
+    misspelt_variables: list[tuple[str, str, str]] = attrs.Factory(list)
     """Environment variables that would name a setting if they had a double underscore after the section.
 
     An example is ``AYDER_HTTP_PORT`` for ``AYDER_HTTP__PORT``. Each item is (variable name, setting path, value).
@@ -84,16 +80,16 @@ class Sources:
             is_automatic = (path, text) == ("http.workers", "auto")
             self.put(path, text if is_automatic else read_text(TYPES[path], text), origin)
         except InvalidValue as exc:
-            self.mistakes.append(f"{path}: {exc.complaint if is_secret(path) else exc} (from {origin})")
+            self.errors.append(f"{path}: {exc.problem if is_secret(path) else exc} (from {origin})")
 
 
-TYPES: dict[str, Any] = {}
-for _section in SECTIONS.values():
-    attrs.resolve_types(_section)
 _ENTRIES: tuple[type[Any], ...] = (TokenConfig, AccessKeyConfig, MemberConfig, InboundHookConfig, OutboundHookConfig)
-for _entry in _ENTRIES:
-    attrs.resolve_types(_entry)
-TYPES.update((f"{section}.{attribute.name}", attribute.type) for section, attribute in settings())
+"""The classes of the tables that appear in lists, such as the entries of ``auth.tokens``."""
+_TABLES: tuple[type[Any], ...] = (*_ENTRIES, *SECTIONS.values())
+for _table in _TABLES:
+    attrs.resolve_types(_table)
+TYPES: dict[str, Any] = {f"{section}.{attribute.name}": attribute.type for section, attribute in settings()}
+"""The type of each setting, by path."""
 
 
 def load_config(
@@ -122,21 +118,21 @@ def load_config(
     http = sources.values.get("http")
     if isinstance(http, dict) and http.get("workers") == "auto":
         http["workers"] = automatic_workers(cpus)
-    mistakes = sources.mistakes + legacy.mistakes
+    errors = sources.errors + legacy.errors
     try:
         config = CONVERTER.structure(sources.values, Config)
     except ClassValidationError as exc:
-        mistakes += _explain(exc, sources.origins)
+        errors += _explain(exc, sources.origins)
     else:
-        mistakes += _meant_as_settings(sources.near_settings, config)
+        errors += _misspelling_errors(sources.misspelt_variables, config)
         if config.cluster.nodes and "raft.node_id" not in sources.origins:
             # With the default, several nodes would have the same id.
-            mistakes.append("raft.node_id: must be set to this node's id in cluster.nodes")
-    if mistakes:
-        raise ConfigError(mistakes)
+            errors.append("raft.node_id: must be set to this node's id in cluster.nodes")
+    if errors:
+        raise ConfigError(errors)
     origins = {path: sources.origins.get(path, "default") for path in TYPES}
-    config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_hidden_names(config)))
-    return _with_dev_token(_as_member(config), bind_known)
+    config = attrs.evolve(config, origins=origins, warnings=(*legacy.warnings, *_token_name_warnings(config)))
+    return _with_dev_token(_with_member_address(config), bind_known)
 
 
 def automatic_workers(cpus: int) -> int:
@@ -144,7 +140,7 @@ def automatic_workers(cpus: int) -> int:
     return 0 if cpus < 4 else min(cpus - 2, 6)
 
 
-def _as_member(config: Config) -> Config:
+def _with_member_address(config: Config) -> Config:
     """Derive ``http.host`` and ``http.port``, unless they are set, from this node's entry in ``cluster.nodes``."""
     own = config.cluster.member(config.raft.node_id)
     if own is None:
@@ -170,7 +166,7 @@ def _member_warnings(config: Config, own: MemberConfig) -> Iterator[str]:
         yield "auth.tokens is empty, so each node generates its own token and rejects clients redirected from another node"
 
 
-def _hidden_names(config: Config) -> Iterator[str]:
+def _token_name_warnings(config: Config) -> Iterator[str]:
     digests = [token.sha256 for token in config.auth.tokens]
     wrong = [str(at) for at, token in enumerate(config.auth.tokens) if shown_name(token.name, digests) != token.name]
     if wrong:
@@ -201,7 +197,7 @@ def _take_toml(sources: Sources, text: str | None) -> None:
     try:
         sources.values = tomllib.loads(text or "")
     except tomllib.TOMLDecodeError as exc:
-        sources.mistakes.append(f"configuration file: not valid TOML: {exc}")
+        sources.errors.append(f"configuration file: not valid TOML: {exc}")
     for section, table in sources.values.items():
         if isinstance(table, dict):
             sources.origins.update((f"{section}.{name}", "file") for name in table)
@@ -215,17 +211,17 @@ def _take_environment(sources: Sources, environ: Mapping[str, str]) -> None:
         if path in TYPES and name.isupper():
             sources.put_text(path, text, f"environment {name}")
         elif "__" not in name:  # Probably meant for a surrounding script or container.
-            sources.near_settings += [(name, one, text) for one in TYPES if one.replace(".", "_") == path]
+            sources.misspelt_variables += [(name, known, text) for known in TYPES if known.replace(".", "_") == path]
         else:
-            sources.mistakes.append(f"environment {name}: no such setting{_did_you_mean(path, _variable)}")
+            sources.errors.append(f"environment {name}: no such setting{_did_you_mean(path, _variable)}")
 
 
-def _meant_as_settings(near: list[tuple[str, str, str]], config: Config) -> Iterator[str]:
+def _misspelling_errors(variables: list[tuple[str, str, str]], config: Config) -> Iterator[str]:
     """Yield an error for each likely misspelt variable, such as ``AYDER_HTTP_PORT`` for ``AYDER_HTTP__PORT``.
 
     A variable is not reported if the setting already has that variable's value.
     """
-    for name, path, text in near:
+    for name, path, text in variables:
         section, _, setting = path.partition(".")
         try:
             matches = CONVERTER.structure(read_text(TYPES[path], text), TYPES[path]) == getattr(getattr(config, section), setting)
@@ -240,14 +236,15 @@ def _take_flags(sources: Sources, argv_settings: Mapping[str, str]) -> None:
         if path in TYPES:
             sources.put_text(path, text, "flag")
         else:
-            sources.mistakes.append(f"flag --set {path}: no such setting{_did_you_mean(path, str)}")
+            sources.errors.append(f"flag --set {path}: no such setting{_did_you_mean(path, str)}")
 
 
 def _variable(path: str) -> str:
     return PREFIX + path.upper().replace(".", "__")
 
 
-def _did_you_mean(path: str, spell: Any) -> str:
+def _did_you_mean(path: str, spell: Callable[[str], str]) -> str:
+    """Suggest the setting that is most similar to the unknown ``path``, if any. ``spell`` formats the suggested path."""
     section = f"{path.partition('.')[0]}."
     known = [name.removeprefix(section) for name in TYPES if name.startswith(section)]
     if known:
@@ -295,7 +292,9 @@ def _read_bool(text: str) -> bool:
 # ---- structuring: types are strict, and each setting is validated separately so that all errors are found ----
 
 
-def _exactly(kind: type, what: str) -> Any:
+def _strict_hook(kind: type, what: str) -> Any:
+    """Return a cattrs hook that accepts only values of type ``kind``, instead of converting them. An int counts as a float."""
+
     def structure(value: object, _type: Any) -> Any:
         if kind is float and type(value) is int:
             return float(value)
@@ -350,10 +349,8 @@ def _table_hook(cls: type[Any]) -> Any:
 
 def _converter() -> cattrs.Converter:
     converter = cattrs.Converter(detailed_validation=True, forbid_extra_keys=True)
-    converter.register_structure_hook(int, _exactly(int, "a whole number"))
-    converter.register_structure_hook(float, _exactly(float, "a number"))
-    converter.register_structure_hook(bool, _exactly(bool, "true or false"))
-    converter.register_structure_hook(str, _exactly(str, "a string"))
+    for scalar, what in ((int, "a whole number"), (float, "a number"), (bool, "true or false"), (str, "a string")):
+        converter.register_structure_hook(scalar, _strict_hook(scalar, what))
     converter.register_structure_hook_func(lambda kind: kind == LISTS_OF_TEXT, _structure_texts)
     for entry in _ENTRIES:
         converter.register_structure_hook_func(partial(operator.eq, GenericAlias(tuple, (entry, ...))), _structure_tables(entry))
@@ -362,24 +359,18 @@ def _converter() -> cattrs.Converter:
 
 
 CONVERTER = _converter()
-_TABLES: tuple[type[Any], ...] = (*_ENTRIES, *SECTIONS.values())
 for _table in _TABLES:
     CONVERTER.register_structure_hook(_table, _table_hook(_table))
+_NOT_SETTINGS: dict[str, Any] = {field.name: override(omit=True) for field in attrs.fields(Config) if field.name not in SECTIONS}
 CONVERTER.register_structure_hook(
-    Config,
-    make_dict_structure_fn(
-        Config,
-        CONVERTER,
-        _cattrs_forbid_extra_keys=True,
-        origins=override(omit=True),
-        warnings=override(omit=True),
-        dev_is_local=override(omit=True),
-        started_with=override(omit=True),
-    ),
+    Config, make_dict_structure_fn(Config, CONVERTER, _cattrs_forbid_extra_keys=True, **_NOT_SETTINGS)
 )
 
 
+# ---- error messages: cattrs passes on only text, so ``_format_error`` puts markers in it that ``_explain`` removes ----
+
 UNKNOWN = "unknown names: "
+"""Precedes the comma-separated names in a table that are not settings."""
 OR_WITH_VALUE = "\0"
 """Separates two versions of an error message: one without the invalid value and one with it.
 
@@ -396,25 +387,40 @@ def _explain(error: ClassValidationError, origins: Mapping[str, str]) -> list[st
         path = path.lstrip(".").replace("webhooks.in_", "webhooks.in")
         without_value, _, with_value = what.partition(OR_WITH_VALUE)
         _, unknown, names = what.partition(UNKNOWN)
-        for name in names.split(", "):
+        for name in names.split(", "):  # one empty name, unless the error is about unknown names
             where = f"{path}.{name}".strip(".")
-            said = without_value if is_secret(path) or not with_value else with_value
-            if unknown and re.fullmatch(r"auth\.tokens\[\d+\]\.token", where):
-                said = "no such setting; configure the token's sha256 instead (`ayder token NAME` generates both)"
-            elif unknown:
-                said = f"no such setting{_did_you_mean(where, str)}"
             origin = origins.get(where) or origins.get(where.partition("[")[0])
-            if unknown and (shown_name(name, ()) != name or (is_secret(path) and not SETTING_NAME.fullmatch(name))):
-                where = f"{path}: {HIDDEN}".removeprefix(": ")
-            lines.append(f"{where}: {said} (from {origin})" if origin else f"{where}: {said}" if where else said)
+            if unknown:
+                message = _unknown_setting_message(where)
+                if _may_be_secret(path, name):
+                    where = f"{path}: {HIDDEN}".removeprefix(": ")
+            elif with_value and not is_secret(path):
+                message = with_value
+            else:
+                message = without_value
+            if origin:
+                message += f" (from {origin})"
+            lines.append(f"{where}: {message}" if where else message)
     return lines
+
+
+def _unknown_setting_message(path: str) -> str:
+    if re.fullmatch(r"auth\.tokens\[\d+\]\.token", path):
+        return "no such setting; configure the token's sha256 instead (`ayder token NAME` generates both)"
+    return f"no such setting{_did_you_mean(path, str)}"
+
+
+def _may_be_secret(table_path: str, name: str) -> bool:
+    """Return whether an unknown setting's name could be a secret that was pasted in the wrong place."""
+    looks_like_token = shown_name(name, ()) != name
+    return looks_like_token or (is_secret(table_path) and not SETTING_NAME.fullmatch(name))
 
 
 def _format_error(error: BaseException, _kind: type | None) -> str:
     if isinstance(error, ForbiddenExtraKeysError):
         return UNKNOWN + ", ".join(sorted(error.extra_fields))
     if isinstance(error, InvalidValue):
-        return f"{error.complaint}{OR_WITH_VALUE}{error}"
+        return f"{error.problem}{OR_WITH_VALUE}{error}"
     if isinstance(error, KeyError):
         return "is missing"
     return str(error)

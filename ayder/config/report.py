@@ -1,7 +1,6 @@
 """Formats settings for ``ayder check-config`` and for the configuration reference. Secrets are never printed.
 
-``make docs`` runs this module to regenerate the configuration reference, and a test checks that it is
-current.
+``make docs`` runs this module to regenerate the configuration reference, and a test checks that it is current.
 """
 
 import inspect
@@ -72,14 +71,8 @@ def settings_tables() -> str:
 
 
 def _table(heading: str, section: type[Any]) -> str:
-    lines = [
-        heading,
-        "",
-        inspect.cleandoc(section.__doc__ or ""),
-        "",
-        "| setting | default | limits | meaning |",
-        "|---|---|---|---|",
-    ]
+    description = inspect.cleandoc(section.__doc__ or "")
+    lines = [heading, "", description, "", "| setting | default | limits | meaning |", "|---|---|---|---|"]
     for attribute in attrs.fields(section):
         default = "(required)" if attribute.default is attrs.NOTHING else _default(attribute)
         name = attribute.name.removesuffix("_")
@@ -102,7 +95,9 @@ def _limits(metadata: Any) -> str:
     if metadata["one_of"]:
         return ", ".join(f"`{choice}`" for choice in metadata["one_of"])
     low, high = metadata["at_least"], metadata["at_most"]
-    return f"{low} … {high}" if high is not None else f"≥ {low}" if low is not None else ""
+    if high is not None:
+        return f"{low} … {high}"
+    return "" if low is None else f"≥ {low}"
 
 
 def rewrite_tables(page: str) -> str:

@@ -12,16 +12,16 @@ _MAX_FILE_BYTES = 4096
 
 def read_secret_keys(config: SqsConfig) -> dict[AccessKeyConfig, bytes]:
     """Return the secret of each access key. Blocks, and raises ``ConfigError`` with every unusable file."""
-    secrets, mistakes = {}, []
+    secrets, errors = {}, []
     for number, key in enumerate(config.credentials):
         try:
             secrets[key] = _read(key.secret_file)
         except OSError as error:
-            mistakes.append(f"sqs.credentials[{number}].secret_file: the file cannot be read: {error.strerror}")
+            errors.append(f"sqs.credentials[{number}].secret_file: the file cannot be read: {error.strerror}")
         except ValueError:
-            mistakes.append(f"sqs.credentials[{number}].secret_file: the file must hold the secret key on one line")
-    if mistakes:
-        raise ConfigError(mistakes)
+            errors.append(f"sqs.credentials[{number}].secret_file: the file must hold the secret key on one line")
+    if errors:
+        raise ConfigError(errors)
     return secrets
 
 

@@ -1,7 +1,9 @@
 """Declares the node's settings, with their defaults, limits and help texts.
 
-A section validates its values on construction. Every setting has a help text, and its name ends in its unit. The
-configuration reference is generated from these declarations.
+``Config`` has one attribute for each section of the TOML file. The sections ``[archive]``, ``[auth]``, ``[sqs]`` and
+``[webhooks]`` are declared in the ``*_settings.py`` modules, and the others here. A section validates its values on
+construction. Every setting has a help text, and its name ends in its unit. The configuration reference is generated from these
+declarations.
 """
 
 import ipaddress
@@ -51,6 +53,8 @@ __all__ = [
 
 DEFAULT_WINDOW_ENTRIES = 16_384
 MAX_WORKERS = 64
+CLUSTER_SIZES = (1, 3, 5, 7)
+_HOST_NAME = r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}"
 _FORWARD_URL = re.compile(r"https?://[\w.-]*\{host\}[\w.-]*(:([1-5]?[0-9]{1,4}|6[0-4][0-9]{3}))?/?")
 
 
@@ -219,9 +223,6 @@ class RaftConfig:
             raise ValueError("tick_ms must not exceed heartbeat_interval_ms")
 
 
-CLUSTER_SIZES = (1, 3, 5, 7)
-
-
 def is_loopback(host: str) -> bool:
     """Return whether ``host`` is a loopback address. ``localhost`` is the only host name that counts as one."""
     try:
@@ -234,10 +235,10 @@ def _host(value: str) -> str | None:
     try:
         ipaddress.ip_address(value)
     except ValueError:
-        return None if re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}", value) else f"not a host name or IP address: {value!r}"
+        return None if re.fullmatch(_HOST_NAME, value) else f"not a host name or IP address: {value!r}"
     if "%" in value:  # An IPv6 zone can contain any character, and the host is used in URLs.
         return f"not a host name or IP address: {value!r}"
-    return "must be a specific address, not a wildcard" if value in ("0.0.0.0", "::") else None  # noqa: S104  (refused, not bound)
+    return "must be a specific address, not a wildcard" if value in ("0.0.0.0", "::") else None  # noqa: S104  (rejected, not bound)
 
 
 def bracketed(host: str) -> str:
@@ -271,18 +272,10 @@ class MemberConfig:
         return url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
 
 
-def _joins(value: str) -> str | None:
-    fits = re.fullmatch(r"(\[[0-9A-Fa-f:.]+\]|[A-Za-z0-9][A-Za-z0-9._-]{0,252}):([0-9]{1,5})", value)
-    return None if not value or (fits and 0 < int(fits[2]) < 65536) else f"must have the form HOST:PORT, got {value!r}"
-
-
-def _size(nodes: tuple[MemberConfig, ...]) -> str | None:
-    if nodes and len(nodes) not in CLUSTER_SIZES:
-        return (
-            f"a cluster has 1, 3, 5 or 7 nodes, not {len(nodes)}: an even number tolerates no more failures than one "
-            "node fewer, and more than 7 make every write slower"
-        )
-    return None
+def _join_address(value: str) -> str | None:
+    match = re.fullmatch(rf"(\[[0-9A-Fa-f:.]+\]|{_HOST_NAME}):([0-9]{{1,5}})", value)
+    is_valid = match is not None and 0 < int(match[2]) < 65536
+    return None if is_valid or not value else f"must have the form HOST:PORT, got {value!r}"
 
 
 def _members(nodes: tuple[MemberConfig, ...]) -> str | None:
@@ -313,7 +306,9 @@ class ClusterConfig:
         (), "cluster members, one table each; empty means a standalone node", check=_members
     )
     join: str = setting(
-        "", "for a new node that is not in `nodes`, the `host:port` that members will connect to once it is added", check=_joins
+        "",
+        "for a new node that is not in `nodes`, the `host:port` that members will connect to once it is added",
+        check=_join_address,
     )
     tls_ca: str = setting("", "PEM file with the CA certificate that signed all nodes' certificates")
     tls_certificate: str = setting("", "PEM file with this node's certificate for peer connections, issued to its node id")
@@ -358,11 +353,16 @@ class ClusterConfig:
             raise ValueError("tls_ca, tls_certificate and tls_key must be set together")
         if self.forward_url and not _FORWARD_URL.fullmatch(self.forward_url):
             raise ValueError("forward_url must be a URL that contains {host} and has no path, such as http://{host}:1109")
-        if not self.join and (objection := _size(self.nodes)):
-            raise ValueError(f"nodes: {objection}")
+        if self.nodes and not self.join and len(self.nodes) not in CLUSTER_SIZES:
+            raise ValueError(
+                f"nodes: a cluster has 1, 3, 5 or 7 nodes, not {len(self.nodes)}: an even number tolerates no more failures "
+                "than one node fewer, and more than 7 make every write slower"
+            )
         if self.join and not self.nodes:
             raise ValueError("join: nodes must list the cluster's current members")
-        hosts = [node.host for node in self.nodes] + ([self.join.rpartition(":")[0]] if self.join else [])
+        hosts = [node.host for node in self.nodes]
+        if self.join:
+            hosts.append(self.join.rpartition(":")[0])
         exposed = [host for host in hosts if not is_loopback(host)]
         if exposed and not all(files):
             raise ValueError(
@@ -480,6 +480,7 @@ class StartedWith:
     file: str | None
     """Path of the configuration file, or ``None`` if there is none."""
     bind_known: bool
+    """False if an ASGI server opens the listener, in which case ``http.host`` does not show who can connect."""
 
 
 @attrs.frozen(kw_only=True)
@@ -559,7 +560,7 @@ SECTIONS: dict[str, type[Any]] = {
 
 
 def settings() -> Iterator[tuple[str, "attrs.Attribute[Any]"]]:
-    """Yield every setting as (section name, attribute), in declaration order. ``in_`` is yielded as ``in``."""
+    """Yield every setting as (section name, attribute), in declaration order, under its name in the TOML file."""
     for name, section in SECTIONS.items():
         for attribute in attrs.fields(section):
             yield name, attribute.evolve(name=attribute.name.removesuffix("_"))

@@ -9,7 +9,7 @@ from urllib.parse import urlsplit
 
 import attrs
 
-from ayder.config.declaration import count, milliseconds, setting
+from ayder.config.declaration import count, matching, milliseconds, setting
 from ayder.model.records import NAME, TOPIC_NAME
 
 HEADER_NAME = r"[!#$%&'*+.^_`|~0-9A-Za-z-]{1,255}"
@@ -27,13 +27,10 @@ _NEVER_SET = re.compile(
 )
 _ORIGIN = re.compile(r"https?://([A-Za-z0-9._-]+|\[[0-9A-Fa-f:.]+\])(:[0-9]{1,5})?(?=[/?]|\Z)")
 
-
-def _hook_name(value: str) -> str | None:
-    return None if re.fullmatch(NAME, value) else f"must match {NAME}"
-
-
-def _topic_or_group(value: str) -> str | None:
-    return None if re.fullmatch(TOPIC_NAME, value) else f"must match {TOPIC_NAME}"
+_hook_name = matching(NAME, f"must match {NAME}")
+_topic_or_group = matching(TOPIC_NAME, f"must match {TOPIC_NAME}")
+_optional_header = matching(f"({HEADER_NAME})?", "must be an HTTP header name")
+_prefix = matching(r"([!-~][ -~]*)?", "must be printable ASCII, and must not start with a space")
 
 
 def _secret_files(paths: tuple[str, ...]) -> str | None:
@@ -46,14 +43,6 @@ def _kept_headers(names: tuple[str, ...]) -> str | None:
     if not all(re.fullmatch(HEADER_NAME, name) for name in names):
         return "must list HTTP header names"
     return "must not list credentials, cookies or ayder-* headers" if any(map(_NEVER_KEPT.fullmatch, names)) else None
-
-
-def _optional_header(name: str) -> str | None:
-    return None if not name or re.fullmatch(HEADER_NAME, name) else "must be an HTTP header name"
-
-
-def _prefix(value: str) -> str | None:
-    return None if re.fullmatch(r"([!-~][ -~]*)?", value) else "must be printable ASCII, and must not start with a space"
 
 
 def _sent_header(name: str) -> str | None:

@@ -6,7 +6,7 @@ import pytest
 
 from ayder.config import report
 from ayder.config.loading import load_config, token_hash
-from tests.config.mistakes import mistakes
+from tests.config.config_errors import config_errors
 
 A_HASH = token_hash("a")
 
@@ -67,7 +67,7 @@ def test_a_member_that_serves_tls_listens_at_its_http_url() -> None:
     nodes = [member("a", 7000, http_url="https://127.0.0.1:8443"), *THREE[1:]]
     config = load_config(of_cluster(nodes, http__tls_certificate="c", http__tls_key="k"), {}, None)
     assert config.http.port == 8443
-    (found,) = mistakes(of_cluster(THREE, http__tls_certificate="c", http__tls_key="k"))
+    (found,) = config_errors(of_cluster(THREE, http__tls_certificate="c", http__tls_key="k"))
     assert "http_url of a must begin with https://" in found
 
 
@@ -83,7 +83,7 @@ def test_explicit_settings_override_derived_ones() -> None:
 
 def test_members_on_a_network_need_certificates_and_should_have_tokens() -> None:
     nodes = [member(name, 7000, host=f"{name}.example") for name in "abc"]
-    (found,) = mistakes(of_cluster(nodes))
+    (found,) = config_errors(of_cluster(nodes))
     assert found.startswith("cluster: without tls_ca, tls_certificate and tls_key every node must be on loopback")
     assert found.endswith("; a.example, b.example, c.example are not")
     config = load_config(of_cluster(nodes) | FILES, {}, None)
@@ -95,7 +95,7 @@ def test_members_on_a_network_need_certificates_and_should_have_tokens() -> None
 
 @pytest.mark.parametrize("count", [2, 4, 6, 8, 9])
 def test_a_cluster_has_an_odd_number_of_nodes_and_at_most_seven(count: int) -> None:
-    (found,) = mistakes(of_cluster([member(f"n{number}", 7000 + 2 * number) for number in range(count)]))
+    (found,) = config_errors(of_cluster([member(f"n{number}", 7000 + 2 * number) for number in range(count)]))
     assert found.startswith(f"cluster: nodes: a cluster has 1, 3, 5 or 7 nodes, not {count}: an even number tolerates no more")
 
 
@@ -130,7 +130,7 @@ def test_valid_cluster_sizes(count: int) -> None:
     ],
 )
 def test_an_invalid_node_entry_is_rejected(second: dict[str, object], expected: str) -> None:
-    (found,) = mistakes(of_cluster([THREE[0], second, THREE[2]]))
+    (found,) = config_errors(of_cluster([THREE[0], second, THREE[2]]))
     assert found.startswith(expected)
 
 
@@ -149,14 +149,14 @@ def test_an_invalid_node_entry_is_rejected(second: dict[str, object], expected: 
     ],
 )
 def test_an_invalid_cluster_is_rejected(flags: dict[str, str], expected: str) -> None:
-    (found,) = mistakes(of_cluster(THREE) | flags)
+    (found,) = config_errors(of_cluster(THREE) | flags)
     assert found.startswith(expected)
 
 
 def test_a_member_must_set_its_node_id_even_if_the_default_would_match() -> None:
     """Two machines that share a file without ``node_id`` would both use the default id."""
     nodes = [member("node-1", 7000), *THREE[1:]]
-    assert mistakes({"cluster.nodes": json.dumps(nodes)}) == ["raft.node_id: must be set to this node's id in cluster.nodes"]
+    assert config_errors({"cluster.nodes": json.dumps(nodes)}) == ["raft.node_id: must be set to this node's id in cluster.nodes"]
     assert load_config(of_cluster(nodes) | {"raft.node_id": "node-1"}, {}, None).http.port == 7001
 
 

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from ayder.config import report
 from ayder.config.loading import DEV_TOKEN, ConfigError, load_config, token_hash
 from ayder.config.settings import Config, HttpConfig, RaftConfig, is_loopback, settings
-from tests.config.mistakes import mistakes
+from tests.config.config_errors import config_errors
 
 ROOT = pathlib.Path(__file__).parents[2]
 A_HASH = token_hash("a")
@@ -66,7 +66,7 @@ def test_lists_and_tables_are_parsed_from_text() -> None:
 
 
 def test_all_errors_are_reported_together_with_path_and_source() -> None:
-    found = mistakes(
+    found = config_errors(
         {"http.port": "65536", "http.prot": "1", "storage.gc_live_ratio": "nan"},
         {"AYDER_RAFT__TICK_MS": "soon", "AYDER_HTTP__HOTS": "x"},
         'zoo = 1\nstorage = 5\n[http]\nhost = 7\ncolour = 1\nprot = 1\n[[auth.tokens]]\nsha256 = "12"\nscopes = ["cook"]\n',
@@ -117,13 +117,13 @@ def test_all_errors_are_reported_together_with_path_and_source() -> None:
     ],
 )
 def test_an_invalid_value_is_explained(toml: str, expected: str) -> None:
-    (found,) = mistakes(toml=toml)
+    (found,) = config_errors(toml=toml)
     assert found.startswith(expected)
 
 
 def test_two_tokens_must_differ() -> None:
     entry = f'{{name = "%s", sha256 = "{A_HASH}"}}'
-    (found,) = mistakes(toml=f"[auth]\ntokens = [{entry % 'x'}, {entry % 'y'}]")
+    (found,) = config_errors(toml=f"[auth]\ntokens = [{entry % 'x'}, {entry % 'y'}]")
     assert "two entries have the same sha256" in found
 
 
@@ -131,7 +131,7 @@ def test_two_tokens_must_differ() -> None:
     "name", ["AYDER_FOO__BAR", "AYDER_HTTP_PORT", "ayder_http__port".upper().replace("PORT", "port"), "AYDER___"]
 )
 def test_an_unknown_ayder_variable_is_an_error(name: str) -> None:
-    (found,) = mistakes(environ={name: "1"})
+    (found,) = config_errors(environ={name: "1"})
     assert found.startswith(f"environment {name}: no such setting")
 
 
@@ -147,7 +147,7 @@ def test_an_unknown_ayder_variable_is_an_error(name: str) -> None:
 )
 def test_a_variable_missing_an_underscore_is_an_error_unless_the_value_matches(name: str, same: str, other: str) -> None:
     assert load_config({}, {name: same}, None) == load_config({}, {}, None)
-    (found,) = mistakes(environ={name: other})
+    (found,) = config_errors(environ={name: other})
     assert found.startswith(f"environment {name}: no such setting; did you mean AYDER_") and "__" in found
 
 
@@ -174,8 +174,8 @@ def test_no_text_crashes_the_loader(flags: dict[str, str]) -> None:
     try:
         config = load_config(flags, {}, None)
     except ConfigError as exc:
-        assert exc.mistakes
-        assert all(line for line in exc.mistakes)
+        assert exc.errors
+        assert all(line for line in exc.errors)
     else:
         assert {config.origins[path] for path in flags} <= {"flag"}
 

@@ -5,7 +5,7 @@ import pytest
 from ayder.config.legacy_environment import parse_tokens
 from ayder.config.loading import load_config, token_hash
 from ayder.config.settings import Config
-from tests.config.mistakes import mistakes
+from tests.config.config_errors import config_errors
 
 A_HASH = token_hash("a")
 
@@ -67,7 +67,7 @@ def test_old_default_limits() -> None:
 
 @pytest.mark.parametrize("text", ["x" * 128, ",".join(f"t{n}" for n in range(129))])
 def test_too_many_or_too_long_tokens_are_rejected_not_dropped(text: str) -> None:
-    (found,) = mistakes(environ={"RF_BEARER_TOKENS": text})
+    (found,) = config_errors(environ={"RF_BEARER_TOKENS": text})
     assert found.startswith("environment RF_BEARER_TOKENS: ")
 
 
@@ -105,7 +105,7 @@ def test_rk5_rf_rocket_sets_the_default_storage_and_warns() -> None:
     ],
 )
 def test_invalid_legacy_variables_are_rejected(environ: dict[str, str], expected: str) -> None:
-    (found,) = mistakes(environ=environ)
+    (found,) = config_errors(environ=environ)
     assert expected in found
 
 
@@ -153,7 +153,7 @@ def test_a_legacy_members_id_defaults_to_the_host_name() -> None:
 )
 def test_a_legacy_member_missing_from_the_list_never_runs_standalone(changed: dict[str, str], expected: str) -> None:
     """A node that is missing from its own member list would bootstrap a cluster by itself."""
-    (found,) = mistakes(environ=OLD_MEMBER | changed)
+    (found,) = config_errors(environ=OLD_MEMBER | changed)
     assert expected in found
 
 
@@ -171,7 +171,7 @@ def test_a_legacy_member_missing_from_the_list_never_runs_standalone(changed: di
     ],
 )
 def test_an_invalid_legacy_cluster_is_rejected(changed: dict[str, str], expected: str) -> None:
-    (found,) = mistakes(environ=OLD_MEMBER | changed)
+    (found,) = config_errors(environ=OLD_MEMBER | changed)
     assert expected in found
 
 

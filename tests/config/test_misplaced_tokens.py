@@ -38,7 +38,7 @@ DIGEST = token_hash(TOKEN)
 def test_errors_in_the_file_never_quote_a_token(toml: str, said: str) -> None:
     with pytest.raises(ConfigError) as caught:
         load_config({}, {}, toml)
-    assert any(mistake.startswith(said) for mistake in caught.value.mistakes), caught.value.mistakes
+    assert any(error.startswith(said) for error in caught.value.errors), caught.value.errors
     assert TOKEN not in str(caught.value)
 
 

@@ -53,7 +53,7 @@ OUT = {"topic": "t", "group": "g", "url": "http://127.0.0.1:9/hidden?hidden", "s
 def test_invalid_settings_are_named_without_their_values(toml, setting):
     with pytest.raises(ConfigError) as raised:
         load_config({}, {}, toml)
-    assert raised.value.mistakes[0].startswith(setting) and "hidden" not in str(raised.value)
+    assert raised.value.errors[0].startswith(setting) and "hidden" not in str(raised.value)
 
 
 def test_printed_settings_omit_the_path_of_a_url():

@@ -43,7 +43,7 @@ def main(argv: Sequence[str]) -> int:
         command: Callable[[argparse.Namespace], int] = options.command
         return command(options)
     except ConfigError as exc:
-        for problem in exc.mistakes:
+        for problem in exc.errors:
             say(problem)
         return EXIT_MISCONFIGURED
 

@@ -38,7 +38,7 @@ def run(options: Options) -> None:
     try:
         load_config({}, {}, "\n".join(lines))
     except ConfigError as error:
-        raise UsageError(error.mistakes[0].removeprefix("auth.tokens[0].").removesuffix(" (from file)")) from None
+        raise UsageError(error.errors[0].removeprefix("auth.tokens[0].").removesuffix(" (from file)")) from None
     if options.file and not existing:
         _save_token(Path(options.file), token)
     print("\n".join(lines))

@@ -5,7 +5,9 @@ import pytest
 from ayder.config.loading import ConfigError, load_config
 
 
-def mistakes(flags: dict[str, str] | None = None, environ: dict[str, str] | None = None, toml: str | None = None) -> list[str]:
+def config_errors(
+    flags: dict[str, str] | None = None, environ: dict[str, str] | None = None, toml: str | None = None
+) -> list[str]:
     with pytest.raises(ConfigError) as caught:
         load_config(flags or {}, environ or {}, toml)
-    return list(caught.value.mistakes)
+    return list(caught.value.errors)
