@@ -4,4 +4,7 @@ An archive holds one or more *histories*. A history is a gapless sequence of *lo
 with periodic snapshots whose files are stored in chunks (``layout.py``). On the leader, ``writer.py`` uploads the log and
 schedules snapshots, erasures and pruning. For a restore, ``restore_point.py`` chooses the history and the snapshot, and
 ``reader.py`` downloads them.
+
+Entries carry *log time*, which never goes back. Clients see *timestamps*, which follow the wall clock. The difference between
+the two is the *correction*, which changes whenever the clock is set.
 """

@@ -33,7 +33,7 @@ class ArchivedNode(Protocol):
         """Whether this node still has to remove erased data from its files."""
 
     def oldest_held(self) -> LogIndex:
-        """Return the lowest index after which this node may retain its log for the archive, given ``archive.max_lag_bytes``."""
+        """Return how far back, as a log index, ``archive.max_lag_bytes`` lets this node retain its log for the archive."""
 
     def erased_everywhere(self) -> LogIndex:
         """Return the index of the newest erasure that every member is known to have completed."""

@@ -7,11 +7,14 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from importlib import import_module
-from typing import Protocol
+from typing import Final, Protocol
 
 import attrs
 
 from ayder.config.settings import ArchiveConfig
+
+INCOMPLETE_SUFFIX: Final = ".part"
+"""Suffix of a file that is being written to a directory bucket. Files left by a crash appear in listings and are pruned later."""
 
 
 class BucketError(Exception):
@@ -22,7 +25,7 @@ class MissingObject(BucketError):
     """The requested object does not exist."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class ObjectInfo:
     """An object in a listing."""
 

@@ -1,4 +1,7 @@
-"""Lists and reads the histories, snapshots and log objects in an archive. All calls block and run in worker threads."""
+"""Lists, reads and writes the objects of an archive. All calls block and run in worker threads.
+
+An archive holds *histories*. Each is a gapless log, stored in *log objects*, with its snapshots (``layout.py``).
+"""
 
 from __future__ import annotations
 
@@ -8,7 +11,7 @@ import attrs
 
 from ayder.archive.bucket import Bucket, MissingObject, ObjectInfo
 from ayder.archive.cursor import HistorySummary
-from ayder.archive.layout import LOG, SNAPSHOTS, HistoryId, SnapshotId, log_index_of, log_name
+from ayder.archive.layout import LOG, SNAPSHOTS, HistoryId, SnapshotId, log_index_of, log_name, manifest_name
 from ayder.archive.log_object import LogObject
 from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.entries import LogIndex
@@ -20,7 +23,7 @@ if TYPE_CHECKING:
 
 @attrs.frozen
 class ArchiveCatalog:
-    """Reads and decodes the objects of one archive. Methods may raise ``BucketError`` or ``CorruptLog``."""
+    """Reads and writes the objects of one archive. Methods may raise ``BucketError`` or ``CorruptLog``."""
 
     bucket: Bucket
     envelope: Envelope
@@ -31,13 +34,17 @@ class ArchiveCatalog:
         """Return a view of this archive that also reads objects written before the encryption key was set."""
         return ArchiveCatalog(self.bucket, self.envelope.allowing_unencrypted())
 
+    def write(self, name: str, *content: bytes) -> bool:
+        """Encode and store a new object. Return ``False``, changing nothing, if the name already exists."""
+        return self.bucket.put_new(name, self.envelope.encode(name, *content))
+
     def read_content(self, name: str) -> bytes:
         """Return an object's decoded content."""
-        return self.envelope.open(name, self.bucket.get(name))
+        return self.envelope.decode(name, self.bucket.get(name))
 
     def read_log(self, name: str) -> LogObject:
         """Return the log object with this name."""
-        return LogObject.decode(name, self.envelope.open(name, self.bucket.get(name)))
+        return LogObject.decode(name, self.read_content(name))
 
     def read_newest_log(self, history_id: HistoryId, name: str) -> LogObject:
         """Return the log object ``name`` or, if an erasure has rewritten it since it was listed, its replacement."""
@@ -45,37 +52,39 @@ class ArchiveCatalog:
             return self.read_log(name)
         except MissingObject:
             index = log_index_of(name)
-            newer = [one.name for one in log_of(self.bucket, history_id, (index or 1) - 1) if log_index_of(one.name) == index]
+            listed = log_of(self.bucket, history_id, (index or 1) - 1)
+            newer = [info.name for info in listed if log_index_of(info.name) == index]
             if not newer or newer[0] == name:
                 raise
             return self.read_log(newer[0])
 
     def read_snapshot(self, history_id: HistoryId, snapshot: SnapshotId) -> SnapshotManifest:
         """Return a snapshot's manifest."""
-        name = f"{history_id}/{SNAPSHOTS}/{snapshot}"
-        return SnapshotManifest.decode(name, self.envelope.open(name, self.bucket.get(name)))
+        name = manifest_name(history_id, snapshot)
+        return SnapshotManifest.decode(name, self.read_content(name))
 
     def find_histories(self) -> list[HistorySummary]:
         """Summarise every history that has a log object, oldest first, skipping damaged ones."""
-        found = []
+        summaries = []
         for history_id in histories_of(self.bucket):
             try:
-                if (one := self._summarise(history_id)) is not None:
-                    found.append(one)
+                if (summary := self._summarise(history_id)) is not None:
+                    summaries.append(summary)
             except MissingObject:
                 continue  # it is being pruned
             except CorruptLog as damage:
                 self.damages.append(str(damage))
-        return found
+        return summaries
 
     def _summarise(self, history_id: HistoryId) -> HistorySummary | None:
         snapshots = snapshots_of(self.bucket, history_id)
-        objects = log_of(self.bucket, history_id, snapshots[-1].index if snapshots else 0) or log_of(self.bucket, history_id, 0)
+        snapshot_index = snapshots[-1].index if snapshots else 0
+        objects = log_of(self.bucket, history_id, snapshot_index) or log_of(self.bucket, history_id, 0)
         if not objects:
             return None
         end = self.read_newest_log(history_id, objects[-1].name).end
         cluster_id = self.read_snapshot(history_id, snapshots[-1]).backup.cluster_id if snapshots else ""
-        return HistorySummary(history_id, end, tuple(snapshots), sum(one.size for one in objects), cluster_id)
+        return HistorySummary(history_id, end, tuple(snapshots), sum(info.size for info in objects), cluster_id)
 
 
 def histories_of(bucket: Bucket) -> list[HistoryId]:
@@ -85,11 +94,12 @@ def histories_of(bucket: Bucket) -> list[HistoryId]:
 
 def snapshots_of(bucket: Bucket, history_id: HistoryId) -> list[SnapshotId]:
     """Return a history's complete snapshots, oldest first."""
-    names = [one.name.rpartition("/")[2] for one in bucket.objects(f"{history_id}/{SNAPSHOTS}")]
+    names = [info.name.rpartition("/")[2] for info in bucket.objects(f"{history_id}/{SNAPSHOTS}")]
     return sorted(snapshot for name in names if (snapshot := SnapshotId.read(name)) is not None)
 
 
 def log_of(bucket: Bucket, history_id: HistoryId, after: LogIndex) -> list[ObjectInfo]:
     """Return the newest revision of each log object that starts after the index ``after``, in order."""
-    found = {log_index_of(one.name): one for one in bucket.objects(f"{history_id}/{LOG}", log_name(history_id, after))}
-    return [one for index, one in found.items() if index is not None and index > after]
+    listed = bucket.objects(f"{history_id}/{LOG}", log_name(history_id, after))
+    newest = {log_index_of(info.name): info for info in listed}  # a later revision sorts after an earlier one
+    return [info for index, info in newest.items() if index is not None and index > after]

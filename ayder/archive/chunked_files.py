@@ -1,28 +1,27 @@
 """Adapts an archived snapshot's chunks to the ``Files`` interface, so that code written for data directories can use them.
 
-All calls block and run in worker threads.
+The archive stores each file of a snapshot as a series of objects, its *chunks*. All calls block and run in worker threads.
 """
 
 from __future__ import annotations
 
 import errno
-import hashlib
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from typing import Final
 
 from crc32c import crc32c
 
-from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest
+from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest, segment_identity
 from ayder.archive.snapshot_writer import CHUNK_BYTES
-from ayder.model.errors import CorruptLog
 from ayder.storage.files import Buffer, Files
 from ayder.storage.read_only import ReadOnlyFiles
-from ayder.storage.segments.footer import TRAILER_BYTES, read_trailer
-from ayder.storage.segments.handles import FileHandles, PageCache
+from ayder.storage.segments.footer import TRAILER_BYTES
+from ayder.storage.segments.handles import FileHandles
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.snapshots.backup_tar import BackupPart
+from ayder.storage.snapshots.snapshot_set import is_segment
 
 _CACHED_CHUNKS: Final = 2
 """Number of cached chunks. Two are enough for a sequential reader that also consults the end of the file."""
@@ -51,16 +50,17 @@ class ArchivedFiles(ReadOnlyFiles):
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         end = min(position + length, self._sizes[fd])
-        found = []
+        pieces = []
         while position < end:
             number, start = divmod(position, CHUNK_BYTES)
-            found.append(self._chunk(self._parts[fd].pieces[number])[start : start + end - position])
-            if not found[-1]:
+            piece = self._chunk(self._parts[fd].pieces[number])[start : start + end - position]
+            if not piece:
                 raise OSError(
                     errno.EIO, f"{self._names[fd]}: an archived chunk of this file is shorter than the snapshot's manifest says"
                 )
-            position += len(found[-1])
-        return b"".join(found)
+            pieces.append(piece)
+            position += len(piece)
+        return b"".join(pieces)
 
     def _chunk(self, name: str) -> bytes:
         chunk = self._chunks.pop(name, None)
@@ -78,7 +78,7 @@ class NewFile(ReadOnlyFiles):
     def __init__(self, put: Callable[[bytes], str]) -> None:
         self._put = put
         self._waiting = bytearray()
-        self._end = b""
+        self._trailer = b""
         self._chunks: list[str] = []
         self._size = self._crc = 0
 
@@ -91,7 +91,7 @@ class NewFile(ReadOnlyFiles):
         assert position == self._size, "writes must be sequential"
         self._crc = crc32c(data, self._crc)
         self._size += len(data)
-        self._end = (self._end + data)[-TRAILER_BYTES:]
+        self._trailer = (self._trailer + data)[-TRAILER_BYTES:]
         self._waiting += data
         while len(self._waiting) > CHUNK_BYTES:
             self._store()
@@ -106,20 +106,14 @@ class NewFile(ReadOnlyFiles):
         self._chunks.append(self._put(bytes(self._waiting[:CHUNK_BYTES])))
         del self._waiting[:CHUNK_BYTES]
 
-    def described(self, name: str, *, is_segment: bool) -> tuple[BackupPart, ChunkedFile]:
+    def described(self, name: str) -> tuple[BackupPart, ChunkedFile]:
         """Return the file's entries for a snapshot manifest: its size and checksum, and its list of chunks."""
-        identity = hashlib.blake2b(self._end, digest_size=16).hexdigest() if is_segment else ""
+        identity = segment_identity(self._trailer) if is_segment(name) else ""
         return BackupPart(name, self._size, f"{self._crc:08x}"), ChunkedFile(tuple(self._chunks), identity)
 
 
 @contextmanager
 def opened_segment(files: Files, directory: str, name: str) -> Iterator[SealedSegment]:
     """Open a sealed (no longer written) log segment as a context manager. Raise ``CorruptLog`` or ``OSError`` on failure."""
-    trailer, size = read_trailer(files, f"{directory}/{name}")
-    if trailer is None:
-        raise CorruptLog(f"{directory}/{name} is not a sealed segment")
-    reader = SegmentReader(files, directory, FileHandles(files, directory), PageCache())
-    try:
-        yield SealedSegment(reader, name, trailer, size)
-    finally:
-        reader.handles.close()
+    with closing(FileHandles(files, directory)) as handles:
+        yield SegmentReader(files, directory, handles).open_sealed(name)

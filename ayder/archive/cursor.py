@@ -22,7 +22,7 @@ EntryLookup = Callable[[LogIndex], EntryId | None]
 """Returns the id of the entry at an index in this node's log, or ``None`` if that entry cannot be read."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class HistorySummary:
     """The last entry, snapshots and size of one history (a gapless archived log)."""
 
@@ -36,7 +36,7 @@ class HistorySummary:
     """The cluster that wrote the newest snapshot, or empty if there is no snapshot."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class SnapshotSchedule:
     """The amount of log, or of time, after which a new snapshot is due."""
 
@@ -44,7 +44,7 @@ class SnapshotSchedule:
     snapshot_interval_ms: int
 
 
-@attrs.define(slots=True)
+@attrs.define
 class ArchiveCursor:
     """The archive writer's position in one history (a gapless archived log)."""
 
@@ -60,11 +60,11 @@ class ArchiveCursor:
     @classmethod
     def resume(cls, histories: Sequence[HistorySummary], lookup: EntryLookup, limits: SnapshotSchedule) -> ArchiveCursor | None:
         """Resume the longest history whose last entry is in this node's log. Return ``None`` if a new history is needed."""
-        fitting = [one for one in histories if lookup(one.end.index) == one.end]
-        if not fitting:
+        matching = [history for history in histories if lookup(history.end.index) == history.end]
+        if not matching:
             return None
-        found = max(fitting, key=lambda one: (one.end.index, one.name))
-        return cls(found.name, found.end, max(found.snapshots, default=None), limits, found.log_bytes)
+        longest = max(matching, key=lambda history: (history.end.index, history.name))
+        return cls(longest.name, longest.end, max(longest.snapshots, default=None), limits, longest.log_bytes)
 
     def follows(self, first_index: LogIndex) -> bool:
         """Return whether a local log that starts at ``first_index`` still has the next entry to archive.

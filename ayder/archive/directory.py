@@ -11,15 +11,11 @@ import secrets
 import stat
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
-from typing import Final
 from urllib.parse import unquote, urlsplit
 
-from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
+from ayder.archive.bucket import INCOMPLETE_SUFFIX, BucketError, MissingObject, ObjectInfo
 from ayder.config.settings import ArchiveConfig
 from ayder.runtime import platform
-
-_INCOMPLETE: Final = ".part"
-"""Suffix of a file that is still being written. Files left by a crash appear in listings and are pruned later."""
 
 
 def open_bucket(url: str, _config: ArchiveConfig) -> DirectoryBucket:
@@ -39,7 +35,7 @@ class DirectoryBucket:
 
     def put_new(self, name: str, data: bytes) -> bool:
         path = f"{self._root}/{name}"
-        temporary = f"{path}.{secrets.token_hex(4)}{_INCOMPLETE}"
+        temporary = f"{path}.{secrets.token_hex(4)}{INCOMPLETE_SUFFIX}"
         try:
             self._require_root()
             self._make_folder(os.path.dirname(name))
@@ -87,7 +83,7 @@ class DirectoryBucket:
             names = sorted(os.listdir(f"{self._root}/{folder}"))
         except FileNotFoundError:
             return
-        for name in (f"{folder}/{one}" for one in names):
+        for name in (f"{folder}/{child}" for child in names):
             try:
                 status = os.stat(f"{self._root}/{name}")
             except FileNotFoundError:
@@ -100,7 +96,7 @@ class DirectoryBucket:
     def folders(self) -> list[str]:
         self._require_root()
         try:
-            return sorted(one.name for one in os.scandir(self._root) if one.is_dir())
+            return sorted(child.name for child in os.scandir(self._root) if child.is_dir())
         except OSError as error:
             raise BucketError(f"{self._root}: {error.strerror}") from error
 
@@ -132,7 +128,5 @@ def _write(path: str, data: bytes) -> None:
 
 
 def _remove(path: str) -> None:
-    try:
+    with suppress(FileNotFoundError):
         os.unlink(path)
-    except FileNotFoundError:
-        pass

@@ -36,7 +36,7 @@ _ZSTANDARD: Final = 1
 _PLAIN, _AES_GCM = 0, 1
 _LEVEL: Final = 3
 _NONCE_BYTES: Final = 12
-_FEW: Final = 16
+_MAX_COMPRESSOR_CALLS: Final = 16
 
 
 class DamagedObject(CorruptLog):
@@ -62,15 +62,18 @@ class Envelope:
         return Envelope(self._key, allow_unencrypted=True)
 
     def like(self, data: bytes) -> Envelope:
-        """Return the envelope with which to rewrite the valid object ``data``: one that encrypts only if ``data`` is encrypted.
+        """Return the envelope for rewriting the valid object ``data``, which encrypts only if ``data`` is encrypted.
 
         An unencrypted object could be forged, and encrypting it would make it look authentic.
         """
-        return self if _HEADER.unpack_from(data, PREFIX_BYTES)[2] == _AES_GCM else Envelope()
+        _, _, encryption, _, _ = _HEADER.unpack_from(data, PREFIX_BYTES)
+        return self if encryption == _AES_GCM else Envelope()
 
-    def close(self, name: str, *content: bytes) -> bytes:
+    def encode(self, name: str, *content: bytes) -> bytes:
         """Encode the concatenation of ``content`` as the object ``name``."""
-        if len(content) > _FEW:  # each compressor call releases the GIL, which is slow to reacquire on a busy node
+        if (
+            len(content) > _MAX_COMPRESSOR_CALLS
+        ):  # each compressor call releases the GIL, which is slow to reacquire on a busy node
             content = (b"".join(content),)
         compressor = zstd.ZstdCompressor(_LEVEL)
         encoded = b"".join((*map(compressor.compress, content), compressor.flush()))
@@ -80,7 +83,7 @@ class Envelope:
             encoded = nonce + bytes(self._cipher.encrypt(nonce, encoded, header + name.encode()))
         return with_checksum(_MAGIC, header, encoded)
 
-    def open(self, name: str, data: bytes) -> bytes:
+    def decode(self, name: str, data: bytes) -> bytes:
         """Return an object's content. Raise ``DamagedObject`` if it cannot be decoded."""
         if len(data) < PREFIX_BYTES + _HEADER.size or not data.startswith(_MAGIC) or not checksum_matches(data):
             raise DamagedObject(f"{name}: is truncated, corrupt or not an archive object ({len(data)} bytes)")

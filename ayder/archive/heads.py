@@ -36,12 +36,12 @@ class Head(msgspec.Struct, array_like=True, frozen=True):
 def write_head(catalog: ArchiveCatalog, history_id: HistoryId, head: Head) -> None:
     """Store a head, which marks the time up to which a history is complete. Raises ``BucketError``."""
     name = f"{history_id}/{HEADS}/{head.index:016x}-{head.log_time_ms:012x}"
-    catalog.bucket.put_new(name, catalog.envelope.close(name, msgspec.msgpack.encode(head)))
+    catalog.write(name, msgspec.msgpack.encode(head))
 
 
 def newest_head(catalog: ArchiveCatalog, history_id: HistoryId) -> Head | None:
     """Return a history's newest readable head (completeness marker), or ``None``. May raise ``BucketError``."""
-    names = [one.name for one in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(one.name)]
+    names = [info.name for info in catalog.bucket.objects(f"{history_id}/{HEADS}") if _NAME.fullmatch(info.name)]
     for name in reversed(names[-8:]):  # if all of these fail, the key is wrong, and thousands more would fail too
         with suppress(CorruptLog, MissingObject, msgspec.MsgspecError):
             return msgspec.msgpack.decode(catalog.read_content(name), type=Head)

@@ -1,5 +1,7 @@
 """Works out how the histories in an archive relate to each other, and which one a restore may use.
 
+A *history* is a gapless archived log with its snapshots. A node starts a new one whenever it cannot continue an existing one.
+
 A history *supersedes* another if the same cluster's log continued in it, for example after a gap. It *descends* from another
 if it was restored from it or supersedes it. Histories that are not connected by descent are *unrelated*: one of them was
 typically written by a node that started on an empty disk.
@@ -71,10 +73,16 @@ class History:
     @cached_property
     def end(self) -> EntryId:
         """The id of the history's last entry. If the newest objects are unreadable, each field is a lower bound."""
-        marks = [BEFORE_ALL, *([self.newest.mark] if self.newest else []), *([self.last.end] if self.last else [])]
-        mark = max(marks, key=lambda one: one.index)
-        listed = [*(snapshot.index for snapshot in self.snapshots), *(log_index_of(one.name) or 0 for one in self.log[-1:])]
-        return EntryId(max([mark.index, *listed]), mark.term, mark.log_time_ms)
+        readable = [BEFORE_ALL]
+        if self.newest:
+            readable.append(self.newest.last_entry)
+        if self.last:
+            readable.append(self.last.end)
+        end = max(readable, key=lambda entry: entry.index)
+        named = [snapshot.index for snapshot in self.snapshots]  # names give an index even if their objects are unreadable
+        if self.log:
+            named.append(log_index_of(self.log[-1].name) or 0)
+        return EntryId(max([end.index, *named]), end.term, end.log_time_ms)
 
     @property
     def written_ms(self) -> int:
@@ -84,16 +92,18 @@ class History:
         """
         if self.head is not None and self.head.index >= self.end.index:
             return self.head.written_ms  # an earlier object has a later time only if the clock was ahead
-        times = [one.written_ms for one in (self.head, self.last, self.newest) if one is not None]
+        times = [stored.written_ms for stored in (self.head, self.last, self.newest) if stored is not None]
         if self.log and self.last is None and self.head is None:
             times.append(self.log[-1].modified_ms)
         return max(times, default=self.name.began_ms)
 
-    def mark_at(self, index: LogIndex) -> EntryId | None:
+    def entry_id_at(self, index: LogIndex) -> EntryId | None:
         """Return the id of the entry at ``index``, or ``None`` if no readable log object has it."""
-        names = [one.name for one in self.log if (log_index_of(one.name) or 0) <= index]
-        found = self._read_log(names[-1]) if names else None
-        return found.mark_at(index) if found is not None and index <= found.end.index else None
+        names = [info.name for info in self.log if (log_index_of(info.name) or 0) <= index]
+        log = self._read_log(names[-1]) if names else None
+        if log is None or index > log.end.index:
+            return None
+        return log.entry_id_at(index)
 
     @cached_property
     def origin(self) -> EntryId | None:
@@ -103,18 +113,23 @@ class History:
         """
         if (manifest := self.oldest) is None:
             return None
+        if manifest.last_entry.log_time_ms:
+            return self._origin_in_segments(manifest) or manifest.last_entry
+        for log in filter(None, (self._read_log(info.name) for info in self.log)):
+            for entry in log.entries:
+                if entry.log_time_ms:
+                    return log.entry_id_at(entry.index)
+        return None
+
+    def _origin_in_segments(self, manifest: SnapshotManifest) -> EntryId | None:
         files = ArchivedFiles(manifest, self.catalog.read_content)
         with suppress(CorruptLog, MissingObject, OSError):
-            for name in manifest.backup.set.segments if manifest.mark.log_time_ms else ():
+            for name in manifest.backup.set.segments:
                 with opened_segment(files, LOG, name) as segment:
                     for frame in segment.frames():
                         if frame.log_time_ms and frame.kind != HARD_STATE:
                             return EntryId(frame.index, frame.term, frame.log_time_ms)
-        if manifest.mark.log_time_ms:
-            return manifest.mark
-        objects = (self._read_log(one.name) for one in self.log)
-        marks = (found.mark_at(entry.index) for found in objects if found is not None for entry in found.entries)
-        return next((mark for mark in marks if mark.log_time_ms), None)
+        return None
 
     def supersedes(self, other: History) -> bool:
         """Return whether the log of ``other`` continued in this history, which therefore has the newer state."""
@@ -122,7 +137,7 @@ class History:
         return self.may_continue(other) and (is_newer or self._has_end_of(other))
 
     def _has_end_of(self, other: History) -> bool:
-        return other.end.log_time_ms > 0 and self.mark_at(other.end.index) == other.end
+        return other.end.log_time_ms > 0 and self.entry_id_at(other.end.index) == other.end
 
     def may_continue(self, other: History) -> bool:
         """Return whether this history could be a continuation of ``other``, judging by log entries and ignoring write times.
@@ -135,7 +150,7 @@ class History:
             return False
         if self._has_end_of(other):
             return True
-        return _follows(self.oldest.mark, other.end) and (other.origin is None or self._inherits_from(other))
+        return _follows(self.oldest.last_entry, other.end) and (other.origin is None or self._inherits_from(other))
 
     def descends_from(self, other: History) -> bool:
         """Return whether this history started from the data of ``other``."""
@@ -150,9 +165,12 @@ class History:
             return False
         if own.index > other.end.index:
             return _follows(own, other.end)
-        if same := (theirs if own.index == theirs.index else other.mark_at(own.index)):
-            return own == same
-        return _follows(theirs, own) if own.index < theirs.index else _follows(own, theirs) and _follows(other.end, own)
+        theirs_at_own_index = theirs if own.index == theirs.index else other.entry_id_at(own.index)
+        if theirs_at_own_index is not None:
+            return own == theirs_at_own_index
+        if own.index < theirs.index:
+            return _follows(theirs, own)
+        return _follows(own, theirs) and _follows(other.end, own)
 
 
 def _follows(later: EntryId, earlier: EntryId) -> bool:
@@ -169,47 +187,58 @@ class Histories:
 
     def __init__(self, catalog: ArchiveCatalog) -> None:
         catalog = catalog.allowing_unencrypted()
-        found = (History(catalog, history_id) for history_id in histories_of(catalog.bucket))
-        self.all = [one for one in found if one.snapshots or one.log]
+        histories = (History(catalog, history_id) for history_id in histories_of(catalog.bucket))
+        self.all = [history for history in histories if history.snapshots or history.log]
 
     def _related_to(self, history: History) -> list[History]:
+        """Return ``history`` and all histories that are connected to it by descent, directly or not."""
         related = [history]
-        for one in related:  # grows while it is iterated
-            related += [
-                other for other in self.all if other not in related and (one.descends_from(other) or other.descends_from(one))
-            ]
+        for known in related:  # grows while it is iterated
+            unknown = [other for other in self.all if other not in related]
+            related += [other for other in unknown if known.descends_from(other) or other.descends_from(known)]
         return related
 
     def unrelated_to(self, history_id: HistoryId) -> list[HistoryId]:
         """Return the histories that may hold restorable data and share no ancestry with ``history_id``."""
-        related = [other for one in self.all if one.name == history_id for other in self._related_to(one)]
-        others = [one for one in self.all if one not in related and one.name != history_id]
-        return [one.name for one in others if one.snapshots and (one.newest is None or one.origin is not None or one.damage)]
+        related = [other for history in self.all if history.name == history_id for other in self._related_to(history)]
+        return [history.name for history in self.all if history not in related and _may_hold_data(history)]
 
     def newest(self) -> History | None:
         """Return the history with the newest state, or ``None`` if that is ambiguous. The archive must not be empty."""
         remaining = _not_superseded(self.all)
-        chosen = max(remaining, key=lambda one: (one.written_ms, one.name))
-        others = [one for one in remaining if one is not chosen and (one.snapshots or _follows(one.end, chosen.end))]
-        if any(one.may_continue(chosen) for one in others):  # the logs and the wall clocks disagree about the order
+        chosen = max(remaining, key=_write_order)
+        others = [other for other in remaining if other is not chosen and (other.snapshots or _follows(other.end, chosen.end))]
+        if any(other.may_continue(chosen) for other in others):  # the logs and the wall clocks disagree about the order
             return None
-        return None if chosen.snapshots and others and self._has_rival(chosen, others, others) else chosen
+        if chosen.snapshots and others and self._is_ambiguous(chosen, others, others):
+            return None
+        return chosen
 
     def at(self, timestamp_ms: int, covering: Sequence[History]) -> History | None:
         """Return the history in ``covering`` that was in use at the given time, or ``None`` if that is ambiguous."""
         remaining = _not_superseded(covering)
-        # the earliest writer, because a later history also covers the times that it inherited
-        chosen = min(remaining, key=lambda one: (one.written_ms, one.name))
-        earlier = [one for one in _not_superseded(self.all) if one.snapshots and one.name.began_ms <= timestamp_ms]
-        others = [one for one in remaining if one is not chosen]
-        return None if self._has_rival(chosen, [*others, *earlier], others) else chosen
+        chosen = min(remaining, key=_write_order)  # the earliest, because a later history also covers the times it inherited
+        earlier = [other for other in _not_superseded(self.all) if other.snapshots and other.name.began_ms <= timestamp_ms]
+        others = [other for other in remaining if other is not chosen]
+        return None if self._is_ambiguous(chosen, [*others, *earlier], others) else chosen
 
-    def _has_rival(self, chosen: History, must_be_related: Sequence[History], must_not_overlap: Sequence[History]) -> bool:
-        if any(one.written_ms > chosen.name.began_ms and chosen.written_ms > one.name.began_ms for one in must_not_overlap):
-            return True
+    def _is_ambiguous(self, chosen: History, must_be_related: Sequence[History], must_not_overlap: Sequence[History]) -> bool:
+        """Return whether another history was written at the same time as ``chosen``, or is unrelated to it."""
+        for other in must_not_overlap:
+            if other.written_ms > chosen.name.began_ms and chosen.written_ms > other.name.began_ms:
+                return True
         unrelated = self.unrelated_to(chosen.name) if len(self.all) > 1 else []
-        return any(one.name in unrelated for one in must_be_related)
+        return any(other.name in unrelated for other in must_be_related)
+
+
+def _write_order(history: History) -> tuple[int, HistoryId]:
+    return history.written_ms, history.name
+
+
+def _may_hold_data(history: History) -> bool:
+    """Return whether a history has a snapshot, and either has entries with a log time or cannot be read well enough to tell."""
+    return bool(history.snapshots) and (history.newest is None or history.origin is not None or bool(history.damage))
 
 
 def _not_superseded(histories: Sequence[History]) -> list[History]:
-    return [one for one in histories if not any(other is not one and other.supersedes(one) for other in histories)]
+    return [old for old in histories if not any(new is not old and new.supersedes(old) for new in histories)]

@@ -31,13 +31,13 @@ HEADS: Final = "heads"
 ERASURES: Final = "erasures"
 _INDEX_DIGITS: Final = 16
 
-_LINE: Final = re.compile(r"([0-9a-f]{12})-([0-9a-f]{8})")
-_COPY: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{12})-([0-9a-f]{8})")
-_ERASURE: Final = re.compile(rf"{ERASURES}/([0-9a-f]{{12}})-{_LINE.pattern}-[0-9a-f]{{16}}")
+_HISTORY: Final = re.compile(r"([0-9a-f]{12})-([0-9a-f]{8})")
+_SNAPSHOT: Final = re.compile(r"([0-9a-f]{16})-([0-9a-f]{12})-([0-9a-f]{8})")
+_ERASURE: Final = re.compile(rf"{ERASURES}/([0-9a-f]{{12}})-{_HISTORY.pattern}-[0-9a-f]{{16}}")
 _LOG: Final = re.compile(r"([0-9a-f]{16})(?:-([0-9a-f]{4}))?")
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class EntryId:
     """Identifies a log entry across histories, which may have different entries at the same index."""
 
@@ -49,23 +49,27 @@ class EntryId:
 BEFORE_ALL: Final = EntryId(0, 0, 0)
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class Position:
     """A node's last applied entry, with its clock state and cluster id."""
 
-    mark: EntryId
+    last_entry: EntryId
     correction_ms: int
     """The current difference between record timestamps and log time."""
     now_ms: int = 0
     """The current log time."""
     cluster_id: str = ""
     stretches: tuple[Stretch, ...] = ()
-    """The earlier differences between timestamps and log time, used to compute the timestamps of past entries."""
+    """The earlier values of ``correction_ms`` and when each applied, from which past entries' timestamps are computed."""
+
+    @property
+    def index(self) -> LogIndex:
+        return self.last_entry.index
 
     @property
     def timestamp_ms(self) -> int:
         """The timestamp of the last entry."""
-        return self.mark.log_time_ms + self.correction_ms
+        return self.last_entry.log_time_ms + self.correction_ms
 
 
 @attrs.frozen(slots=True, order=True)
@@ -82,8 +86,8 @@ class HistoryId:
     @classmethod
     def read(cls, text: str) -> Self | None:
         """Parse the result of ``str()``. Return ``None`` for any other text."""
-        found = _LINE.fullmatch(text)
-        return None if found is None else cls(int(found[1], 16), found[2])
+        match = _HISTORY.fullmatch(text)
+        return None if match is None else cls(int(match[1], 16), match[2])
 
 
 @attrs.frozen(slots=True, order=True)
@@ -102,8 +106,8 @@ class SnapshotId:
     @classmethod
     def read(cls, text: str) -> Self | None:
         """Parse the result of ``str()``. Return ``None`` for any other text."""
-        found = _COPY.fullmatch(text)
-        return None if found is None else cls(int(found[1], 16), int(found[2], 16), found[3])
+        match = _SNAPSHOT.fullmatch(text)
+        return None if match is None else cls(int(match[1], 16), int(match[2], 16), match[3])
 
 
 def log_name(history_id: HistoryId, first: LogIndex, revision: int = 0) -> str:
@@ -111,10 +115,18 @@ def log_name(history_id: HistoryId, first: LogIndex, revision: int = 0) -> str:
     return f"{history_id}/{LOG}/{first:016x}" + (f"-{revision:04x}" if revision else "")
 
 
+def manifest_name(history_id: HistoryId, snapshot: SnapshotId) -> str:
+    return f"{history_id}/{SNAPSHOTS}/{snapshot}"
+
+
+def chunk_name(history_id: HistoryId, snapshot: SnapshotId, number: int) -> str:
+    return f"{history_id}/{CHUNKS}/{snapshot}/{number:06x}"
+
+
 def log_index_of(name: str) -> LogIndex | None:
     """Return the first index in a log object's name, or ``None`` if the name is not that of a log object."""
-    found = _LOG.fullmatch(name.rpartition("/")[2])
-    return None if found is None else int(found[1], 16)
+    match = _LOG.fullmatch(name.rpartition("/")[2])
+    return None if match is None else int(match[1], 16)
 
 
 def revision_of(name: str) -> int:
@@ -129,5 +141,5 @@ def erasure_name(history_id: HistoryId, index: LogIndex, timestamp_ms: int) -> s
 
 def erasure_time_of(name: str) -> int | None:
     """Return the timestamp in an erasure list's name, or ``None`` for any other name."""
-    found = _ERASURE.fullmatch(name)
-    return None if found is None else int(found[1], 16)
+    match = _ERASURE.fullmatch(name)
+    return None if match is None else int(match[1], 16)

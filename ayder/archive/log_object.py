@@ -58,9 +58,9 @@ class LogObject:
     @property
     def end(self) -> EntryId:
         """The last entry."""
-        return self.mark_at(self.before.index + len(self.entries))
+        return self.entry_id_at(self.before.index + len(self.entries))
 
-    def mark_at(self, index: LogIndex) -> EntryId:
+    def entry_id_at(self, index: LogIndex) -> EntryId:
         """Return the id of the entry at ``index``, which must be in this object or immediately precede it."""
         if index < self.first:
             return self.before
@@ -69,12 +69,10 @@ class LogObject:
 
     def encode(self) -> list[bytes]:
         """Encode the object as a list of buffers, which avoids copying large payloads."""
-        entries = [_Entry(one.term, one.log_time_ms, one.kind, len(one.payload)) for one in self.entries]
+        entries = [_Entry(entry.term, entry.log_time_ms, entry.kind, len(entry.payload)) for entry in self.entries]
         before = self.before
-        head = _encoder.encode(
-            _Head(self.first, before.term, before.log_time_ms, self.written_ms, self.correction_ms, entries)
-        )  # fmt: skip
-        return [_LENGTH.pack(len(head)) + head, *(one.payload for one in self.entries)]
+        head = _encoder.encode(_Head(self.first, before.term, before.log_time_ms, self.written_ms, self.correction_ms, entries))
+        return [_LENGTH.pack(len(head)) + head, *(entry.payload for entry in self.entries)]
 
     @classmethod
     def decode(cls, name: str, data: bytes) -> LogObject:
@@ -85,9 +83,9 @@ class LogObject:
         except (struct.error, msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise CorruptLog(f"{name}: {error}") from error
         entries = []
-        for index, one in enumerate(head.entries, head.first):
-            entries.append(LogEntry(index, one.term, one.kind, one.log_time_ms, data[at : at + one.length]))
-            at += one.length
+        for index, entry in enumerate(head.entries, head.first):
+            entries.append(LogEntry(index, entry.term, entry.kind, entry.log_time_ms, data[at : at + entry.length]))
+            at += entry.length
         if not entries or head.first < 1 or at != len(data):
             raise CorruptLog(f"{name}: is corrupt, because its length does not match its header")
         before = EntryId(head.first - 1, head.term_before, head.time_before_ms)

@@ -1,5 +1,8 @@
 """Uploads a node's committed log entries, one object at a time. Calls block and run in a worker thread, one at a time.
 
+The entries are appended to a *history*, a gapless archived log (``cursor.py``). The ``applied`` argument of each method is the
+node's last applied entry, which the caller reads on the event loop.
+
 Every step can be retried. If a failed upload did reach the bucket, the retry finds the object and continues after it.
 """
 
@@ -62,8 +65,11 @@ class LogWriter:
         return self.cursor
 
     def _own_histories(self, applied: Position) -> list[HistorySummary]:
+        """Return the histories that are not known to belong to another cluster."""
         histories = self._catalog.find_histories()
-        return [one for one in histories if not (one.cluster_id and applied.cluster_id) or one.cluster_id == applied.cluster_id]
+        if not applied.cluster_id:
+            return histories
+        return [history for history in histories if history.cluster_id in ("", applied.cluster_id)]
 
     def archived_by_leader(self, applied: Position) -> LogIndex:
         """Return the index of the last entry that the leader has archived, which this follower therefore need not retain.
@@ -71,43 +77,40 @@ class LogWriter:
         If no history matches this node's log, return the last applied index. May raise ``BucketError``.
         """
         lookup = self._entry_lookup(applied)
-        ends = [one.end for one in self._own_histories(applied)]
+        ends = [history.end for history in self._own_histories(applied)]
         self._catalog.damages.clear()  # the leader reports them
-        ends = [end for end in ends if end.index > applied.mark.index or lookup(end.index) == end]
-        return max((end.index for end in ends), default=applied.mark.index)  # no history could be continued from this log anyway
+        ends = [end for end in ends if end.index > applied.index or lookup(end.index) == end]
+        return max((end.index for end in ends), default=applied.index)  # no history could be continued from this log anyway
 
     def write_head(self, applied: Position) -> None:
         """If every applied entry has been archived, store a marker (a head) that says so. Raises ``BucketError``."""
-        if self.cursor is not None and self.cursor.end == applied.mark:
-            log_time_ms = max(applied.now_ms, applied.mark.log_time_ms)
-            write_head(
-                self._catalog,
-                self.cursor.history_id,
-                Head(applied.mark.index, log_time_ms, applied.correction_ms, self._clock_ms()),
-            )
+        if self.cursor is not None and self.cursor.end == applied.last_entry:
+            log_time_ms = max(applied.now_ms, applied.last_entry.log_time_ms)
+            head = Head(applied.index, log_time_ms, applied.correction_ms, self._clock_ms())
+            write_head(self._catalog, self.cursor.history_id, head)
 
     def _begin_history(self, applied: Position) -> ArchiveCursor:
         """Start a history at the last applied entry. Its first snapshot will cover everything earlier."""
         history_id = HistoryId(self._clock_ms(), self._new_nonce())
-        logger.info(
-            "starting a new archive history with a snapshot", extra={"line": str(history_id), "index": applied.mark.index}
-        )
-        is_readable = self._store.first_index <= applied.mark.index
-        before = self._entry_lookup(applied)(applied.mark.index - 1) if is_readable else None
-        cursor = ArchiveCursor(history_id, before or applied.mark, None, self._limits)
-        missed = [one for one in self._known() if one.index <= cursor.end.index]  # their entries will not be archived
-        self.erasures.add(
-            history_id, [archived_erasure(one, history_id, correction_at(applied.stretches, one.log_time_ms)) for one in missed]
-        )
+        logger.info("starting a new archive history with a snapshot", extra={"line": str(history_id), "index": applied.index})
+        is_readable = self._store.first_index <= applied.index
+        before = self._entry_lookup(applied)(applied.index - 1) if is_readable else None
+        cursor = ArchiveCursor(history_id, before or applied.last_entry, None, self._limits)
+        missed = [  # their entries will not be archived
+            archived_erasure(erasure, history_id, correction_at(applied.stretches, erasure.log_time_ms))
+            for erasure in self._known()
+            if erasure.index <= cursor.end.index
+        ]
+        self.erasures.add(history_id, missed)
         return cursor
 
     def _entry_lookup(self, applied: Position) -> Callable[[LogIndex], EntryId | None]:
         def lookup(index: LogIndex) -> EntryId | None:
-            if index == applied.mark.index:
-                return applied.mark
+            if index == applied.index:
+                return applied.last_entry
             if index == 0:
                 return BEFORE_ALL
-            if not self._store.first_index <= index < applied.mark.index:
+            if not self._store.first_index <= index < applied.index:
                 return None
             try:
                 (entry,) = self._store.read_entries(index, index, 1)
@@ -124,28 +127,31 @@ class LogWriter:
         """
         cursor = self.cursor or self.resume(applied)
         first = cursor.end.index + 1
-        if first > applied.mark.index:
+        if first > applied.index:
             return False
         try:
             if not cursor.follows(self._store.first_index):
                 raise LookupError
-            entries = self._store.read_entries(first, applied.mark.index, MAX_OBJECT_BYTES)
+            entries = self._store.read_entries(first, applied.index, MAX_OBJECT_BYTES)
         except LookupError:
             logger.warning("entries were removed from the log before they were archived", extra={"first": first})
             self.cursor = self._begin_history(applied)
             return True
-        erasing = {one.index for one in self._known()}
-        begun = [erasures_in(one, cursor.history_id, applied.correction_ms) for one in entries if one.index in erasing]
-        self.erasures.add(cursor.history_id, [one for erasures in begun for one in erasures])
-        found = LogObject(cursor.end, entries, self._clock_ms(), applied.correction_ms)
+        erasure_indexes = {erasure.index for erasure in self._known()}
+        erasures = []
+        for entry in entries:
+            if entry.index in erasure_indexes:
+                erasures += erasures_in(entry, cursor.history_id, applied.correction_ms)
+        self.erasures.add(cursor.history_id, erasures)
+        log = LogObject(cursor.end, entries, self._clock_ms(), applied.correction_ms)
         name = log_name(cursor.history_id, first)
-        data = self._catalog.envelope.close(name, *found.encode())
+        data = self._catalog.envelope.encode(name, *log.encode())
         if not self._catalog.bucket.put_new(name, data):
-            return self._follow(name, applied)
-        cursor.stored(found.end, len(data))
-        return cursor.end.index < applied.mark.index
+            return self._continue_after_existing(name, applied)
+        cursor.stored(log.end, len(data))
+        return cursor.end.index < applied.index
 
-    def _follow(self, name: str, applied: Position) -> bool:
+    def _continue_after_existing(self, name: str, applied: Position) -> bool:
         """Recover from finding that the next log object already exists, and return whether to continue uploading now.
 
         The object may come from an earlier attempt, from another leader or from a diverged log. If it reaches beyond this
@@ -154,7 +160,7 @@ class LogWriter:
         assert self.cursor is not None
         try:
             theirs = self._catalog.read_log(name)
-            common = theirs.mark_at(min(theirs.end.index, applied.mark.index))
+            common = theirs.entry_id_at(min(theirs.end.index, applied.index))
             self.erasures.load()  # the other writer may have listed erasures first
             if theirs.before != self.cursor.end or self._entry_lookup(applied)(common.index) != common:
                 raise CorruptLog(f"{name} belongs to another history of the log")
@@ -165,4 +171,4 @@ class LogWriter:
         if common != theirs.end:
             return False
         self.cursor.stored(common, 0)
-        return common.index < applied.mark.index
+        return common.index < applied.index

@@ -89,18 +89,18 @@ class ObjectStoreBucket:
         offset = self._prefix + after if after else None
         try:
             for page in obstore.list(self._store, self._prefix + prefix, offset=offset, chunk_size=_PAGE):
-                for one in page:
-                    modified_ms = round(one["last_modified"].timestamp() * 1000)
-                    yield ObjectInfo(one["path"].removeprefix(self._prefix), one["size"], modified_ms)
+                for listed in page:
+                    modified_ms = round(listed["last_modified"].timestamp() * 1000)
+                    yield ObjectInfo(listed["path"].removeprefix(self._prefix), listed["size"], modified_ms)
         except _ERRORS as error:
             raise self._failed(prefix, error) from error
 
     def folders(self) -> list[str]:
         try:
-            found = obstore.list_with_delimiter(self._store, self._prefix or None)["common_prefixes"]
+            folders = obstore.list_with_delimiter(self._store, self._prefix or None)["common_prefixes"]
         except _ERRORS as error:
             raise self._failed("", error) from error
-        return sorted(one.removeprefix(self._prefix).strip("/") for one in found)
+        return sorted(folder.removeprefix(self._prefix).strip("/") for folder in folders)
 
     def delete(self, names: Iterable[str]) -> None:
         paths = [self._prefix + name for name in names]

@@ -1,6 +1,7 @@
 """Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
-Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone.
+An archive holds *histories*, each a gapless log with snapshots. A snapshot consists of a manifest and the *chunks* of its
+files. Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from ayder.archive import pruning_rules
 from ayder.archive.bucket import MissingObject
 from ayder.archive.catalog import ArchiveCatalog, histories_of, log_of, snapshots_of
 from ayder.archive.histories import Histories
-from ayder.archive.layout import CHUNKS, ERASURES, HEADS, LOG, SNAPSHOTS, HistoryId, SnapshotId
+from ayder.archive.layout import CHUNKS, ERASURES, HEADS, LOG, SNAPSHOTS, HistoryId, SnapshotId, manifest_name
 from ayder.archive.pruning_rules import HistoryListing
 from ayder.model.errors import CorruptLog
 
@@ -41,63 +42,49 @@ class Pruner:
         """
         bucket, now_ms = self._catalog.bucket, self._clock_ms()
         oldest_ms = now_ms - self._keep_ms
-        found = [
-            HistoryListing(
-                history_id,
-                snapshots_of(bucket, history_id),
-                log_of(bucket, history_id, 0),
-                list(bucket.objects(f"{history_id}/{HEADS}")),
-            )
-            for history_id in histories_of(bucket)
+        listings = [self._list(history_id) for history_id in histories_of(bucket)]
+        self.unrelated = Histories(self._catalog).unrelated_to(current) if len(listings) > 1 else []
+        related = [history for history in listings if history.name not in self.unrelated]
+        expired = pruning_rules.expired_histories(related, current, oldest_ms)
+        kept = [
+            (history.name, snapshot) for history in listings if history.name in self.unrelated for snapshot in history.snapshots
         ]
-        self.unrelated = Histories(self._catalog).unrelated_to(current) if len(found) > 1 else []
-        histories = [history_id for history_id in found if history_id.name not in self.unrelated]
-        ended = set(pruning_rules.expired_histories(histories, current, oldest_ms))
         manifests: list[str] = []
         others: list[str] = []
-        kept = [
-            (history_id.name, snapshot)
-            for history_id in found
-            if history_id.name in self.unrelated
-            for snapshot in history_id.snapshots
-        ]
-        for history_id in histories:
-            old = (
-                history_id.snapshots
-                if history_id.name in ended
-                else pruning_rules.expired_snapshots(history_id.snapshots, oldest_ms)
-            )
-            staying = sorted(set(history_id.snapshots) - set(old))
-            manifests += [f"{history_id.name}/{SNAPSHOTS}/{snapshot}" for snapshot in old]
-            kept += [(history_id.name, snapshot) for snapshot in staying]
-            others += (
-                [one.name for one in history_id.log]
-                if history_id.name in ended
-                else pruning_rules.obsolete_log(history_id.log, staying)
-            )
-            others += (
-                [one.name for one in history_id.heads]
-                if history_id.name in ended
-                else pruning_rules.old_heads(history_id.heads, now_ms)
-            )
-            log = list(bucket.objects(f"{history_id.name}/{LOG}"))
-            others += pruning_rules.replaced_log(log)
-            others += pruning_rules.temporary_files([*log, *bucket.objects(f"{history_id.name}/{SNAPSHOTS}")], now_ms)
-        lists = list(bucket.objects(ERASURES))
-        others += pruning_rules.old_lists(lists, [snapshot for _, snapshot in kept], oldest_ms) + pruning_rules.temporary_files(
-            lists, now_ms
-        )
+        for history in related:
+            if history.name in expired:
+                old_snapshots = history.snapshots
+                others += [info.name for info in (*history.log, *history.heads)]
+            else:
+                old_snapshots = pruning_rules.expired_snapshots(history.snapshots, oldest_ms)
+                remaining = sorted(set(history.snapshots) - set(old_snapshots))
+                kept += [(history.name, snapshot) for snapshot in remaining]
+                others += pruning_rules.obsolete_log(history.log, remaining)
+                others += pruning_rules.old_heads(history.heads, now_ms)
+            manifests += [manifest_name(history.name, snapshot) for snapshot in old_snapshots]
+            all_revisions = list(bucket.objects(f"{history.name}/{LOG}"))
+            others += pruning_rules.replaced_log(all_revisions)
+            others += pruning_rules.temporary_files([*all_revisions, *bucket.objects(f"{history.name}/{SNAPSHOTS}")], now_ms)
+        erasure_lists = list(bucket.objects(ERASURES))
+        others += pruning_rules.old_lists(erasure_lists, [snapshot for _, snapshot in kept], oldest_ms)
+        others += pruning_rules.temporary_files(erasure_lists, now_ms)
         bucket.delete(manifests)
-        others += self._unreferenced_chunks([history_id.name for history_id in histories], kept, now_ms)
+        others += self._unreferenced_chunks([history.name for history in related], kept, now_ms)
         bucket.delete(others)
         return len(manifests) + len(others)
+
+    def _list(self, history_id: HistoryId) -> HistoryListing:
+        bucket = self._catalog.bucket
+        snapshots, log = snapshots_of(bucket, history_id), log_of(bucket, history_id, 0)
+        return HistoryListing(history_id, snapshots, log, list(bucket.objects(f"{history_id}/{HEADS}")))
 
     def _unreferenced_chunks(
         self, histories: list[HistoryId], kept: list[tuple[HistoryId, SnapshotId]], now_ms: int
     ) -> list[str]:
+        """Return the chunks in ``histories`` that no ``kept`` snapshot needs, or none if a needed manifest is unreadable."""
         known, self._chunks = self._chunks, {}
         for history_id, snapshot in kept:
-            name = f"{history_id}/{SNAPSHOTS}/{snapshot}"
+            name = manifest_name(history_id, snapshot)
             try:
                 self._chunks[name] = known.get(name) or self._catalog.read_snapshot(history_id, snapshot).pieces
             except (CorruptLog, MissingObject) as unknown:  # encrypted with an older key, or pruned by another node
@@ -108,5 +95,5 @@ class Pruner:
                     )
                     return []
         needed = set().union(*self._chunks.values())
-        objects = [one for history_id in histories for one in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
+        objects = [info for history_id in histories for info in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
         return pruning_rules.unreferenced_chunks(objects, needed, now_ms)

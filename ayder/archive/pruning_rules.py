@@ -17,12 +17,10 @@ from typing import Final
 
 import attrs
 
-from ayder.archive.bucket import ObjectInfo
+from ayder.archive.bucket import INCOMPLETE_SUFFIX, ObjectInfo
 from ayder.archive.layout import HistoryId, SnapshotId, erasure_time_of, log_index_of
 
 GRACE_PERIOD_MS: Final = 24 * 3600 * 1000
-_TEMPORARY_SUFFIX: Final = ".part"
-"""Suffix of a file left by an interrupted write, in an archive that is a directory."""
 
 
 @attrs.frozen
@@ -37,15 +35,16 @@ class HistoryListing:
     @property
     def last_written_ms(self) -> int:
         """The time of the last write to this history."""
-        snapshot_stored = [snapshot.timestamp_ms for snapshot in self.snapshots]
-        return max(self.name.began_ms, *snapshot_stored, *(one.modified_ms for one in (*self.log, *self.heads)), 0)
+        snapshot_times = [snapshot.timestamp_ms for snapshot in self.snapshots]
+        object_times = [info.modified_ms for info in (*self.log, *self.heads)]
+        return max(self.name.began_ms, *snapshot_times, *object_times, 0)
 
 
 def expired_histories(histories: Sequence[HistoryListing], current: HistoryId, oldest_ms: int) -> list[HistoryId]:
     """Return the histories that can be deleted entirely. ``current`` is the one being written."""
-    if not any(history_id.snapshots for history_id in histories if history_id.name == current):
+    if not any(history.snapshots for history in histories if history.name == current):
         return []
-    return [history_id.name for history_id in histories if history_id.name != current and history_id.last_written_ms < oldest_ms]
+    return [history.name for history in histories if history.name != current and history.last_written_ms < oldest_ms]
 
 
 def expired_snapshots(snapshots: Sequence[SnapshotId], oldest_ms: int) -> list[SnapshotId]:
@@ -59,36 +58,38 @@ def obsolete_log(log: Sequence[ObjectInfo], kept: Sequence[SnapshotId]) -> list[
     if not kept:
         return []
     first = min(kept).index + 1
-    objects = [(index, one.name) for one in log if (index := log_index_of(one.name)) is not None]
+    objects = [(index, info.name) for info in log if (index := log_index_of(info.name)) is not None]
     return [name for (_, name), (following, _) in pairwise(objects) if following <= first]
 
 
 def old_heads(heads: Sequence[ObjectInfo], now_ms: int) -> list[str]:
     """Return the obsolete heads (completeness markers): all but the newest, plus the files of interrupted writes."""
-    return [one.name for one in heads if not one.name.endswith(_TEMPORARY_SUFFIX)][:-1] + temporary_files(heads, now_ms)
+    return [info.name for info in heads if not info.name.endswith(INCOMPLETE_SUFFIX)][:-1] + temporary_files(heads, now_ms)
 
 
 def replaced_log(log: Sequence[ObjectInfo]) -> list[str]:
     """Return the log objects that have a newer revision."""
-    return [one.name for one, following in pairwise(log) if log_index_of(one.name) == log_index_of(following.name) is not None]
+    objects = [(log_index_of(info.name), info.name) for info in log]
+    return [name for (index, name), (next_index, _) in pairwise(objects) if index is not None and index == next_index]
 
 
 def old_lists(lists: Sequence[ObjectInfo], kept: Sequence[SnapshotId], oldest_ms: int) -> list[str]:
     """Return the erasure lists that are older than all retained data. Normally they were applied and deleted long before."""
     first_ms = min([oldest_ms, *(snapshot.timestamp_ms for snapshot in kept)])
-    return [one.name for one in lists if (time_ms := erasure_time_of(one.name)) is not None and time_ms < first_ms]
+    return [info.name for info in lists if (time_ms := erasure_time_of(info.name)) is not None and time_ms < first_ms]
 
 
 def unreferenced_chunks(objects: Sequence[ObjectInfo], needed: Collection[str], now_ms: int) -> list[str]:
     """Return the chunks that are not in ``needed`` and are past their grace period."""
-    return [one.name for one in objects if one.name not in needed and one.modified_ms < now_ms - GRACE_PERIOD_MS]
+    return [info.name for info in objects if info.name not in needed and info.modified_ms < now_ms - GRACE_PERIOD_MS]
 
 
 def temporary_files(objects: Sequence[ObjectInfo], now_ms: int) -> list[str]:
     """Return the temporary files of interrupted writes that are past their grace period."""
-    return [one.name for one in objects if one.name.endswith(_TEMPORARY_SUFFIX) and one.modified_ms < now_ms - GRACE_PERIOD_MS]
+    cutoff_ms = now_ms - GRACE_PERIOD_MS
+    return [info.name for info in objects if info.name.endswith(INCOMPLETE_SUFFIX) and info.modified_ms < cutoff_ms]
 
 
 def may_refer_to(snapshot: SnapshotId, newest: SnapshotId, now_ms: int, keep_ms: int) -> bool:
-    """Return whether a new snapshot may reuse the chunks of ``snapshot``, because that will not be pruned during the upload."""
+    """Return whether ``snapshot`` is safe from pruning during an upload, so that a new snapshot may reuse its chunks."""
     return snapshot == newest or snapshot.timestamp_ms > now_ms - keep_ms + GRACE_PERIOD_MS

@@ -16,7 +16,7 @@ from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
 from ayder.archive.catalog import ArchiveCatalog, log_of
-from ayder.archive.layout import SNAPSHOTS, EntryId, HistoryId, SnapshotId, log_index_of
+from ayder.archive.layout import EntryId, HistoryId, SnapshotId, log_index_of, manifest_name
 from ayder.archive.log_object import LogObject
 from ayder.archive.snapshot_manifest import SnapshotManifest
 from ayder.model.commands import Command, decode_block
@@ -40,7 +40,7 @@ class SnapshotRef:
     name: SnapshotId
 
     def __str__(self) -> str:
-        return f"{self.history_id}/{SNAPSHOTS}/{self.name}"
+        return manifest_name(self.history_id, self.name)
 
 
 class ArchivedSet:
@@ -53,9 +53,8 @@ class ArchivedSet:
         self.path = name
         self.set: Manifest = manifest.backup.set
         self._catalog = catalog
-        self._parts = {file_info.name: part for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
-        self._sizes = {file_info.name: file_info.size for file_info in manifest.backup.parts}
-        self._crcs = {file_info.name: int(file_info.crc32c, 16) for file_info in manifest.backup.parts}
+        self._chunks = {file_info.name: chunked.pieces for file_info, chunked in manifest.files}
+        self._parts = {part.name: part for part in self.set.parts}
         self._on_progress = on_progress
         self._trailers: dict[str, bytes] = {}
         self.begun = False
@@ -66,24 +65,24 @@ class ArchivedSet:
         self.begun = True
         crc = size = 0
         trailer = b""
-        for chunk in read_ahead(self._parts[name].pieces, self._catalog.read_content):
+        for chunk in read_ahead(self._chunks[name], self._catalog.read_content):
             crc = crc32c(chunk, crc)
             size += len(chunk)
             trailer = (trailer + chunk[-TRAILER_BYTES:])[-TRAILER_BYTES:]
             self._on_progress(len(chunk))
             yield chunk
-        if (size, crc) != (self._sizes[name], self._crcs[name]):
+        if (size, crc) != (self._parts[name].size, self._parts[name].crc):
             raise CorruptLog(f"{name} in {self.path} fails its checksum")
         self._trailers[name] = trailer
 
     def size_of(self, name: str) -> int:
-        return self._sizes[name]
+        return self._parts[name].size
 
     def read(self, name: str, length: int, position: int) -> bytes:
         """Read part of a file that fits in memory. The trailers of files that were already read are served from a cache."""
-        before = self._sizes[name] - TRAILER_BYTES
-        if position >= before and name in self._trailers:
-            return self._trailers[name][position - before :][:length]
+        trailer_start = self.size_of(name) - TRAILER_BYTES
+        if position >= trailer_start and name in self._trailers:
+            return self._trailers[name][position - trailer_start :][:length]
         return b"".join(self.pieces(name))[position : position + length]
 
 
@@ -91,7 +90,7 @@ class ArchivedSet:
 class LogEnd:
     """The last entry read so far, and the reason if reading stopped early."""
 
-    mark: EntryId
+    last_entry: EntryId
     timestamp_ms: int
     expected_index: LogIndex = 0
     """The index up to which the log is known to have been archived. An earlier end means that entries are missing."""
@@ -104,15 +103,16 @@ def entries_after(
     snapshot: SnapshotRef,
     end: LogEnd,
     until_ms: int | None,
-    change: Callable[[LogObject], LogObject] = lambda found: found,
+    change: Callable[[LogObject], LogObject] = lambda log: log,
 ) -> Iterator[list[LogEntry]]:
     """Yield the entries after a snapshot, up to the log time ``until_ms``, one list per log object.
 
     ``end`` is updated as entries are read. ``change`` transforms each object, and is called from several threads. May raise
     ``BucketError``.
     """
-    log = log_of(catalog.bucket, snapshot.history_id, 0)
-    first = max((at for at, one in enumerate(log) if (log_index_of(one.name) or 0) <= snapshot.name.index + 1), default=0)
+    names = [info.name for info in log_of(catalog.bucket, snapshot.history_id, 0)]
+    # Start with the object that contains the first entry after the snapshot.
+    first = max((at for at, name in enumerate(names) if (log_index_of(name) or 0) <= snapshot.name.index + 1), default=0)
 
     def read(name: str) -> LogObject | CorruptLog | MissingObject:
         try:
@@ -120,27 +120,27 @@ def entries_after(
         except (CorruptLog, MissingObject) as damage:
             return damage
 
-    for found in read_ahead([one.name for one in log[first:]], read):
-        if not isinstance(found, LogObject):
-            end.damage = str(found)
+    for log_object in read_ahead(names[first:], read):
+        if not isinstance(log_object, LogObject):
+            end.damage = str(log_object)
             return
-        if found.end.index <= end.mark.index:
+        if log_object.end.index <= end.last_entry.index:
             continue
-        if found.first > end.mark.index + 1 or found.mark_at(end.mark.index) != end.mark:
-            end.damage = f"entry {end.mark.index + 1} is missing in {snapshot.history_id}"
+        if log_object.first > end.last_entry.index + 1 or log_object.entry_id_at(end.last_entry.index) != end.last_entry:
+            end.damage = f"entry {end.last_entry.index + 1} is missing in {snapshot.history_id}"
             return
-        entries = found.entries[end.mark.index + 1 - found.first :]
-        wanted = [one for one in entries if until_ms is None or one.log_time_ms <= until_ms]
+        entries = log_object.entries[end.last_entry.index + 1 - log_object.first :]
+        wanted = [entry for entry in entries if until_ms is None or entry.log_time_ms <= until_ms]
         if wanted:
             last = wanted[-1]
-            end.mark = EntryId(last.index, last.term, last.log_time_ms)
-            end.timestamp_ms = last.log_time_ms + found.correction_ms
+            end.last_entry = EntryId(last.index, last.term, last.log_time_ms)
+            end.timestamp_ms = last.log_time_ms + log_object.correction_ms
             yield wanted
         if len(wanted) < len(entries):
             return
-    if end.mark.index < end.expected_index:
+    if end.last_entry.index < end.expected_index:
         end.damage = (
-            f"entries {end.mark.index + 1} to {end.expected_index} were archived and are missing in {snapshot.history_id}"
+            f"entries {end.last_entry.index + 1} to {end.expected_index} were archived and are missing in {snapshot.history_id}"
         )
 
 
@@ -166,5 +166,5 @@ def read_ahead(items: Iterable[_Item], read: Callable[[_Item], _Result]) -> Iter
             while waiting:
                 yield waiting.popleft().result()
         finally:
-            for one in waiting:
-                one.cancel()
+            for future in waiting:
+                future.cancel()

@@ -1,5 +1,7 @@
 """Chooses the history and the point in time for a restore, or rejects the request.
 
+A *history* is a gapless archived log with its snapshots, and an archive may hold several (``histories.py``).
+
 Invariant: no other history matches the request, and the chosen one is known to be complete up to the chosen time.
 ``reader.py`` then checks that no entry is missing between the snapshot and that time. All calls block and may raise
 ``BucketError``.
@@ -15,6 +17,11 @@ from ayder.archive.histories import Histories, History
 from ayder.archive.reader import SnapshotRef
 from ayder.archive.timeline import Timeline
 from ayder.model.errors import CorruptLog
+
+_AMBIGUOUS = (
+    "the archive has several histories that could be meant, for example because a node was started on an empty disk, or two "
+    "clusters write to it. Choose one with --history"
+)
 
 
 class NotRestorable(CorruptLog):
@@ -45,41 +52,35 @@ def find_restore_point(histories: Histories, until_ms: int | None, name: str | N
         raise NotRestorable(
             "no archive with a complete snapshot was found at this URL. Check that it equals the cluster's archive.url"
         )
-    candidates = [one for one in histories.all if name in (None, str(one.name))]
+    candidates = [history for history in histories.all if name in (None, str(history.name))]
     if not candidates:
-        raise _refusal(f"the archive has no history {name!r}", histories)
+        raise _not_restorable(f"the archive has no history {name!r}", histories)
     if until_ms is not None:
         return _point_at(histories, candidates, until_ms)
     history = candidates[0] if len(candidates) == 1 else histories.newest()
     if history is None:
-        raise _refusal(_AMBIGUOUS, histories)
+        raise _not_restorable(_AMBIGUOUS, histories)
     if not history.snapshots:
         reason = f"history {history.name} has no complete snapshot, so its entries cannot be restored"
-        raise _refusal(f"{reason}. To accept an older state, choose another history with --history", histories)
+        raise _not_restorable(f"{reason}. To accept an older state, choose another history with --history", histories)
     snapshots = [SnapshotRef(history.name, snapshot) for snapshot in reversed(history.snapshots)]
     return RestorePoint(history, snapshots, _others(histories, history))
 
 
-_AMBIGUOUS = (
-    "the archive has several histories that could be meant, for example because a node was started on an empty disk, or two "
-    "clusters write to it. Choose one with --history"
-)
-
-
 def _point_at(histories: Histories, candidates: list[History], until_ms: int) -> RestorePoint:
-    timelines = {one: Timeline(one) for one in candidates}
-    covering = {one: times for one in candidates if (times := timelines[one].log_times_at(until_ms))}
+    timelines = {history: Timeline(history) for history in candidates}
+    covering = {history: times for history in candidates if (times := timelines[history].log_times_at(until_ms))}
     if not covering:
         reason = (
             f"the state at {time_text(until_ms)} is not in the archive: that time is before its start, in a gap, after its end, "
             "or was skipped when the clock was set. Give an --until that a history covers, or none for the newest state"
         )
-        raise _refusal(reason, histories)
+        raise _not_restorable(reason, histories)
     history = candidates[0] if len(candidates) == 1 else histories.at(until_ms, list(covering))
     if history is None:
-        raise _refusal(_AMBIGUOUS, histories)
+        raise _not_restorable(_AMBIGUOUS, histories)
     log_time_ms, *other_times = covering[history]
-    newest = max(snapshot.index for snapshot, mark in timelines[history].snapshots if mark.log_time_ms <= log_time_ms)
+    newest = max(snapshot.index for snapshot, end in timelines[history].snapshots if end.log_time_ms <= log_time_ms)
     notes = _others(histories, history)
     if other_times:
         notes.append(f"the clock was set back and showed {time_text(until_ms)} more than once: check the result")
@@ -88,11 +89,11 @@ def _point_at(histories: Histories, candidates: list[History], until_ms: int) ->
 
 
 def _others(histories: Histories, chosen: History) -> list[str]:
-    others = ", ".join(str(one.name) for one in histories.all if one is not chosen)
+    others = ", ".join(str(other.name) for other in histories.all if other is not chosen)
     return [f"history {chosen.name}; the archive also has {others} (see --history)"] if others else []
 
 
-def _refusal(reason: str, histories: Histories) -> NotRestorable:
+def _not_restorable(reason: str, histories: Histories) -> NotRestorable:
     return NotRestorable(f"{reason}. Nothing was restored. Histories: " + "; ".join(map(_describe, histories.all)))
 
 

@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import hashlib
 from typing import Final
 
 import msgspec
 
 from ayder.archive.layout import EntryId
 from ayder.model.errors import CorruptLog
-from ayder.storage.snapshots.backup_tar import BackupManifest
+from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart
 
 FORMAT_VERSION: Final = 1
+
+
+def segment_identity(trailer: bytes) -> str:
+    """Return the ``ChunkedFile.identity`` of the sealed segment that ends with ``trailer``."""
+    return hashlib.blake2b(trailer, digest_size=16).hexdigest()
 
 
 class ChunkedFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -38,9 +44,14 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location of each file in ``backup.parts``, in the same order."""
 
     @property
-    def mark(self) -> EntryId:
+    def last_entry(self) -> EntryId:
         """The id of the last entry that the snapshot includes."""
         return EntryId(self.backup.index, self.backup.term, self.backup.log_time_ms)
+
+    @property
+    def files(self) -> list[tuple[BackupPart, ChunkedFile]]:
+        """Each file's name, size and checksum, paired with its chunks."""
+        return list(zip(self.backup.parts, self.parts, strict=True))
 
     @property
     def pieces(self) -> set[str]:
@@ -57,13 +68,13 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             version = msgspec.json.decode(data, type=_Version).format
             if version != FORMAT_VERSION:
                 raise CorruptLog(f"{name}: has format version {version}, but this release reads version {FORMAT_VERSION}")
-            found = msgspec.json.decode(data, type=cls)
-            if len(found.parts) != len(found.backup.parts):
+            manifest = msgspec.json.decode(data, type=cls)
+            if len(manifest.parts) != len(manifest.backup.parts):
                 raise CorruptLog(
-                    f"{name}: is corrupt, because it lists chunks for {len(found.parts)} files but describes "
-                    f"{len(found.backup.parts)}"
+                    f"{name}: is corrupt, because it lists chunks for {len(manifest.parts)} files but describes "
+                    f"{len(manifest.backup.parts)}"
                 )
-            found.backup.set.check()
+            manifest.backup.set.check()
         except (msgspec.MsgspecError, UnicodeDecodeError) as error:
             raise CorruptLog(f"{name}: {error}") from error
-        return found
+        return manifest

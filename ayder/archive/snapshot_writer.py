@@ -6,21 +6,22 @@ segment's trailer covers every checksum in the file, so two segments of one node
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
+import attrs
 from crc32c import crc32c
 
 from ayder.archive.bucket import MissingObject
 from ayder.archive.catalog import ArchiveCatalog
-from ayder.archive.layout import CHUNKS, SNAPSHOTS, HistoryId, SnapshotId
+from ayder.archive.layout import HistoryId, SnapshotId, chunk_name, manifest_name
 from ayder.archive.pruning_rules import may_refer_to
-from ayder.archive.snapshot_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest
+from ayder.archive.reader import SnapshotRef
+from ayder.archive.snapshot_manifest import FORMAT_VERSION, ChunkedFile, SnapshotManifest, segment_identity
 from ayder.model.errors import CorruptLog
 from ayder.storage.segments.footer import TRAILER_BYTES
-from ayder.storage.snapshots.backup_tar import BackupManifest
-from ayder.storage.snapshots.snapshot_set import LOG
+from ayder.storage.snapshots.backup_tar import BackupManifest, BackupPart
+from ayder.storage.snapshots.snapshot_set import is_segment
 
 CHUNK_BYTES: Final = 8 << 20
 _MANIFESTS_READ: Final = 8
@@ -41,39 +42,30 @@ class PinnedParts(Protocol):
         """Read up to ``length`` bytes at ``offset`` from the file at index ``part`` in the manifest."""
 
 
+@attrs.define(eq=False)
 class SnapshotWriter:
-    """Uploads one snapshot. ``known`` holds the node's segments that do not need to be uploaded again."""
+    """Uploads one snapshot. Call ``step`` until it returns ``False``."""
 
-    def __init__(
-        self,
-        catalog: ArchiveCatalog,
-        history_id: HistoryId,
-        name: SnapshotId,
-        backup: BackupManifest,
-        pinned: PinnedParts,
-        known: KnownSegments,
-        clock_ms: Callable[[], int],
-    ) -> None:
-        self.name = name
-        self.written_bytes = 0
-        """Bytes uploaded so far, after compression."""
-        self._catalog = catalog
-        self._history_id = history_id
-        self._backup = backup
-        self._pinned = pinned
-        self._clock_ms = clock_ms
-        self._known = known
-        self._done: list[ChunkedFile] = []
-        self._chunks: list[str] = []
-        """The uploaded chunks of the current file."""
-        self._crc = 0
-        self._numbers = 0
+    _catalog: ArchiveCatalog
+    _history_id: HistoryId
+    name: SnapshotId
+    _backup: BackupManifest
+    _pinned: PinnedParts
+    _known: KnownSegments
+    """The node's segments that do not need to be uploaded again."""
+    _clock_ms: Callable[[], int]
+    written_bytes: int = attrs.field(init=False, default=0)
+    """Bytes uploaded so far, after compression."""
+    _done: list[ChunkedFile] = attrs.field(init=False, factory=list)
+    _chunks: list[str] = attrs.field(init=False, factory=list)
+    """The uploaded chunks of the current file."""
+    _crc: int = attrs.field(init=False, default=0)
+    _next_chunk: int = attrs.field(init=False, default=0)
 
     @property
     def segments(self) -> KnownSegments:
         """The segments of this snapshot that are in the archive so far."""
-        done = zip(self._backup.parts, self._done, strict=False)
-        return {(file_info.name, file_info.size, part.identity): part for file_info, part in done if part.identity}
+        return _segments_among(zip(self._backup.parts, self._done, strict=False))
 
     def step(self) -> bool:
         """Upload the next chunk or the manifest. Return ``False`` once the snapshot is complete.
@@ -85,17 +77,18 @@ class SnapshotWriter:
             self._finish()
             return False
         part = self._backup.parts[number]
-        identity = self._identity(number) if not self._chunks else ""
-        known = self._known.get((part.name, part.size, identity)) if identity else None
-        if known is not None:
-            self._done.append(known)
-            return True
+        if not self._chunks:
+            identity = self._identity(number)
+            known = self._known.get((part.name, part.size, identity))
+            if identity and known is not None:
+                self._done.append(known)
+                return True
         at = len(self._chunks) * CHUNK_BYTES
         data = self._pinned.read(number, at, min(CHUNK_BYTES, part.size - at))
-        name = f"{self._history_id}/{CHUNKS}/{self.name}/{self._numbers:06x}"
-        encoded = self._catalog.envelope.close(name, data)
+        name = chunk_name(self._history_id, self.name, self._next_chunk)
+        encoded = self._catalog.envelope.encode(name, data)
         self._catalog.bucket.put_new(name, encoded)  # if the name exists, an earlier attempt wrote the same data
-        self._numbers += 1
+        self._next_chunk += 1
         self._chunks.append(name)
         self._crc = crc32c(data, self._crc)
         self.written_bytes += len(encoded)
@@ -112,15 +105,17 @@ class SnapshotWriter:
 
     def _identity(self, number: int) -> str:
         part = self._backup.parts[number]
-        if not part.name.startswith(f"{LOG}/seg-") or part.size < TRAILER_BYTES:
+        if not is_segment(part.name) or part.size < TRAILER_BYTES:
             return ""
-        trailer = self._pinned.read(number, part.size - TRAILER_BYTES, TRAILER_BYTES)
-        return hashlib.blake2b(trailer, digest_size=16).hexdigest()
+        return segment_identity(self._pinned.read(number, part.size - TRAILER_BYTES, TRAILER_BYTES))
 
     def _finish(self) -> None:
         manifest = SnapshotManifest(FORMAT_VERSION, self._backup, self._clock_ms(), tuple(self._done))
-        name = f"{self._history_id}/{SNAPSHOTS}/{self.name}"
-        self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, manifest.encode()))
+        self._catalog.write(manifest_name(self._history_id, self.name), manifest.encode())
+
+
+def _segments_among(files: Iterable[tuple[BackupPart, ChunkedFile]]) -> KnownSegments:
+    return {(file_info.name, file_info.size, chunked.identity): chunked for file_info, chunked in files if chunked.identity}
 
 
 def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSegments:
@@ -129,24 +124,23 @@ def intact_segments(catalog: ArchiveCatalog, segments: KnownSegments) -> KnownSe
     No manifest references these chunks, so an erasure may have deleted some.
     """
     folders = {chunk.rpartition("/")[0] for part in segments.values() for chunk in part.pieces}
-    there = {one.name for folder in folders for one in catalog.bucket.objects(folder)}
-    return {name: part for name, part in segments.items() if there.issuperset(part.pieces)}
+    existing = {info.name for folder in folders for info in catalog.bucket.objects(folder)}
+    return {name: part for name, part in segments.items() if existing.issuperset(part.pieces)}
 
 
 def known_segments(catalog: ArchiveCatalog, node_id: str, now_ms: int, keep_ms: int) -> KnownSegments:
     """Return the reusable segments of the node's newest snapshot, provided that it will not be pruned soon."""
-    found = ((snapshot, history_id.name) for history_id in catalog.find_histories() for snapshot in history_id.snapshots)
-    snapshots = sorted(found, key=lambda one: one[0].timestamp_ms, reverse=True)
-    for snapshot, history_id in snapshots[:_MANIFESTS_READ]:
-        if not may_refer_to(snapshot, snapshots[0][0], now_ms, keep_ms):
+    snapshots = [SnapshotRef(history.name, snapshot) for history in catalog.find_histories() for snapshot in history.snapshots]
+    snapshots.sort(key=lambda snapshot: snapshot.name.timestamp_ms, reverse=True)
+    for snapshot in snapshots[:_MANIFESTS_READ]:
+        if not may_refer_to(snapshot.name, snapshots[0].name, now_ms, keep_ms):
             break
         try:
-            manifest = catalog.read_snapshot(history_id, snapshot)
+            manifest = catalog.read_snapshot(snapshot.history_id, snapshot.name)
         except (CorruptLog, MissingObject):
             continue
         if catalog.envelope.encrypts and manifest.backup.release == _MIXING_RELEASE:
             continue
         if manifest.backup.node_id == node_id:
-            parts = zip(manifest.backup.parts, manifest.parts, strict=True)
-            return {(file_info.name, file_info.size, part.identity): part for file_info, part in parts if part.identity}
+            return _segments_among(manifest.files)
     return {}

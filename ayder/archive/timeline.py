@@ -21,6 +21,7 @@ from itertools import pairwise
 from typing import Final, NamedTuple
 
 from ayder.archive.histories import History
+from ayder.archive.layout import EntryId, SnapshotId
 from ayder.archive.reader import LogEnd, SnapshotRef, later_commands, read_ahead
 from ayder.model.commands import CorrectClock
 from ayder.model.errors import CorruptLog
@@ -41,20 +42,21 @@ class Timeline:
 
     def __init__(self, history: History) -> None:
         self.history = history
-        marks = read_ahead(
-            history.snapshots, lambda snapshot: manifest.mark if (manifest := history.read_snapshot(snapshot)) else None
-        )
-        self.snapshots = [(snapshot, mark) for snapshot, mark in zip(history.snapshots, marks, strict=True) if mark is not None]
-        """The readable snapshots, oldest first."""
-        self._known = [
-            _Correction(mark.log_time_ms, snapshot.timestamp_ms - mark.log_time_ms) for snapshot, mark in self.snapshots
-        ]
+        ends = read_ahead(history.snapshots, self._last_entry_of)
+        self.snapshots = [(snapshot, end) for snapshot, end in zip(history.snapshots, ends, strict=True) if end is not None]
+        """The readable snapshots, oldest first, each with its last entry."""
+        self._known = [_Correction(end.log_time_ms, snapshot.timestamp_ms - end.log_time_ms) for snapshot, end in self.snapshots]
         """The correction at each snapshot, and at the end of the history."""
         if self._known:
             self._known.append(self._end())
         self._scanned: dict[int, list[_Correction]] = {}
 
+    def _last_entry_of(self, snapshot: SnapshotId) -> EntryId | None:
+        manifest = self.history.read_snapshot(snapshot)
+        return manifest.last_entry if manifest else None
+
     def _end(self) -> _Correction:
+        """Return the latest log time up to which the history is complete, with the correction at that time."""
         history, ends = self.history, [self._known[-1]]
         if history.last is not None:
             ends.append(_Correction(history.last.end.log_time_ms, history.last.correction_ms))
@@ -62,7 +64,7 @@ class Timeline:
             ends.append(_Correction(history.log[-1].modified_ms - ends[0].by_ms, ends[0].by_ms))
         if history.head is not None and history.head.index >= history.end.index:
             ends.append(_Correction(history.head.log_time_ms, history.head.correction_ms))
-        return max(reversed(ends), key=lambda one: one.since_ms)
+        return max(reversed(ends), key=lambda end: end.since_ms)
 
     @cached_property
     def _start_ms(self) -> int:
@@ -70,8 +72,9 @@ class Timeline:
 
         This is not simply the time of the first snapshot's last entry, which may be much older, or absent on a new node.
         """
-        first, following = self._known[0], self.history.mark_at(self.snapshots[0][1].index + 1)
-        latest_ms = self._known[-1].since_ms if following is None or not following.log_time_ms else following.log_time_ms
+        first, (_, first_end) = self._known[0], self.snapshots[0]
+        following = self.history.entry_id_at(first_end.index + 1)
+        latest_ms = following.log_time_ms if following and following.log_time_ms else self._known[-1].since_ms
         return max(first.since_ms, min(self.history.name.began_ms - first.by_ms, latest_ms))
 
     def span(self) -> tuple[int, int]:
@@ -80,8 +83,11 @@ class Timeline:
 
     def timestamp_at(self, log_time_ms: int) -> int:
         """Return the timestamp of an entry with this log time."""
-        found = [one for one in self._corrections(log_time_ms, log_time_ms) if one.since_ms <= log_time_ms]
-        return log_time_ms + (found or self._known[:1])[-1].by_ms
+        current = self._known[0]
+        for correction in self._corrections(log_time_ms, log_time_ms):
+            if correction.since_ms <= log_time_ms:
+                current = correction
+        return log_time_ms + current.by_ms
 
     def log_times_at(self, timestamp_ms: int) -> list[int]:
         """Return the log times at which the wall clock showed ``timestamp_ms``, most plausible first.
@@ -90,19 +96,24 @@ class Timeline:
         """
         if not self._known:
             return []
-        end, has_begun = self._known[-1], timestamp_ms >= self.history.name.began_ms
-        guesses = [timestamp_ms - one.by_ms for one in self._known]
+        first, end = self._known[0], self._known[-1]
+        has_begun = timestamp_ms >= self.history.name.began_ms
+        guesses = [timestamp_ms - correction.by_ms for correction in self._known]
         corrections = list(self._corrections(min(guesses), max(guesses)))
-        found: dict[int, int] = {}
-        for one, following in pairwise([*corrections, end._replace(since_ms=end.since_ms + 1)]):
-            log_time_ms = timestamp_ms - one.by_ms
-            if one.since_ms <= log_time_ms < following.since_ms:
-                found[log_time_ms] = one.by_ms
-            elif following.after_downtime and has_begun and timestamp_ms - following.by_ms < following.since_ms <= log_time_ms:
-                found[following.since_ms - 1] = following.by_ms
-        covered = [one for one in found if one >= self._start_ms or one == self._known[0].since_ms > 0]
-        confirmed = [one for one in covered if self._storage_agrees(found[one])]
-        return sorted(covered, key=lambda one: (one not in confirmed, abs(found[one] - end.by_ms)))
+        candidates: dict[int, int] = {}  # log time -> correction
+        for current, following in pairwise([*corrections, end._replace(since_ms=end.since_ms + 1)]):
+            log_time_ms = timestamp_ms - current.by_ms
+            was_jumped_over = timestamp_ms - following.by_ms < following.since_ms <= log_time_ms
+            if current.since_ms <= log_time_ms < following.since_ms:
+                candidates[log_time_ms] = current.by_ms
+            elif was_jumped_over and following.after_downtime and has_begun:  # no node ran, so the state did not change
+                candidates[following.since_ms - 1] = following.by_ms
+
+        def implausibility(time_ms: int) -> tuple[bool, int]:
+            return not self._storage_agrees(candidates[time_ms]), abs(candidates[time_ms] - end.by_ms)
+
+        covered = [time_ms for time_ms in candidates if time_ms >= self._start_ms or time_ms == first.since_ms > 0]
+        return sorted(covered, key=implausibility)
 
     def _storage_agrees(self, correction_ms: int) -> bool:
         """Return whether this clock correction agrees with the bucket's modification time for the last log object.
@@ -114,19 +125,20 @@ class Timeline:
 
     def _corrections(self, first_ms: int, last_ms: int) -> Iterator[_Correction]:
         """Yield the clock corrections in order, reading the log to find every one from log time ``first_ms`` to ``last_ms``."""
-        for number, (one, following) in enumerate(pairwise(self._known)):
-            yield one
-            if one.by_ms != following.by_ms and one.since_ms <= last_ms and first_ms <= following.since_ms:
+        for number, (current, following) in enumerate(pairwise(self._known)):
+            yield current
+            if current.by_ms != following.by_ms and current.since_ms <= last_ms and first_ms <= following.since_ms:
                 yield from self._scan(number, following.since_ms)
         yield self._known[-1]
 
     def _scan(self, number: int, until_ms: int) -> list[_Correction]:
         """Return the clock corrections logged after the snapshot at index ``number``, up to the log time ``until_ms``."""
         if number not in self._scanned:
-            (snapshot, mark), found = self.snapshots[number], self._scanned.setdefault(number, [])
-            commands = later_commands(self.history.catalog, SnapshotRef(self.history.name, snapshot), LogEnd(mark, 0), until_ms)
+            snapshot, end = self.snapshots[number]
+            scanned = self._scanned[number] = []
+            commands = later_commands(self.history.catalog, SnapshotRef(self.history.name, snapshot), LogEnd(end, 0), until_ms)
             with suppress(CorruptLog):
                 for entry, command in commands:
                     if isinstance(command, CorrectClock):
-                        found.append(_Correction(entry.log_time_ms, command.correction_ms, command.uncounted_ms is not None))
+                        scanned.append(_Correction(entry.log_time_ms, command.correction_ms, command.uncounted_ms is not None))
         return self._scanned[number]

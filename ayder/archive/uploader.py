@@ -59,9 +59,10 @@ class SnapshotUploader:
         self._pruner = Pruner(catalog, keep_ms, clock_ms)
         self._threads = trio.CapacityLimiter(1)
         self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
-        """A completed snapshot that has not been reported to its cursor yet."""
-        self._unfinished: tuple[float, KnownSegments] = (0.0, {})
-        """The start time of the last upload attempt, and the segments that it uploaded."""
+        """The cursor, id and initial ``log_bytes`` of a completed snapshot that ``report_snapshot`` has not seen yet."""
+        self._last_attempt_at = 0.0
+        self._last_attempt_segments: KnownSegments = {}
+        """The segments that the last attempt uploaded, whether or not it completed."""
         self._pruned_at: float | None = None
         self.busy = False
         self.problem = ""
@@ -72,7 +73,7 @@ class SnapshotUploader:
         return self._pruner.unrelated
 
     def report_snapshot(self) -> None:
-        """Report a newly completed snapshot to its cursor."""
+        """Record a newly completed snapshot in its history's cursor. No worker thread may be using that cursor."""
         if self._completed is not None:
             cursor, name, log_bytes = self._completed
             self._completed = None
@@ -97,10 +98,10 @@ class SnapshotUploader:
 
     async def _upload(self, cursor: ArchiveCursor) -> None:
         began, log_bytes = trio.current_time(), cursor.log_bytes
-        keep = partial(known_segments, self._catalog, self._node.node_id, self._clock_ms(), self._keep_ms)
-        known: KnownSegments = await self._in_thread(keep)
-        if began - self._unfinished[0] < _LIMIT_S:
-            known |= await self._in_thread(partial(intact_segments, self._catalog, self._unfinished[1]))
+        find_known = partial(known_segments, self._catalog, self._node.node_id, self._clock_ms(), self._keep_ms)
+        known: KnownSegments = await self._in_thread(find_known)
+        if began - self._last_attempt_at < _LIMIT_S:
+            known |= await self._in_thread(partial(intact_segments, self._catalog, self._last_attempt_segments))
         async with self._node.pinned() as (backup, pinned):
             timestamp_ms = backup.log_time_ms + self._node.position().correction_ms
             name = SnapshotId(backup.index, timestamp_ms, self._new_nonce())
@@ -108,7 +109,7 @@ class SnapshotUploader:
             try:
                 is_complete = await self._write(writer)
             finally:
-                self._unfinished = (began, writer.segments)
+                self._last_attempt_at, self._last_attempt_segments = began, writer.segments
         if is_complete:
             self._completed = (cursor, name, log_bytes)
             seconds = round(trio.current_time() - began, 1)
@@ -117,16 +118,16 @@ class SnapshotUploader:
 
     async def _write(self, writer: SnapshotWriter) -> bool:
         """Upload the snapshot. Return ``False`` if this node loses leadership first."""
-        answered = trio.current_time()
+        responded_at = trio.current_time()
         while self._node.leads:
             began = trio.current_time()
             try:
                 if not await self._in_thread(writer.step):
                     return True
-                answered = trio.current_time()
-                await trio.sleep((answered - began) / _PAUSE_DIVISOR)
+                responded_at = trio.current_time()
+                await trio.sleep((responded_at - began) / _PAUSE_DIVISOR)
             except BucketError:
-                if trio.current_time() - answered > _GIVE_UP_S:
+                if trio.current_time() - responded_at > _GIVE_UP_S:
                     raise
                 await trio.sleep(_RETRY_S)
         return False

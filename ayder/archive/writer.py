@@ -1,5 +1,12 @@
 """Keeps the archive up to date while this node leads: uploads the log every few seconds, and snapshots when they are due.
 
+``ArchiveWriter.run`` repeats one round every ``interval_s``, less often after failures:
+
+* On the leader, it uploads the applied entries and then a *head*, a small object that says the archive is complete up to now.
+  If no background task is running, it starts one: a snapshot upload, an erasure pass or pruning, in that order of priority.
+* On any other node, it forgets its position in the archive. A follower reads how far the leader has archived only when it needs
+  to know, because it is erasing or ``confirmed_index`` was called.
+
 Blocking calls run in worker threads, and every wait is bounded. Clients never wait for the archive: a bucket error is logged
 once and retried, and only the archive's lag grows. An unexpected exception in a snapshot upload, an erasure pass or pruning
 does not interrupt the log's upload.
@@ -10,8 +17,9 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
+import attrs
 import trio
 
 from ayder.archive.archived_node import ArchivedNode
@@ -37,24 +45,26 @@ _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
 """Bounds and divisor for the interval between heads (completeness markers), which is an eighth of the log's idle time."""
 
 
+class _LastHead(NamedTuple):
+    """The entry that the last head named, and the times at which a head was first and last written for it."""
+
+    entry: tuple[HistoryId, LogIndex]
+    first_at: float
+    last_at: float
+
+
+@attrs.define(eq=False, slots=False)
 class ArchiveWriter:
     """Uploads a node's new log entries every ``interval_s`` seconds."""
 
-    def __init__(
-        self,
-        node: ArchivedNode,
-        log: LogWriter,
-        eraser: ArchiveEraser,
-        uploader: SnapshotUploader,
-        interval_s: float,
-        supervisor: Supervisor,
-    ) -> None:
-        self._supervisor = supervisor
-        self._node = node
-        self._log = log
-        self._eraser = eraser
-        self._uploader = uploader
-        self._interval_s = interval_s
+    _node: ArchivedNode
+    _log: LogWriter
+    _eraser: ArchiveEraser
+    _uploader: SnapshotUploader
+    _interval_s: float
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self._threads = trio.CapacityLimiter(1)
         """The archive's own thread limiter, so that a hanging bucket cannot use up the node's worker threads."""
         self._failures = 0
@@ -65,15 +75,16 @@ class ArchiveWriter:
         self._seen_archived: LogIndex | None = None
         """On a follower, the leader's last archived entry when this node last checked."""
         self._must_check_leader = False
-        self._head: tuple[tuple[HistoryId, LogIndex], float, float] | None = None
-        """The history and entry of the last head, and the times at which a head was first and last written for them."""
+        self._head: _LastHead | None = None
         self.problem = ""
         """The reason that the last upload failed, or empty if it succeeded."""
 
     @property
     def lag_entries(self) -> int:
         """The number of applied entries that a restore would miss. Always 0 on a node that is not the leader."""
-        return max(0, self._node.position().mark.index - (self._restorable or 0)) if self._node.leads else 0
+        if not self._node.leads:
+            return 0
+        return max(0, self._node.position().index - (self._restorable or 0))
 
     @property
     def lag_seconds(self) -> float:
@@ -92,10 +103,12 @@ class ArchiveWriter:
             return cursor.end.index
         if not self._node.is_following:
             return self._node.oldest_held()
-        return max(self._node.oldest_held(), self._seen_archived or 0) if self._node.is_erasing else None
+        if self._node.is_erasing:
+            return max(self._node.oldest_held(), self._seen_archived or 0)
+        return None
 
     def confirmed_index(self) -> LogIndex:
-        """Return the index up to which the log is known to be archived. On a follower, this also has it checked again soon."""
+        """Return the index up to which the log is known to be archived. On a follower, also schedule a fresh check."""
         if (cursor := self._log.cursor) is not None:
             return cursor.end.index
         self._must_check_leader = True
@@ -128,7 +141,8 @@ class ArchiveWriter:
                     self.problem, self._failures = "", 0
                     if self._node.is_following and (self._node.is_erasing or self._must_check_leader):
                         await self._watch_leader()
-                await trio.sleep(min(max(_MAX_RETRY_S, self._interval_s), self._interval_s * 2 ** min(self._failures, 10)))
+                backoff_s = self._interval_s * 2 ** min(self._failures, 10)
+                await trio.sleep(min(backoff_s, max(_MAX_RETRY_S, self._interval_s)))
 
     async def _watch_leader(self) -> None:
         self._must_check_leader = False
@@ -145,14 +159,15 @@ class ArchiveWriter:
         """Mark the archive as complete (write a head) after new entries, and at growing intervals while the log is idle."""
         if self._log.cursor is None:
             return
-        place, now = (self._log.cursor.history_id, applied.mark.index), trio.current_time()
+        entry, now = (self._log.cursor.history_id, applied.index), trio.current_time()
         first_at = now
-        if self._head is not None and self._head[0] == place:
-            _, first_at, last_at = self._head
-            if now - last_at < min(max(_MIN_HEAD_INTERVAL_S, (now - first_at) / _HEAD_BACKOFF), _MAX_HEAD_INTERVAL_S):
+        if self._head is not None and self._head.entry == entry:
+            first_at = self._head.first_at
+            interval_s = min(max(_MIN_HEAD_INTERVAL_S, (now - first_at) / _HEAD_BACKOFF), _MAX_HEAD_INTERVAL_S)
+            if now - self._head.last_at < interval_s:
                 return
         await self._in_thread(self._log.write_head, applied)
-        self._head = place, first_at, now
+        self._head = _LastHead(entry, first_at, now)
 
     async def _write_log(self, nursery: trio.Nursery) -> None:
         """Upload the applied entries, then start any background work that is due."""
@@ -176,7 +191,7 @@ class ArchiveWriter:
                 self._restorable, self._complete_at = cursor.end.index, began
             elif self._restorable is None:
                 self._restorable = 0
-            self._eraser.should_yield = cursor.snapshot_is_due(applied.timestamp_ms, applied.mark.index)
+            self._eraser.should_yield = cursor.snapshot_is_due(applied.timestamp_ms, applied.index)
             if not (self._uploader.busy or self._eraser.busy):
                 self._start_background_work(nursery, cursor)
 

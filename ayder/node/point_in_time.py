@@ -127,7 +127,9 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
     was_there = os.path.isdir(directory)
     files = ArchivedSet(archived, manifest, str(snapshot), request.on_progress)
     history = request.point.history
-    end = LogEnd(manifest.mark, snapshot.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0))
+    end = LogEnd(
+        manifest.last_entry, snapshot.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0)
+    )
     if identity.damaged and any(one.keys for one in request.erased.erasures):
         # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
         raise CorruptLog(
@@ -148,7 +150,7 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
             _clear(directory, was_there=was_there)
     end = rest.end
     source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {snapshot.name.index}"
-    rest.findings.report.insert(0, f"{source}, log up to entry {end.mark.index} of {time_text(end.timestamp_ms)}")
+    rest.findings.report.insert(0, f"{source}, log up to entry {end.last_entry.index} of {time_text(end.timestamp_ms)}")
     if count := len(request.erased.erasures):
         rest.findings.report.insert(
             1, f"applied {count} erasures that are still pending in the archive; their data was not restored"
@@ -218,15 +220,15 @@ class _LogAppender:
 
     def _require_complete(self) -> None:
         end, point = self.end, self.request.point
-        is_short = end.damage and (point.log_time_ms is None or end.mark.log_time_ms < point.log_time_ms)
+        is_short = end.damage and (point.log_time_ms is None or end.last_entry.log_time_ms < point.log_time_ms)
         if is_short or point.log_time_ms is not None:  # a log object has only the clock correction from when it was written
-            end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.mark.log_time_ms)
+            end.timestamp_ms = (point.timeline or Timeline(point.history)).timestamp_at(end.last_entry.log_time_ms)
         if is_short:
             offer = (
-                f"The archive is intact up to entry {end.mark.index}; to restore up to there, use --until "
+                f"The archive is intact up to entry {end.last_entry.index}; to restore up to there, use --until "
                 f"{time_text(end.timestamp_ms)}"
             )
-            raise CorruptLog(f"{end.damage}. {offer}" if end.mark.log_time_ms else end.damage)
+            raise CorruptLog(f"{end.damage}. {offer}" if end.last_entry.log_time_ms else end.damage)
 
     def _copy_has_queries(self) -> bool:
         path = f"{self.request.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}"
@@ -235,7 +237,7 @@ class _LogAppender:
     def _repeat_later_erasures(self, log: LogStore) -> list[str]:
         """Append the erasures that came after the restored point, and return notes for the operator."""
         point, end = self.request.point, self.end
-        later = LaterErasures(point.history, end.mark, end.timestamp_ms)
+        later = LaterErasures(point.history, end.last_entry, end.timestamp_ms)
         later.add(self.request.erased.erasures)
         for history in self.request.histories.all:
             if point.log_time_ms is not None if history is point.history else history.written_ms > end.timestamp_ms:
@@ -250,7 +252,7 @@ class _LogAppender:
         return notes
 
     def _erase_files(self, root: str) -> None:
-        mask = self.request.erased.of(self.snapshot.history_id, self.end.timestamp_ms - self.end.mark.log_time_ms)
+        mask = self.request.erased.of(self.snapshot.history_id, self.end.timestamp_ms - self.end.last_entry.log_time_ms)
 
         replaced = []
 

@@ -1,18 +1,24 @@
 """The append-only on-disk log (``aof``): a ``LogStore`` that appends to a directory of segment files.
 
+A segment is created *open*, receives appends until it is *full*, and is then *sealed* with its indexes once all its entries
+have been applied. Open and full segments are both called *unsealed*. ``segment_changes.py`` seals, compacts and removes
+segments; this module appends, and passes reads to ``segments/lookup.py``.
+
 Invariants:
 
 * Each ``append`` is one write and one fdatasync, regardless of its size. A new segment is started before an append, never in
   the middle of one, so a full disk rejects either the whole append or none of it. A segment can therefore exceed its limits
   by one append.
 * Readers in any thread work on one immutable ``View`` of the segments (``lookup.Views``).
-* The synced watermark is written only after the data that it covers has been synced.
+* The *watermark*, the position up to which the log is known to be synced, is saved in the ``meta`` file only after the data
+  that it covers has been synced.
+* On a full disk, only appends that help to free space may use the *reserve* of disk space (``reserve.py``).
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -32,7 +38,7 @@ from ayder.storage.reserve import Reserve, segment_limit
 from ayder.storage.segment_changes import SegmentChanges
 from ayder.storage.segments import compaction, lookup
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, encode_hard_state, encode_header
-from ayder.storage.segments.handles import FileHandles, PageCache
+from ayder.storage.segments.handles import FileHandles
 from ayder.storage.segments.lookup import View, Views, read_from
 from ayder.storage.segments.retained import Retained, RetainedCounts
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
@@ -86,7 +92,6 @@ class AofLogStore:
         self._monotonic_ns = monotonic_ns
         self._poison = poison
         self._meta = opened.meta
-        self._dropped = opened.dropped
         self._is_member = is_member
         """Whether other nodes also hold the log, so that lost data can be repaired."""
         self._watermark_interval_ns = options.watermark_interval_ms * _NS_PER_MS
@@ -104,9 +109,7 @@ class AofLogStore:
         """The corruption callback registered with ``on_rot``."""
         self._views = Views(View(tuple(log.sealed), tuple(log.unsealed)))
         self._retained_counts = RetainedCounts()
-        self._segment_changes = SegmentChanges(
-            reader, self._views, poison, dropped=opened.dropped, terms=log.terms, reserve=reserve
-        )
+        self._segment_changes = SegmentChanges(reader, self._views, poison, opened.dropped, log.terms, reserve)
         self._adopt(log)
 
     @classmethod
@@ -131,11 +134,11 @@ class AofLogStore:
         options = options or AofOptions()
         reserve = Reserve(files, directory, options.reserve_bytes)
         reserve.load()
-        reader = SegmentReader(reserve.for_metadata, directory, FileHandles(files, directory), PageCache())
+        reader = SegmentReader(reserve.for_metadata, directory, FileHandles(files, directory))
         identity = MetaState(node_id, cluster_id, max(1, incarnation), damaged=is_member)
         with ExitStack() as on_failure:
             on_failure.callback(reader.handles.close)
-            opened = open_directory(reader, poison, identity, start_over=start_over)
+            opened = open_directory(reader, poison, identity, is_member=is_member, start_over=start_over)
             on_failure.callback(opened.meta.close)
             store = cls(reader, options, monotonic_ns, poison, opened, reserve=reserve, is_member=is_member)
             on_failure.callback(store._writer.close)
@@ -150,15 +153,13 @@ class AofLogStore:
         as damage. That is harmless, because a joining node cannot vote until the other members have repaired it anyway.
         """
         assert self._last_index == 0, self._last_index
-        self.replace(lambda _: None, partial(self._begin_in, cluster_id))
+        self.replace(lambda _: None, partial(self._write_cluster_id, cluster_id))
         self._watermark_needs_sync = True
 
-    def _begin_in(self, cluster_id: str) -> None:
-        meta = MetaFile.open(self._files, self._directory, self._poison)
-        try:
+    def _write_cluster_id(self, cluster_id: str) -> None:
+        """Store a new cluster ID in the ``meta`` file and in the header of the empty log's only segment."""
+        with closing(MetaFile.open(self._files, self._directory, self._poison)) as meta:
             meta.save(attrs.evolve(meta.state, cluster_id=cluster_id, joined=True, watermark=Watermark()), sync=True)
-        finally:
-            meta.close()
         header = attrs.evolve(self._open_segment.header, cluster_id=cluster_id)
         state, _ = encode_hard_state(header.seed, 0, self._hard_state)
         replace_file(self._files, self._directory, self._open_segment.name, header.encode() + state)
@@ -210,17 +211,17 @@ class AofLogStore:
                 self._reader.handles.close()
                 switch()
                 names = self._files.listdir(self._directory)
-                self._dropped = DroppedSegments.load(self._reader.files, self._directory, names)
+                dropped = DroppedSegments.load(self._reader.files, self._directory, names)
                 self._meta = MetaFile.open(self._reader.files, self._directory, self._poison)
-                log = recover_log(self._reader, Listing.of(names, self._dropped), self._dropped, self._meta.state)
-                self._segment_changes.begin_again(self._dropped, log.terms)
+                log = recover_log(self._reader, Listing.of(names, dropped), dropped, self._meta.state)
+                self._segment_changes.adopt(dropped, log.terms)
                 self._views.swap(lambda _: View(tuple(log.sealed), tuple(log.unsealed)))
                 self._adopt(log)
             except (OSError, CorruptLog) as error:
                 self._closed = True  # it is unknown which descriptors are open
                 self._poison.raise_for(f"replacing the log in {self._directory}", error)
 
-    # -- memory ---------------------------------------------------------------------------------------------------
+    # -- served from memory, in any thread ------------------------------------------------------------------------
     @property
     def node_id(self) -> NodeId:
         """The ID of the node that owns this directory."""
@@ -240,7 +241,6 @@ class AofLogStore:
 
     @property
     def founders(self) -> str:
-        """The comma-separated IDs of the cluster's initial voters, or an empty string if they were not recorded."""
         return self._meta.state.founders
 
     @property
@@ -271,7 +271,6 @@ class AofLogStore:
 
     @property
     def unsealed_first_index(self) -> LogIndex:
-        """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         return next((segment.start for segment in self._views.current.unsealed if segment.positions), self._last_index + 1)
 
     @property
@@ -306,7 +305,7 @@ class AofLogStore:
         for segment in self._views.current.unsealed:
             segment.forget_partition(uid)
 
-    # -- writer ---------------------------------------------------------------------------------------------------
+    # -- called by the writer thread ------------------------------------------------------------------------------
     def append(self, entries: Sequence[LogEntry], hard_state: HardState | None) -> list[Placement]:
         """Write and sync the entries and the hard state with one write and one fdatasync. See ``LogStore.append``."""
         self._poison.check()
@@ -337,7 +336,7 @@ class AofLogStore:
         if buffers:
             self._writer.use(files, self._preallocation(files))
             self._writer.write(buffers if len(buffers) <= _MAX_BUFFERS else (b"".join(buffers),), position - segment.tail)
-            self._index(segment, entries, starts, hard_state)
+            self._update_index(segment, entries, starts, hard_state)
             segment.tail = position
             segment.tail_chain = chain
             self._save_watermark_if_due()
@@ -358,7 +357,9 @@ class AofLogStore:
         if first <= self._last_index and first < self._views.current.unsealed[0].start:
             raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
-    def _index(self, segment: UnsealedSegment, entries: Sequence[LogEntry], starts: list[int], state: HardState | None) -> None:
+    def _update_index(
+        self, segment: UnsealedSegment, entries: Sequence[LogEntry], starts: list[int], state: HardState | None
+    ) -> None:
         """Update the in-memory index after the entries and the hard state (term and vote) have been synced."""
         if state is not None:
             self._hard_state = state
@@ -417,7 +418,8 @@ class AofLogStore:
 
     def _save_watermark(self, *, sync: bool) -> None:
         self._meta.save(attrs.evolve(self._meta.state, watermark=self._watermark()), sync=sync)
-        self._watermark_needs_sync &= not sync
+        if sync:
+            self._watermark_needs_sync = False
         self._watermark_saved_ns = self._monotonic_ns()
 
     def _save_watermark_if_due(self) -> None:
@@ -486,48 +488,52 @@ class AofLogStore:
             self._meta.close()
             self._reader.handles.close()
 
-    # -- worker: reading ------------------------------------------------------------------------------------------
+    # -- called by worker threads: reading ------------------------------------------------------------------------
     def read_entries(self, first: LogIndex, last: LogIndex, max_bytes: int) -> list[LogEntry]:
         if not self.first_index <= first <= last <= self._last_index:
             raise LookupError(f"entries {first}..{last} are not within {self.first_index}..{self._last_index}")
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         size = 0
-        while first <= last and (not found or size < max_bytes):
-            more = self._look(partial(read_from, self._reader, first, last, max_bytes - size))
+        while first <= last and (not entries or size < max_bytes):
+            more = self._with_view(partial(read_from, self._reader, first, last, max_bytes - size))
             for entry in more:
                 size += len(entry.payload)
-                if found and size > max_bytes:
-                    return found
-                found.append(entry)
+                if entries and size > max_bytes:
+                    return entries
+                entries.append(entry)
             first += len(more)
-        return found
+        return entries
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
-        return self._look(lambda view: lookup.read_runs(self._reader, view, uid, offset, max_records, max_bytes))
+        return self._with_view(lambda view: lookup.read_runs(self._reader, view, uid, offset, max_records, max_bytes))
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
-        return self._look(lambda view: lookup.find_run(view, uid, offset))
+        return self._with_view(lambda view: lookup.find_run(view, uid, offset))
 
     def find_time(self, uid: int, time_ms: int) -> RunEntry | None:
-        return self._look(lambda view: lookup.find_time(view, uid, time_ms))
+        return self._with_view(lambda view: lookup.find_time(view, uid, time_ms))
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        return self._look(lambda view: lookup.find_bytes(view, uid, bytes_before))
+        return self._with_view(lambda view: lookup.find_bytes(view, uid, bytes_before))
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Count from the segment's index, never from the cache, because a result of 0 has the segment deleted."""
-        return self._look(
-            lambda view: 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)
-        )
+        """Return the bytes of retained records. A result of 0 gets the segment deleted, so cached counts are not trusted."""
+
+        def count(view: View) -> int:
+            return 0 if segment_id in view.copied else compaction.live_bytes(view.sealed_segment(segment_id), log_starts)
+
+        return self._with_view(count)
 
     def dead_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        return self._look(lambda view: compaction.dead_bytes(*self._retained(view, segment_id, log_starts)))
+        return self._with_view(lambda view: compaction.dead_bytes(*self._retained(view, segment_id, log_starts)))
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         def estimate(view: View) -> int:
+            if segment_id in view.copied:
+                return 0
             return compaction.compacted_bytes(*self._retained(view, segment_id, log_starts), len(log_starts))
 
-        return self._look(lambda view: 0 if segment_id in view.copied else estimate(view))
+        return self._with_view(estimate)
 
     def _retained(self, view: View, segment_id: int, log_starts: Mapping[int, int]) -> tuple[lookup.Segment, Retained]:
         segment = view.segment(segment_id)
@@ -535,10 +541,11 @@ class AofLogStore:
             return segment, self._retained_counts.of(view, segment, log_starts)
         return segment, Retained(*segment.live_runs(log_starts))
 
-    def _look(self, look: Callable[[View], _Result]) -> _Result:
+    def _with_view(self, read: Callable[[View], _Result]) -> _Result:
+        """Call ``read`` with the current list of segments, and report any corruption that it finds."""
         self._poison.check()
         try:
-            return self._views.look(look)
+            return self._views.read(read)
         except CorruptLog as error:
             self._report_corruption(str(error))
             raise
@@ -556,7 +563,7 @@ class AofLogStore:
     def start_over_next(self, reason: str) -> bool:
         return self._is_member and damage.mark_unusable(self._files, self._directory, reason)
 
-    # -- worker: whole segments -----------------------------------------------------------------------------------
+    # -- called by worker threads: whole segments -----------------------------------------------------------------
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> None:
         """Seal the oldest full segment. Raises ``StorageFull`` (it stays unsealed), ``ValueError`` or ``StoragePoisoned``."""
         self._report_corruption(self._segment_changes.seal(segment_id, end_offsets))
@@ -581,7 +588,7 @@ class AofLogStore:
         return self._segment_changes.rewrite([segment_id], log_starts, is_optional=True)
 
     def holds_erased(self, segment_id: int, mask: Mask) -> bool:
-        return self._look(lambda view: compaction.holds_erased(view.sealed_segment(segment_id), mask))
+        return self._with_view(lambda view: compaction.holds_erased(view.sealed_segment(segment_id), mask))
 
     def erase_records(self, segment_id: int, log_starts: Mapping[int, int], mask: Mask) -> None:
         if self.live_bytes(segment_id, log_starts):
@@ -618,7 +625,7 @@ class AofLogStore:
         return self._segment_changes.pin(last_index, link)
 
     def scrubs(self) -> list[Scrub]:
-        return [Scrub(one.name, partial(self._scrub, one)) for one in self._views.current.sealed]
+        return [Scrub(segment.name, partial(self._scrub, segment)) for segment in self._views.current.sealed]
 
     def _scrub(self, segment: SealedSegment) -> Iterator[int]:
         """Verify one segment's checksums, yielding the number of bytes read at each step.
@@ -629,11 +636,12 @@ class AofLogStore:
         with ExitStack() as held:
 
             def borrow(view: View) -> int | None:
-                wanted = segment in view.sealed
-                return held.enter_context(self._reader.handles.borrow(segment.name, segment.generation)) if wanted else None
+                if segment not in view.sealed:
+                    return None
+                return held.enter_context(self._reader.handles.borrow(segment.name, segment.generation))
 
             try:
-                fd = self._views.look(borrow)
+                fd = self._views.read(borrow)
                 if fd is not None and segment in self._views.current.sealed:
                     reads = FreshReads(self._files, path, fd)
                     held.callback(reads.forget)
@@ -644,7 +652,7 @@ class AofLogStore:
                     raise CorruptLog(str(error)) from error
 
     def verify(self) -> list[str]:
-        found = self._segment_changes.verify()
-        if found:
-            self._report_corruption(found[0])
-        return found
+        problems = self._segment_changes.verify()
+        if problems:
+            self._report_corruption(problems[0])
+        return problems

@@ -43,19 +43,19 @@ class LogStoreBackend:
         return self.options(**{name: value for name, value in settings.items() if name in names})
 
 
-def _found() -> dict[str, EntryPoint]:
+def _entry_points() -> dict[str, EntryPoint]:
     built_in = {name: EntryPoint(name, value, GROUP) for name, value in _BUILT_IN.items()}
     return built_in | {point.name: point for point in entry_points(group=GROUP)}
 
 
 def log_store_names() -> list[str]:
     """Return the sorted names of all available log stores."""
-    return sorted(_found())
+    return sorted(_entry_points())
 
 
 def log_store_backend(name: str) -> LogStoreBackend:
     """Return the log store called ``name``. Raises ``LookupError``, listing the available names, if there is none."""
-    point = _found().get(name)
+    point = _entry_points().get(name)
     if point is None:
         raise LookupError(f"there is no log store {name!r}; the available stores are {', '.join(log_store_names())}")
     store = point.load()

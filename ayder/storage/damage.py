@@ -5,6 +5,9 @@ Segments after it are renamed to ``*.lost`` and deleted once the node has been r
 cannot be truncated, all of it is moved aside and the node starts with an empty log. That happens when the first segment has
 no valid header, the list of removed segments is corrupt, or the prefix would end in a compacted segment.
 
+Each frame's checksum covers that of the previous frame, across segments too; this is the *checksum chain*. The *incarnation* is
+a number in the ``meta`` file that rises with every loss, so that the other members notice it.
+
 Invariant: the damaged flag and a higher incarnation are durable before any file is changed. Repeating the truncation after a
 crash changes only the incarnation. See guarantee R-16 and ADR 0019.
 """
@@ -14,11 +17,12 @@ from __future__ import annotations
 import errno
 from contextlib import suppress
 from functools import partial
+from typing import NamedTuple
 
 import attrs
 
 from ayder.model.entries import LogIndex
-from ayder.storage.files import Files, remove_if_exists, replace_file
+from ayder.storage.files import Files, open_file, remove_if_exists, replace_file
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
     DROPPED_FILE,
@@ -37,13 +41,14 @@ from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, 
 from ayder.storage.segments.verification import verify_sealed
 
 
-@attrs.define(slots=True)
+@attrs.define
 class _ValidEnd:
     """The point at which the undamaged beginning of a log ends: byte ``position`` of segment ``segment_id``."""
 
     segment_id: int = 0
     position: int = 0
     chain: int = 0
+    """The checksum of the last valid frame."""
     last_index: LogIndex = 0
     complete: bool = True
     """Whether the whole segment is intact, so that the prefix may continue into the next one."""
@@ -52,6 +57,14 @@ class _ValidEnd:
     @property
     def watermark(self) -> Watermark:
         return Watermark(self.segment_id, self.position, self.last_index, self.chain)
+
+
+class _ValidPart(NamedTuple):
+    """The valid data at the start of one segment."""
+
+    chain_in: int
+    """The checksum of the frame that the segment was written after."""
+    end: _ValidEnd
 
 
 # -- marker files -----------------------------------------------------------------------------------------------------
@@ -90,7 +103,7 @@ def truncate_to_valid_prefix(
     if not end.segment_id or end.compacted:
         return False
     files, directory = reader.files, reader.directory
-    _make_last(reader, end, meta.state.watermark)
+    _sync_last_segment(reader, end, meta.state.watermark)
     meta.save(_damaged(meta.state, incarnation, end.watermark), sync=True)
     for segment_id in ids:
         if segment_id > end.segment_id:
@@ -134,31 +147,25 @@ def _put_aside(files: Files, directory: str, name: str) -> None:
     files.rename(f"{directory}/{name}", f"{directory}/{name}{LOST_SUFFIX}")
 
 
-def _make_last(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
+def _sync_last_segment(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
     """Make the last kept segment durable up to ``end`` by rewriting and syncing its bytes after the old watermark.
 
     A segment that extends beyond ``end`` is left alone, because ``_shorten`` replaces it with a synced copy.
     """
-    fd = reader.files.open(f"{reader.directory}/{segment_name(end.segment_id)}")
-    try:
+    with open_file(reader.files, f"{reader.directory}/{segment_name(end.segment_id)}") as fd:
         start = mark.position if mark.segment_id == end.segment_id else 0
         if reader.files.size(fd) == end.position and start < end.position:
             rewrite_in_place(reader.files, fd, start, end.position)
             reader.files.fsync(fd)
-    finally:
-        reader.files.close(fd)
 
 
 def _shorten(reader: SegmentReader, end: _ValidEnd) -> None:
     """Truncate the last segment after its valid frames. This removes any footer, so the segment becomes unsealed."""
     files, directory, name = reader.files, reader.directory, segment_name(end.segment_id)
-    fd = files.open(f"{directory}/{name}", write=False)
-    try:
+    with open_file(files, f"{directory}/{name}", write=False) as fd:
         if files.size(fd) == end.position:
             return
         kept = files.pread(fd, end.position, 0)
-    finally:
-        files.close(fd)
     _put_aside(files, directory, name)
     replace_file(files, directory, name, kept)
 
@@ -168,68 +175,62 @@ def _valid_end(reader: SegmentReader, ids: list[int], dropped: DroppedSegments, 
     """Follow the checksum chain through the segments, oldest first, and return where it first breaks."""
     end = _ValidEnd()
     for segment_id in ids:
-        gap = not dropped.covers(end.segment_id + 1, segment_id - 1)
-        follows_removed = segment_id - 1 in dropped
+        follows_gap = not dropped.covers(end.segment_id + 1, segment_id - 1)
+        if follows_gap:
+            return end
         try:
-            following = None if gap else _sealed(reader, segment_id, cluster_id, newest=segment_id == ids[-1], thorough=thorough)
-            if not gap and following is None:
-                following = _scanned(reader, segment_id, cluster_id)
+            part = None
+            if segment_id != ids[-1]:  # the newest segment is never sealed
+                part = _check_sealed(reader, segment_id, cluster_id, thorough=thorough)
+            if part is None:
+                part = _scan(reader, segment_id, cluster_id)
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-            following = None
-        if following is None or (following[0] != end.chain and not follows_removed):
             return end
-        end = following[1]
+        follows_removed = segment_id - 1 in dropped
+        if part is None or (part.chain_in != end.chain and not follows_removed):
+            return end
+        end = part.end
         if not end.complete:
             return end
     return end
 
 
-_Found = tuple[int, _ValidEnd]
-"""The checksum of the last frame before a segment, and the point at which the segment's valid data ends."""
-
-
-def _sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, newest: bool, thorough: bool) -> _Found | None:
+def _check_sealed(reader: SegmentReader, segment_id: int, cluster_id: str, *, thorough: bool) -> _ValidPart | None:
     """Return where a sealed segment's valid data ends, or ``None`` if it has no valid trailer and must be scanned."""
-    if newest:
-        return None
     name = segment_name(segment_id)
     trailer, size = read_trailer(reader.files, f"{reader.directory}/{name}")
     if trailer is None or (trailer.segment_id, trailer.cluster_id) != (segment_id, cluster_id):
         return None
     complete = not thorough or not verify_sealed(SealedSegment(reader, name, trailer, size))
     if not complete and not trailer.compacted:
-        found = _scanned(reader, segment_id, cluster_id)
-        if found is not None:
-            found[1].complete = False  # even if every frame is valid: it loses its footer, so it must become the last segment
-        return found
+        part = _scan(reader, segment_id, cluster_id)
+        if part is not None:
+            part.end.complete = False  # even if every frame is valid: it loses its footer, so it must become the last segment
+        return part
     end = _ValidEnd(
         segment_id, trailer.frames_end, trailer.chain_out, trailer.end_index, complete=complete, compacted=trailer.compacted
     )
-    return trailer.chain_in, end
+    return _ValidPart(trailer.chain_in, end)
 
 
-def _scanned(reader: SegmentReader, segment_id: int, cluster_id: str) -> _Found | None:
+def _scan(reader: SegmentReader, segment_id: int, cluster_id: str) -> _ValidPart | None:
     """Scan a segment's frames and return where the valid ones end, or ``None`` if the header or first frame is invalid."""
-    fd = reader.files.open(f"{reader.directory}/{segment_name(segment_id)}", write=False)
-    try:
-        header = SegmentHeader.decode(reader.files.pread(fd, SEGMENT_HEADER_BYTES, 0))
+    files = reader.files
+    with open_file(files, f"{reader.directory}/{segment_name(segment_id)}", write=False) as fd:
+        header = SegmentHeader.decode(files.pread(fd, SEGMENT_HEADER_BYTES, 0))
         if header is None or (header.segment_id, header.cluster_id) != (segment_id, cluster_id):
             return None
         end = _ValidEnd(segment_id, 0, header.seed, header.next_index - 1)
         if header.flags & COMPACTED:  # it has lost its trailer, and its frames are not the log's entries
-            return header.chain_in, attrs.evolve(end, complete=False, compacted=True)
+            return _ValidPart(header.chain_in, attrs.evolve(end, complete=False, compacted=True))
         try:
-            for frame, _ in scan_frames(
-                partial(reader.files.pread, fd), SEGMENT_HEADER_BYTES, reader.files.size(fd), header.seed
-            ):
+            for frame, _ in scan_frames(partial(files.pread, fd), SEGMENT_HEADER_BYTES, files.size(fd), header.seed):
                 if frame.kind != HARD_STATE:
                     end.last_index = frame.index
                 end.position, end.chain = frame.end, frame.crc
         except OSError as error:
             if error.errno != errno.EIO:
                 raise
-        return (header.chain_in, end) if end.position else None
-    finally:
-        reader.files.close(fd)
+        return _ValidPart(header.chain_in, end) if end.position else None

@@ -14,6 +14,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import NoReturn, Protocol
 
 from ayder.model.errors import CorruptLog, StoragePoisoned
@@ -111,8 +112,10 @@ class RealFiles:
     listdir = staticmethod(os.listdir)
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        flags = (os.O_RDWR if write else os.O_RDONLY) | os.O_CLOEXEC
-        return os.open(path, flags | os.O_CREAT | os.O_EXCL if create else flags, _FILE_MODE)
+        flags = os.O_RDWR if write else os.O_RDONLY
+        if create:
+            flags |= os.O_CREAT | os.O_EXCL
+        return os.open(path, flags | os.O_CLOEXEC, _FILE_MODE)
 
     def pread(self, fd: int, length: int, position: int) -> bytes:
         """Read ``length`` bytes, using several system calls if the range exceeds the limit of one."""
@@ -176,6 +179,16 @@ class Poison:
         raise StoragePoisoned(self.reason) from error
 
 
+@contextmanager
+def open_file(files: Files, path: str, *, create: bool = False, write: bool = True) -> Iterator[int]:
+    """Open a file as ``Files.open`` does, yield its descriptor, and close it afterwards."""
+    fd = files.open(path, create=create, write=write)
+    try:
+        yield fd
+    finally:
+        files.close(fd)
+
+
 def pread_exactly(files: Files, fd: int, length: int, position: int) -> bytes:
     """Read exactly ``length`` bytes. Raises ``EOFError`` if the file is too short."""
     data = files.pread(fd, length, position)
@@ -196,11 +209,28 @@ def pread_readable(files: Files, fd: int, length: int, position: int) -> bytes:
 
 def read_file(files: Files, path: str) -> bytes:
     """Return the contents of a file. Raises ``OSError``."""
-    fd = files.open(path, write=False)
-    try:
+    with open_file(files, path, write=False) as fd:
         return files.pread(fd, files.size(fd), 0)
-    finally:
-        files.close(fd)
+
+
+def read_if_readable(files: Files, path: str) -> bytes:
+    """Like ``read_file``, but return no data on EIO, as ``pread_readable`` does."""
+    with open_file(files, path, write=False) as fd:
+        return pread_readable(files, fd, files.size(fd), 0)
+
+
+def file_size(files: Files, path: str) -> int:
+    """Return the size of a file in bytes. Raises ``OSError``."""
+    with open_file(files, path, write=False) as fd:
+        return files.size(fd)
+
+
+def list_if_exists(files: Files, directory: str) -> list[str]:
+    """Return the names in a directory, or an empty list if it does not exist. Raises ``OSError``."""
+    try:
+        return files.listdir(directory)
+    except FileNotFoundError:
+        return []
 
 
 def write_exactly(files: Files, fd: int, data: Buffer, position: int) -> None:
@@ -211,23 +241,17 @@ def write_exactly(files: Files, fd: int, data: Buffer, position: int) -> None:
 
 def write_pieces(files: Files, path: str, pieces: Iterable[bytes]) -> None:
     """Create a file from the given chunks and sync it."""
-    fd = files.open(path, create=True)
-    try:
-        at = 0
+    with open_file(files, path, create=True) as fd:
+        position = 0
         for piece in pieces:
-            write_exactly(files, fd, piece, at)
-            at += len(piece)
+            write_exactly(files, fd, piece, position)
+            position += len(piece)
         files.fsync(fd)
-    finally:
-        files.close(fd)
 
 
 def remove_if_exists(files: Files, path: str) -> None:
-    """Remove a file if it exists."""
-    try:
+    with suppress(FileNotFoundError):
         files.unlink(path)
-    except FileNotFoundError:
-        pass
 
 
 def link_or_copy(files: Files, old: str, new: str) -> None:
@@ -241,19 +265,12 @@ def link_or_copy(files: Files, old: str, new: str) -> None:
     except OSError as error:
         if error.errno not in _NO_LINKS:
             raise
-    source = files.open(old, write=False)
-    try:
-        target = files.open(new, create=True)
-        try:
-            at = 0
-            while data := files.pread(source, _COPY_BYTES, at):
-                write_exactly(files, target, data, at)
-                at += len(data)
-            files.fsync(target)
-        finally:
-            files.close(target)
-    finally:
-        files.close(source)
+    with open_file(files, old, write=False) as source, open_file(files, new, create=True) as target:
+        position = 0
+        while data := files.pread(source, _COPY_BYTES, position):
+            write_exactly(files, target, data, position)
+            position += len(data)
+        files.fsync(target)
 
 
 def replace_file(files: Files, directory: str, name: str, data: bytes | Iterator[bytes]) -> None:

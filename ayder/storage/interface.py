@@ -17,6 +17,9 @@ A log store must implement ``LogStore``, which is enough for a standalone node. 
 * *writer*: block on disk I/O. Only the writer thread calls them, one at a time.
 * *worker*: block on disk I/O. Worker threads may call them concurrently.
 
+A *run* is a batch of consecutive records of one partition, stored inside a log entry, and ``uid`` identifies a partition.
+``log_starts`` maps each uid to the partition's oldest retained offset. A segment is *sealed* once it is full and indexed.
+
 Invariants (guarantees S-1 to S-4 and S-9; Raft thesis, sections 3.8 and 10.2.1):
 
 * Once ``append`` returns, its data is durable.
@@ -74,7 +77,7 @@ class JoinedRead(RunRead):
     """Records that were written at different times and read as one run (``model/joined_runs.py``)."""
 
     log_times: Sequence[int]
-    """The log time of each record. That of ``entry`` is the first."""
+    """The log time of each record. ``entry.log_time_ms`` equals the first of them."""
 
     def __new__(cls, entry: RunEntry, data: bytes, log_times: Sequence[int]) -> Self:
         read = super().__new__(cls, entry, data)
@@ -82,12 +85,12 @@ class JoinedRead(RunRead):
         return read
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class Packing:
     """How a ``PackingLogStore`` rewrites segments."""
 
     is_on: bool = False
-    """Whether every rewrite packs. If not, only segments that are packed already stay so."""
+    """Whether every rewritten segment is packed. If false, a rewrite packs only if one of its source segments is packed."""
     mask: Mask = attrs.field(factory=Mask)
     """The erasures that may be incomplete, which are applied to every segment that is packed.
 
@@ -97,7 +100,7 @@ class Packing:
     """Called often while a segment is packed. It may sleep, to let other threads run."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class SegmentInfo:
     """The segment metadata that is kept in memory."""
 

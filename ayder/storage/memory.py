@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
+from typing import NamedTuple
 
 import attrs
 
@@ -33,7 +34,14 @@ class MemoryOptions:
     segment_blocks: int = 32_768
 
 
-@attrs.define(slots=True, eq=False)
+class _Bounds(NamedTuple):
+    first_index: LogIndex
+    last_index: LogIndex
+    oldest_ms: int
+    newest_ms: int
+
+
+@attrs.define(eq=False)
 class _Segment:
     segment_id: int
     next_index: LogIndex
@@ -46,7 +54,7 @@ class _Segment:
     blocks: int = 0
     sealed: bool = False
     compacted: bool = False
-    bounds: tuple[LogIndex, LogIndex, int, int] | None = None
+    bounds: _Bounds | None = None
     """The lowest and highest index and log time in ``placed``. One value, because the writer thread replaces it."""
 
     def info(self) -> SegmentInfo:
@@ -54,11 +62,12 @@ class _Segment:
         return SegmentInfo(self.segment_id, first, last, len(self.data), self.sealed, oldest_ms, newest_ms)
 
     def cut(self, index: LogIndex) -> None:
-        if self.bounds and self.bounds[1] >= index:
-            for void in [i for i in self.placed if i >= index]:
-                del self.placed[void]
+        """Forget the entries from ``index`` onwards, which have been replaced."""
+        if self.bounds and self.bounds.last_index >= index:
+            for replaced in [i for i in self.placed if i >= index]:
+                del self.placed[replaced]
             times = [entry.log_time_ms for entry, _ in self.placed.values()]
-            self.bounds = (min(self.placed), max(self.placed), min(times), max(times)) if times else None
+            self.bounds = _Bounds(min(self.placed), max(self.placed), min(times), max(times)) if times else None
         if not self.placed:
             self.next_index = min(self.next_index, index)
 
@@ -68,7 +77,7 @@ class _Segment:
         self.placed[entry.index] = (entry, position)
         index, time_ms = entry.index, entry.log_time_ms
         first, last, oldest_ms, newest_ms = self.bounds or (index, index, time_ms, time_ms)
-        self.bounds = min(first, index), max(last, index), min(oldest_ms, time_ms), max(newest_ms, time_ms)
+        self.bounds = _Bounds(min(first, index), max(last, index), min(oldest_ms, time_ms), max(newest_ms, time_ms))
         self.blocks += 1
         return position
 
@@ -186,7 +195,8 @@ class MemoryLogStore:
         for segment in reversed(self._disk.segments):
             if segment.compacted or segment.segment_id != expected:
                 break
-            first = bounds[0] if (bounds := segment.bounds) else first
+            if bounds := segment.bounds:
+                first = bounds.first_index
             expected -= 1
         return first
 
@@ -194,7 +204,7 @@ class MemoryLogStore:
     def unsealed_first_index(self) -> LogIndex:
         """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         unsealed = (segment.bounds for segment in self._disk.segments if not segment.sealed)
-        return min((bounds[0] for bounds in unsealed if bounds), default=self.last_index + 1)
+        return min((bounds.first_index for bounds in unsealed if bounds), default=self.last_index + 1)
 
     def _find(self, index: LogIndex) -> tuple[_Segment, LogEntry, int]:
         for segment in reversed(self._disk.segments):
@@ -243,7 +253,7 @@ class MemoryLogStore:
         if len(segment.data) >= self._options.segment_bytes or segment.blocks >= self._options.segment_blocks:
             segment = _Segment(segment.segment_id + 1, self.last_index + 1, [self.hard_state])
             self._disk.segments.append(segment)
-        frames: list[LogEntry | HardState] = [*([hard_state] if hard_state else []), *entries]
+        frames: list[LogEntry | HardState] = [hard_state, *entries] if hard_state else [*entries]
         segment.frames += frames
         self._disk.unsynced = len(frames)
         if self._disk.fail_sync:
@@ -306,15 +316,15 @@ class MemoryLogStore:
         self._check()
         if not self.first_index <= first <= last <= self.last_index:
             raise LookupError(f"entries {first}..{last} are not within {self.first_index}..{self.last_index}")
-        found: list[LogEntry] = []
+        entries: list[LogEntry] = []
         size = 0
         for index in range(first, last + 1):
             entry = self._find(index)[1]
             size += len(entry.payload)
-            if found and size > max_bytes:
+            if entries and size > max_bytes:
                 break
-            found.append(entry)
-        return found
+            entries.append(entry)
+        return entries
 
     def _runs(self, uid: int) -> Iterator[tuple[_Segment, RunEntry]]:
         self._check()
@@ -323,13 +333,13 @@ class MemoryLogStore:
                 yield segment, entry
 
     def read_runs(self, uid: int, offset: int, *, max_records: int, max_bytes: int) -> list[RunRead]:
-        found: list[RunRead] = []
+        reads: list[RunRead] = []
         records = size = 0
         for segment, entry in self._runs(uid):
             if entry.base_offset + entry.count <= offset:
                 continue
             size += entry.length
-            if found and size > max_bytes:
+            if reads and size > max_bytes:
                 break
             data = bytes(segment.data[entry.position : entry.position + entry.length])
             run = Run(data)
@@ -338,11 +348,11 @@ class MemoryLogStore:
                 raise CorruptLog(
                     f"expected {entry.count} records of partition {uid}, but found {run.count} of partition {run.uid}"
                 )
-            found.append(RunRead(entry, data))
+            reads.append(RunRead(entry, data))
             records += entry.base_offset + entry.count - max(offset, entry.base_offset)
             if records >= max_records:
                 break
-        return found
+        return reads
 
     def find_run(self, uid: int, offset: int) -> RunEntry | None:
         return next((entry for _, entry in self._runs(uid) if entry.base_offset + entry.count > offset), None)
@@ -351,12 +361,12 @@ class MemoryLogStore:
         return next((entry for _, entry in self._runs(uid) if entry.log_time_ms >= time_ms), None)
 
     def find_bytes(self, uid: int, bytes_before: int) -> RunEntry | None:
-        found = None
+        last = None
         for _, entry in self._runs(uid):
             if entry.bytes_before > bytes_before:
                 break
-            found = entry
-        return found
+            last = entry
+        return last
 
     def live_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
         runs = _live(self._sealed(segment_id), log_starts)
@@ -385,14 +395,14 @@ class MemoryLogStore:
 
     def verify(self) -> list[str]:
         self._check()
-        found = []
+        problems = []
         for uid in {uid for segment in self._disk.segments for uid in segment.runs}:
             for segment, entry in self._runs(uid):
                 try:
                     Run(bytes(segment.data[entry.position : entry.position + entry.length])).verify()
                 except CorruptLog as error:
-                    found.append(f"segment {segment.segment_id}, byte {entry.position}: {error}")
-        return found
+                    problems.append(f"segment {segment.segment_id}, byte {entry.position}: {error}")
+        return problems
 
 
 def _live(segment: _Segment, log_starts: Mapping[int, int]) -> dict[int, list[RunEntry]]:

@@ -28,7 +28,7 @@ from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog, LostBytes
 from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
-from ayder.storage.files import Files, pread_readable, replace_file
+from ayder.storage.files import Files, read_if_readable, replace_file
 from ayder.storage.slot_file import SlotFile
 
 META_FILE = "meta"
@@ -36,7 +36,7 @@ DROPPED_FILE = "dropped"
 CORRUPTION_MARKER = "rot"
 """Marker file created when a reader detects corruption, and removed once a restart has verified the whole log."""
 UNUSABLE_MARKER = "useless"
-"""Marker file created when the state that removed log entries produced is lost. The next start empties the log."""
+"""Marker file created when state is lost that the remaining log cannot rebuild. The next start empties the log."""
 LOST_SUFFIX = ".lost"
 """Suffix of the segments moved aside when a damaged log was truncated. They are kept until the node is repaired."""
 FORMAT_VERSION = 1
@@ -54,7 +54,7 @@ _DROPPED_HEADER = struct.Struct("<HHI")
 _DROPPED_RANGE = struct.Struct("<QQ")
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class Watermark:
     """The position up to which the log is known to be synced, including all older segments."""
 
@@ -67,7 +67,7 @@ class Watermark:
     """The checksum of the frame that ends at the position."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class MetaState:
     """The contents of the ``meta`` file."""
 
@@ -75,44 +75,14 @@ class MetaState:
     cluster_id: str
     """The cluster ID, as 32 hexadecimal digits."""
     incarnation: int = 1
+    """A number that rises whenever this member's log is lost or truncated because of damage."""
     damaged: bool = False
+    """Whether the member may have lost synced data and has not been repaired yet."""
     watermark: Watermark = Watermark()
     founders: str = ""
     """The comma-separated IDs of the initial voters. Empty if they are unknown or do not fit in the slot."""
     joined: bool = False
     """Whether the cluster ID was received from a member instead of being derived from ``cluster.name``."""
-
-
-def _encode_slot(state: MetaState, sequence: int) -> bytes:
-    mark = state.watermark
-    node_id = state.node_id.encode()
-    flags = _DAMAGED * state.damaged | _JOINED * state.joined
-    body = _SLOT.pack(
-        _META_MAGIC, FORMAT_VERSION, flags, sequence, state.incarnation,
-        mark.segment_id, mark.position, mark.index, mark.chain, len(node_id), bytes.fromhex(state.cluster_id), node_id,
-    )  # fmt: skip
-    founders = state.founders.encode()
-    if len(body) + _LENGTH_BYTES + len(founders) > _SLOT_BYTES - _CRC_BYTES:
-        founders = b""
-    body = (body + len(founders).to_bytes(_LENGTH_BYTES, "little") + founders).ljust(_SLOT_BYTES - _CRC_BYTES, b"\0")
-    return body + crc32c(body).to_bytes(_CRC_BYTES, "little")
-
-
-def _decode_slot(data: bytes) -> tuple[int, MetaState] | None:
-    """Return ``(sequence, state)``, or ``None`` if the slot is invalid. Raises ``CorruptLog`` for a newer format."""
-    if len(data) < _SLOT_BYTES or crc32c(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
-        return None
-    magic, version, flags, sequence, incarnation, *place, chain, length, cluster, node = _SLOT.unpack_from(data)
-    if magic != _META_MAGIC:
-        return None
-    if version != FORMAT_VERSION:
-        raise CorruptLog(f"the log directory has format version {version}, but this release reads version {FORMAT_VERSION}")
-    segment_id, position, index = place
-    mark = Watermark(segment_id, position, index, chain)
-    start = _SLOT.size + _LENGTH_BYTES
-    founders = data[start : start + int.from_bytes(data[_SLOT.size : start], "little")].decode()
-    damaged, joined = bool(flags & _DAMAGED), bool(flags & _JOINED)
-    return sequence, MetaState(node[:length].decode(), cluster.hex(), incarnation, damaged, mark, founders, joined)
 
 
 class MetaFile(SlotFile[MetaState]):
@@ -121,27 +91,49 @@ class MetaFile(SlotFile[MetaState]):
     file_name = META_FILE
     slot_bytes = _SLOT_BYTES
     slot_step = _SLOT_STEP
-    lost = (
+    lost_message = (
         "both copies of the node's identity and synced watermark are corrupt, so it is unknown which writes were "
         "acknowledged. Leave the directory unchanged and restore a backup, or rejoin the cluster under a new node ID"
     )
 
     @classmethod
     def encode(cls, state: MetaState, sequence: int) -> bytes:
-        return _encode_slot(state, sequence)
+        mark = state.watermark
+        node_id = state.node_id.encode()
+        flags = _DAMAGED * state.damaged | _JOINED * state.joined
+        body = _SLOT.pack(
+            _META_MAGIC, FORMAT_VERSION, flags, sequence, state.incarnation,
+            mark.segment_id, mark.position, mark.index, mark.chain, len(node_id), bytes.fromhex(state.cluster_id), node_id,
+        )  # fmt: skip
+        founders = state.founders.encode()
+        if len(body) + _LENGTH_BYTES + len(founders) > _SLOT_BYTES - _CRC_BYTES:
+            founders = b""
+        body = (body + len(founders).to_bytes(_LENGTH_BYTES, "little") + founders).ljust(_SLOT_BYTES - _CRC_BYTES, b"\0")
+        return body + crc32c(body).to_bytes(_CRC_BYTES, "little")
 
     @classmethod
     def decode(cls, data: bytes) -> tuple[int, MetaState] | None:
-        return _decode_slot(data)
+        if len(data) < _SLOT_BYTES or crc32c(data[:-_CRC_BYTES]) != int.from_bytes(data[-_CRC_BYTES:], "little"):
+            return None
+        magic, version, flags, sequence, incarnation, *mark, length, cluster, node = _SLOT.unpack_from(data)
+        if magic != _META_MAGIC:
+            return None
+        if version != FORMAT_VERSION:
+            raise CorruptLog(f"the log directory has format version {version}, but this release reads version {FORMAT_VERSION}")
+        start = _SLOT.size + _LENGTH_BYTES
+        founders = data[start : start + int.from_bytes(data[_SLOT.size : start], "little")].decode()
+        damaged, joined = bool(flags & _DAMAGED), bool(flags & _JOINED)
+        state = MetaState(node[:length].decode(), cluster.hex(), incarnation, damaged, Watermark(*mark), founders, joined)
+        return sequence, state
 
 
+@attrs.define(eq=False)
 class DroppedSegments:
     """The IDs of removed segments, as listed in the ``dropped`` file."""
 
-    def __init__(self, files: Files, directory: str, ranges: list[tuple[int, int]]) -> None:
-        self._files = files
-        self._directory = directory
-        self._ranges = ranges
+    _files: Files
+    _directory: str
+    _ranges: list[tuple[int, int]]
 
     @classmethod
     def load(cls, files: Files, directory: str, names: list[str]) -> DroppedSegments:
@@ -152,11 +144,7 @@ class DroppedSegments:
         if DROPPED_FILE not in names:
             return cls(files, directory, [])
         path = f"{directory}/{DROPPED_FILE}"
-        fd = files.open(path, write=False)
-        try:
-            data = pread_readable(files, fd, files.size(fd), 0)
-        finally:
-            files.close(fd)
+        data = read_if_readable(files, path)
         start = PREFIX_BYTES + _DROPPED_HEADER.size
         if len(data) < start or not data.startswith(_DROPPED_MAGIC) or not checksum_matches(data):
             raise LostBytes(

@@ -13,7 +13,7 @@ from typing import NoReturn
 from ayder.storage.files import REAL_FILES, Buffer
 
 
-def _refused(path: object) -> NoReturn:
+def _reject_write(path: object) -> NoReturn:
     raise OSError(errno.EROFS, f"cannot modify {path}: the directory is open read-only")
 
 
@@ -21,7 +21,9 @@ class ReadOnlyFiles:
     """``Files`` on which creating and writing raise ``OSError``, while removing, truncating and syncing do nothing."""
 
     def open(self, path: str, *, create: bool = False, write: bool = True) -> int:
-        return _refused(path) if create else REAL_FILES.open(path, write=False)
+        if create:
+            _reject_write(path)
+        return REAL_FILES.open(path, write=False)
 
     def close(self, fd: int) -> None:
         REAL_FILES.close(fd)
@@ -40,19 +42,21 @@ class ReadOnlyFiles:
 
     def pwrite(self, fd: int, data: Buffer, position: int) -> int:
         """Accept a write that would change nothing, as when recovery rewrites data in place. Otherwise raise ``OSError``."""
-        return len(data) if self.pread(fd, len(data), position) == data else _refused(fd)
+        if self.pread(fd, len(data), position) != data:
+            _reject_write(fd)
+        return len(data)
 
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
-        return _refused(fd)
+        _reject_write(fd)
 
     def forget_pages(self, fd: int, position: int, length: int) -> None:
         """Do nothing: a read-only check leaves the page cache alone."""
 
     def rename(self, old: str, new: str) -> None:
-        _refused(old)
+        _reject_write(old)
 
     def link(self, old: str, new: str) -> None:
-        _refused(old)
+        _reject_write(old)
 
     def fsync(self, fd: int) -> None:
         """Skip the sync, because nothing is ever written."""

@@ -1,10 +1,11 @@
 """Crash recovery: reads a log directory's segments, finds the end of the log, and repairs interrupted operations.
 
-For a sealed segment, only the trailer is read, and it is trusted. An unsealed segment is scanned, and its longest valid
-checksum chain is kept. Bytes after that chain in the *newest* segment are a torn tail and are truncated, unless the synced
-watermark or a newer segment proves that more data had been synced. In that case the disk has lost data, and ``LostBytes`` is
-raised before anything is changed. A standalone node then refuses to start, while a cluster member truncates its log
-(``damage.py``).
+For a sealed segment, only the trailer is read, and it is trusted. An unsealed segment is scanned frame by frame for as long as
+the *checksum chain* holds: each frame's checksum covers that of the previous frame. Bytes after that point in the *newest*
+segment are the *torn tail* of an interrupted write and are truncated, unless a newer segment or the *watermark* (the position
+saved in ``meta`` up to which the log was synced) proves that more data had been synced. In that case the disk has lost data,
+and ``LostBytes`` is raised before anything is changed. A standalone node then does not start, while a cluster member truncates
+its log (``damage.py``).
 
 Every operation that a crash can interrupt is completed or undone here, and recovery is idempotent. See guarantees S-1 and
 R-16, and "Protocol-Aware Recovery" (FAST'18).
@@ -20,7 +21,7 @@ import attrs
 
 from ayder.model.entries import HardState, LogIndex, Term
 from ayder.model.errors import CorruptLog, LostBytes
-from ayder.storage.files import TEMPORARY_SUFFIX, remove_if_exists
+from ayder.storage.files import TEMPORARY_SUFFIX, open_file, remove_if_exists
 from ayder.storage.meta import (
     CORRUPTION_MARKER,
     DROPPED_FILE,
@@ -38,13 +39,14 @@ from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader, UnsealedSegment, segment_id_of, segment_name
 
 _READ_BYTES = 1 << 20
+_OTHER_LOG_FILES = frozenset((META_FILE, DROPPED_FILE, RESERVE_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER))
 _ADVICE = (
     "Nothing was changed. Synced data has been lost, so the log is not truncated automatically. Leave this directory "
     "unchanged, and start from a restored backup or from another copy whose data loss you accept"
 )
 
 
-@attrs.define(slots=True)
+@attrs.define
 class RecoveryReport:
     """A summary of the recovery, for the node's log messages."""
 
@@ -89,11 +91,11 @@ class TermStarts:
 
     def within(self, first: LogIndex, last: LogIndex) -> list[tuple[LogIndex, Term]]:
         """Return ``(first index, term)`` for each term in ``first..last``."""
-        found = [(start, term) for start, term in zip(self._starts, self._terms, strict=False) if first < start <= last]
-        return [(first, self.at(first)), *found] if first <= last else []
+        later_terms = [(start, term) for start, term in zip(self._starts, self._terms, strict=False) if first < start <= last]
+        return [(first, self.at(first)), *later_terms] if first <= last else []
 
 
-@attrs.define(slots=True)
+@attrs.define
 class Recovered:
     """The log as recovered from the directory."""
 
@@ -105,7 +107,7 @@ class Recovered:
     report: RecoveryReport = attrs.field(factory=RecoveryReport)
 
 
-@attrs.define(slots=True)
+@attrs.define
 class Listing:
     """The file names in a log directory, by kind."""
 
@@ -126,9 +128,7 @@ class Listing:
                 listing.leftovers.append(name)
             elif segment_id is not None:
                 listing.segments.append(segment_id)
-            elif name not in (META_FILE, DROPPED_FILE, RESERVE_FILE, CORRUPTION_MARKER, UNUSABLE_MARKER) and not name.endswith(
-                LOST_SUFFIX
-            ):
+            elif name not in _OTHER_LOG_FILES and not name.endswith(LOST_SUFFIX):
                 listing.unknown_files.append(name)
         return listing
 
@@ -166,7 +166,8 @@ class _Recovery:
         leftovers = list(listing.leftovers)
         for segment_id in ids:
             try:
-                if self._read_sealed(segment_id, newest) or self._read_unsealed(segment_id):
+                is_sealed = segment_id != newest and self._read_sealed(segment_id)
+                if is_sealed or self._read_unsealed(segment_id):
                     continue
             except OSError as error:
                 if error.errno != errno.EIO:
@@ -226,10 +227,8 @@ class _Recovery:
             raise self._lost(self._watermark.segment_id, "the newest segment is missing")
 
     # -- sealed ---------------------------------------------------------------------------------------------------
-    def _read_sealed(self, segment_id: int, newest: int) -> bool:
+    def _read_sealed(self, segment_id: int) -> bool:
         """If the segment is sealed, add it to the log and return true."""
-        if segment_id == newest:
-            return False
         name = segment_name(segment_id)
         trailer, size = read_trailer(self._files, f"{self._directory}/{name}")
         if trailer is None:
@@ -239,7 +238,7 @@ class _Recovery:
             raise self._lost(damaged, "its trailer is damaged (it must have been sealed, because a newer segment is)")
         if trailer.segment_id != segment_id or trailer.cluster_id != self._meta.cluster_id:
             raise self._lost(segment_id, f"the file is segment {trailer.segment_id} of cluster {trailer.cluster_id}")
-        self._follow(segment_id, trailer.chain_in)
+        self._check_chain(segment_id, trailer.chain_in)
         self._chain = trailer.chain_out
         segment = SealedSegment(self._reader, name, trailer, size)
         if trailer.last_index and not trailer.compacted:
@@ -256,7 +255,7 @@ class _Recovery:
     def _follows_removed(self, segment_id: int) -> bool:
         return segment_id - 1 in self._dropped
 
-    def _follow(self, segment_id: int, chain_in: int) -> None:
+    def _check_chain(self, segment_id: int, chain_in: int) -> None:
         """Raise ``LostBytes`` unless the segment continues the previous segment's checksum chain."""
         if not self._follows_removed(segment_id) and self._chain != chain_in:
             raise self._lost(segment_id - 1, "the next segment does not continue from its last valid frame")
@@ -264,11 +263,8 @@ class _Recovery:
     # -- unsealed -------------------------------------------------------------------------------------------------
     def _read_unsealed(self, segment_id: int) -> bool:
         """If the segment's header and first frame are valid, add it to the log and return true."""
-        fd = self._files.open(f"{self._directory}/{segment_name(segment_id)}", write=False)
-        try:
+        with open_file(self._files, f"{self._directory}/{segment_name(segment_id)}", write=False) as fd:
             segment = self._scan(fd, segment_id)
-        finally:
-            self._files.close(fd)
         if segment is None:
             return False
         self._log.unsealed.append(segment)
@@ -287,8 +283,8 @@ class _Recovery:
         log = self._log
         pread = partial(self._files.pread, fd)
         for frame, payload in scan_frames(pread, SEGMENT_HEADER_BYTES, size, header.seed):
-            if segment.tail == SEGMENT_HEADER_BYTES:
-                self._follow(segment_id, header.chain_in)
+            if frame.position == SEGMENT_HEADER_BYTES:  # the first frame
+                self._check_chain(segment_id, header.chain_in)
                 if frame.kind != HARD_STATE:
                     raise self._lost(segment_id, "the segment does not begin with the hard state")
                 self._begin_at(segment_id, header.next_index - 1)
@@ -342,17 +338,13 @@ class _Recovery:
 
     def _sync_trailer(self, segment: SealedSegment) -> None:
         """Rewrite and sync the trailer. The rest of the file was synced before the trailer was first written."""
-        fd = self._files.open(f"{self._directory}/{segment.name}")
-        try:
+        with open_file(self._files, f"{self._directory}/{segment.name}") as fd:
             rewrite_in_place(self._files, fd, segment.size_bytes - TRAILER_BYTES, segment.size_bytes)
             self._files.fsync(fd)
-        finally:
-            self._files.close(fd)
 
     def _cut_tail(self, segment: UnsealedSegment) -> None:
         """Truncate any data after the last valid frame, other than preallocated zeros, and sync the segment."""
-        fd = self._files.open(f"{self._directory}/{segment.name}")
-        try:
+        with open_file(self._files, f"{self._directory}/{segment.name}") as fd:
             torn = self._torn_bytes(fd, segment.tail)
             if torn:
                 self._files.ftruncate(fd, segment.tail)
@@ -362,8 +354,6 @@ class _Recovery:
                 self._files, fd, segment.header, segment.tail, segment.tail_chain, self._watermark
             )
             self._files.fsync(fd)
-        finally:
-            self._files.close(fd)
 
     def _torn_bytes(self, fd: int, position: int) -> int:
         """Return the number of bytes after ``position``, excluding trailing zeros."""

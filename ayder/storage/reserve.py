@@ -20,7 +20,7 @@ from functools import partial
 from threading import RLock
 from typing import Any, Final, TypeVar
 
-from ayder.storage.files import NO_SPACE, Buffer, Files, remove_if_exists
+from ayder.storage.files import NO_SPACE, Buffer, Files, file_size, remove_if_exists
 from ayder.storage.interface import StorageFull
 
 RESERVE_FILE: Final = "reserve"
@@ -63,9 +63,8 @@ class Reserve:
         self._lock = RLock()
         if configured_bytes > _SMALL_RESERVE_BYTES:  # a reserve that does not fit would make an empty disk count as full
             stored = self._stored_bytes()
-            configured_bytes = min(
-                configured_bytes, max(_SMALL_RESERVE_BYTES, stored, (files.free_bytes(directory) + stored) // 2)
-            )
+            half_of_free = (files.free_bytes(directory) + stored) // 2
+            configured_bytes = min(configured_bytes, max(_SMALL_RESERVE_BYTES, stored, half_of_free))
         self._configured_bytes = configured_bytes
         self._normal_bytes = configured_bytes
         """The size, in bytes, to which the reserve is refilled after a write has drawn on it."""
@@ -74,7 +73,7 @@ class Reserve:
         self._next_probe = 0.0
         self.held_bytes = 0
         self.reclaiming = False
-        """Whether the log cleaner is freeing space on a full disk. Client writes are refused meanwhile."""
+        """Whether the log cleaner is freeing space on a full disk. Client writes are rejected meanwhile."""
         self.is_short = False
         """Whether the reserve is below its target size."""
         self.free_bytes = files.free_bytes(directory)
@@ -95,11 +94,7 @@ class Reserve:
 
     def _stored_bytes(self) -> int:
         with suppress(OSError):
-            fd = self._files.open(self._path, write=False)
-            try:
-                return self._files.size(fd)
-            finally:
-                self._files.close(fd)
+            return file_size(self._files, self._path)
         return 0
 
     @property
@@ -195,8 +190,8 @@ class Reserve:
                 raise full from None
             while self.held_bytes > floor:
                 self._shrink(fd, max(floor, self.held_bytes - step))
-                for is_committed in (False, True):
-                    if is_committed:
+                for is_second_attempt in (False, True):
+                    if is_second_attempt:
                         self._files.fsync(fd)  # some file systems reuse freed blocks only after a commit
                     try:
                         return write()

@@ -1,8 +1,9 @@
 """Operations on whole segments while the log is open: sealing, removal, compaction and merging.
 
-Worker threads call these methods. A lock serialises their changes to the directory, because concurrent operations would each
-publish a view that lacks the other's result. A rewrite can take long, so it writes its new file under a second lock, which
-keeps its sources in place but lets sealing and snapshots continue. An operation that runs out of disk space is undone.
+Worker threads call these methods. Each operation changes the directory and then publishes a new ``View``, the list of segments
+that readers use. A lock serialises these changes, because concurrent operations would each publish a view that lacks the
+other's result. A rewrite can take long, so it writes its new file under a second lock, which keeps its source segments in place
+but lets sealing and snapshots continue. An operation that runs out of disk space is undone.
 
 A merged segment atomically replaces the oldest of its sources, and the others are then removed, oldest first. Until then the
 log contains their runs twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
@@ -21,7 +22,7 @@ import attrs
 
 from ayder.model.entries import LogIndex
 from ayder.model.erasure import Mask
-from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, remove_if_exists
+from ayder.storage.files import NO_SPACE, TEMPORARY_SUFFIX, Files, Poison, open_file, remove_if_exists
 from ayder.storage.interface import Packing, StorageFull
 from ayder.storage.meta import DROPPED_FILE, DroppedSegments
 from ayder.storage.recovery import TermStarts
@@ -30,7 +31,7 @@ from ayder.storage.segments import compaction, sealing
 from ayder.storage.segments.lookup import View, Views
 from ayder.storage.segments.retained import count_retained
 from ayder.storage.segments.sealed import SealedSegment, SegmentReader
-from ayder.storage.segments.verification import verify_sealed, verify_unsealed
+from ayder.storage.segments.verification import verify_sealed, verify_view
 
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
@@ -43,31 +44,28 @@ _OPTIONAL_SPACE_RATIO = 2
 """A rewrite that is optional needs this many times its size in free space, so that it makes no client's write fail."""
 
 
+@attrs.define(eq=False)
 class SegmentChanges:
     """Seals, removes and compacts the segments of one log store. Called from worker threads."""
 
-    def __init__(
-        self,
-        reader: SegmentReader,
-        views: Views,
-        poison: Poison,
-        *,
-        dropped: DroppedSegments,
-        terms: TermStarts,
-        reserve: Reserve,
-    ) -> None:
-        self._reader = reader
-        self._files = reader.files
-        self._directory = reader.directory
-        self._views = views
-        self._poison = poison
-        self._dropped = dropped
-        self._terms = terms
-        self._reserve = reserve
-        self._lock = Lock()
-        self._sources_lock = Lock()
-        """Held while segments are rewritten, removed or replaced. It is acquired before ``_lock``."""
-        self.packing = Packing()
+    _reader: SegmentReader
+    _views: Views
+    _poison: Poison
+    _dropped: DroppedSegments
+    _terms: TermStarts
+    _reserve: Reserve
+    packing: Packing = attrs.field(init=False, factory=Packing)
+    _lock: Lock = attrs.field(init=False, factory=Lock)
+    _sources_lock: Lock = attrs.field(init=False, factory=Lock)
+    """Held while segments are rewritten, removed or replaced. It is acquired before ``_lock``."""
+
+    @property
+    def _files(self) -> Files:
+        return self._reader.files
+
+    @property
+    def _directory(self) -> str:
+        return self._reader.directory
 
     def seal(self, segment_id: int, end_offsets: Mapping[int, int]) -> str:
         """Seal the oldest full segment. Raises ``StorageFull`` (nothing changed), ``ValueError`` or ``StoragePoisoned``.
@@ -98,12 +96,9 @@ class SegmentChanges:
             return damage
 
     def _cut(self, path: str, tail: int) -> None:
-        fd = self._files.open(path)
-        try:
+        with open_file(self._files, path) as fd:
             self._files.ftruncate(fd, tail)
             self._files.fsync(fd)
-        finally:
-            self._files.close(fd)
 
     def drop(self, segment_id: int) -> int:
         """Remove a sealed segment and return its size in bytes."""
@@ -116,7 +111,7 @@ class SegmentChanges:
     def _drop(self, segment: SealedSegment) -> None:
         path = f"{self._directory}/{segment.name}"
         self._change(f"removing {path}", partial(self._remove, segment, path))
-        self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(one for one in view.sealed if one is not segment)))
+        self._views.swap(lambda view: view.without(segment))
         self._reader.handles.forget(segment.name, segment.generation)
         self._reserve.refill()  # the space is free only now that the file is closed
 
@@ -137,15 +132,19 @@ class SegmentChanges:
         with self._sources_lock:
             self._poison.check()
             view = self._views.current
-            first, *others = group = [view.sealed_segment(segment_id) for segment_id in segment_ids]
+            group = [view.sealed_segment(segment_id) for segment_id in segment_ids]
+            first, *others = group
             at = view.sealed.index(first)
-            if list(view.sealed[at : at + len(group)]) != group or (others and segment_ids[0] in view.copied):
+            is_adjacent = list(view.sealed[at : at + len(group)]) == group
+            if not is_adjacent or (others and first.segment_id in view.copied):
                 raise ValueError(f"cannot merge segments {list(segment_ids)}: they are not adjacent, or are awaiting removal")
-            sources = [one for one in group if one is first or one.segment_id not in view.copied]
+            sources = [first, *(segment for segment in others if segment.segment_id not in view.copied)]
             path = f"{self._directory}/{first.name}"
             files = self._reserve.without if others or is_optional else self._reserve.for_copies  # merging is not urgent
             # A copy that fails halfway would hand the space that it drew from the reserve to other programs.
-            needed = sum(compaction.compacted_bytes(one, count_retained(one, log_starts), len(log_starts)) for one in sources)
+            needed = sum(
+                compaction.compacted_bytes(source, count_retained(source, log_starts), len(log_starts)) for source in sources
+            )
             if needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1) > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
             preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
@@ -158,7 +157,7 @@ class SegmentChanges:
             with self._lock:
                 self._poison.check()
                 change(partial(self._rename_copy, first))
-                self._views.swap(lambda view: attrs.evolve(view, sealed=tuple(new if s is first else s for s in view.sealed)))
+                self._views.swap(lambda view: view.replacing(first, new))
                 self._reader.handles.forget(first.name, first.generation)
                 self._reserve.refill()
                 for segment in others:
@@ -177,7 +176,7 @@ class SegmentChanges:
             if trailer.packed:
                 self._read_back(SealedSegment(self._reader, name + TEMPORARY_SUFFIX, trailer, size))
         except OSError:
-            raise
+            raise  # ``_change`` either removes the copy or poisons the store
         except BaseException:
             with suppress(OSError):  # the copy takes space, and a later erasure would not find it
                 remove_if_exists(self._files, path)
@@ -215,18 +214,14 @@ class SegmentChanges:
         with self._sources_lock, self._lock, self._views.closed():
             yield
 
-    def begin_again(self, dropped: DroppedSegments, terms: TermStarts) -> None:
+    def adopt(self, dropped: DroppedSegments, terms: TermStarts) -> None:
         """Adopt the list of removed segments and the terms of a new log that has replaced the previous one."""
         self._dropped, self._terms = dropped, terms
 
     def verify(self) -> list[str]:
         with self._lock:
             self._poison.check()
-            view = self._views.current
-            found = [damage for segment in view.sealed for damage in verify_sealed(segment)]
-            for segment in view.unsealed:
-                found += verify_unsealed(self._files, f"{self._directory}/{segment.name}", segment.tail)
-            return found
+            return verify_view(self._reader, self._views.current)
 
     def _change(self, what: str, change: Callable[[], _Result], undo: Callable[[], None] = lambda: None) -> _Result:
         """Call ``change`` and return its result. If the disk is full, call ``undo`` and raise ``StorageFull``.

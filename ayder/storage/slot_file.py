@@ -9,6 +9,8 @@ from __future__ import annotations
 import abc
 from typing import ClassVar, Generic, Self, TypeVar
 
+import attrs
+
 from ayder.model.errors import LostBytes
 from ayder.storage.files import NO_SPACE, Files, Poison, pread_readable, replace_file, write_exactly
 from ayder.storage.interface import StorageFull
@@ -16,6 +18,7 @@ from ayder.storage.interface import StorageFull
 _State = TypeVar("_State")
 
 
+@attrs.define(eq=False)
 class SlotFile(abc.ABC, Generic[_State]):
     """Base class for an open two-slot file. Only the writer thread may use it."""
 
@@ -24,20 +27,18 @@ class SlotFile(abc.ABC, Generic[_State]):
     """Maximum size, in bytes, of the encoded state that one slot holds."""
     slot_step: ClassVar[int]
     """Distance in bytes between the starts of the two slots."""
-    lost: ClassVar[str]
+    lost_message: ClassVar[str]
     """The error message to use, after the file's path, when both slots are invalid."""
 
-    def __init__(
-        self, files: Files, directory: str, poison: Poison, fd: int, state: _State, *, sequence: int, stable: int
-    ) -> None:
-        """Wrap an open file. ``sequence`` is the number of the latest save, and ``stable`` is the slot synced last."""
-        self._files = files
-        self._directory = directory
-        self._poison = poison
-        self._fd = fd
-        self._sequence = sequence
-        self._stable = stable
-        self.state = state
+    _files: Files
+    _directory: str
+    _poison: Poison
+    _fd: int
+    state: _State
+    _sequence: int
+    """The number of the latest save. Of two valid slots, the one with the higher number counts."""
+    _stable: int
+    """The slot that was synced last, 0 or 1."""
 
     @classmethod
     @abc.abstractmethod
@@ -62,10 +63,11 @@ class SlotFile(abc.ABC, Generic[_State]):
         fd = files.open(path)
         try:
             data = [pread_readable(files, fd, cls.slot_bytes, slot * cls.slot_step) for slot in (0, 1)]
-            found = [(slot[0], number, slot[1]) for number, slot in enumerate(map(cls.decode, data)) if slot is not None]
-            if not found:
-                raise LostBytes(f"{path}: {cls.lost}")
-            sequence, stable, state = max(found, key=lambda slot: slot[0])
+            valid = {slot: decoded for slot, decoded in enumerate(map(cls.decode, data)) if decoded is not None}
+            if not valid:
+                raise LostBytes(f"{path}: {cls.lost_message}")
+            stable = max(valid, key=lambda slot: valid[slot][0])
+            sequence, state = valid[stable]
             # The slot may exist only in the page cache: the previous process was killed before syncing it, or a failed sync left
             # the page marked clean. Rewriting makes the sync effective, and identical bytes cannot tear the copy on disk.
             write_exactly(files, fd, data[stable], stable * cls.slot_step)
@@ -94,10 +96,9 @@ class SlotFile(abc.ABC, Generic[_State]):
                 self._files.fsync(self._fd)
             except OSError as error:
                 self._poison.raise_for(f"syncing {self._directory}/{self.file_name}", error)
+            self._stable = slot
         self._sequence += 1
         self.state = state
-        if sync:
-            self._stable = slot
 
     def close(self) -> None:
         """Close the file without writing anything."""

@@ -1,7 +1,8 @@
 """The ``starts`` file, in which a member records its own and its peers' starts in order to detect stale data directories.
 
-``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). The file has two slots (``slot_file.py``), each with this
-little-endian layout::
+A data directory is *stale* if it was rolled back, for example from a disk snapshot. Its start count is then lower than the one
+that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). The file has two slots
+(``slot_file.py``), each with this little-endian layout::
 
     "AYST" | u32 crc32c of all that follows | u16 version | u16 peers | u32 length of all that follows
     u64 sequence | u64 incarnation | u64 starts | u64 run id | u64 committed index | u64 committed term
@@ -36,7 +37,7 @@ MAX_PEERS = 64
 """Maximum number of peers recorded. This many fit in a slot, even with 128-byte names."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class HighWater:
     """The highest start count, term and confirmed index observed for one member within one incarnation of its log."""
 
@@ -51,7 +52,7 @@ class HighWater:
     def raised(self, other: HighWater) -> HighWater:
         """Return the field-wise maximum. If the incarnations differ, return the values of the later one."""
         if self.incarnation != other.incarnation:
-            return max(self, other, key=lambda one: one.incarnation)
+            return max(self, other, key=lambda values: values.incarnation)
         return HighWater(
             self.incarnation,
             max(self.starts, other.starts),
@@ -60,7 +61,7 @@ class HighWater:
         )
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class PeerRecord:
     """The recorded state of one peer."""
 
@@ -71,7 +72,7 @@ class PeerRecord:
     """The values that had been observed for the peer before its current process started."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class StartRecord:
     """Counts how often this node has been started, and remembers the same counter for each of its peers."""
 
@@ -89,42 +90,12 @@ class StartRecord:
     peers: tuple[tuple[str, PeerRecord], ...] = ()
 
     @property
-    def runs(self) -> tuple[object, ...]:
+    def synced_fields(self) -> tuple[object, ...]:
         """The fields that must be synced when they change: start counts and random process IDs, but not log indexes."""
         return (
             self.incarnation, self.starts, self.run_id, self.copied_incarnation,
-            [(name, one.run_id, one.seen.incarnation, one.seen.starts) for name, one in self.peers],
+            [(name, peer.run_id, peer.seen.incarnation, peer.seen.starts) for name, peer in self.peers],
         )  # fmt: skip
-
-
-def _encode(record: StartRecord, sequence: int) -> bytes:
-    peers = record.peers[:MAX_PEERS]
-    body = [_OWN.pack(sequence, *attrs.astuple(record)[:6])]
-    for name, one in peers:
-        encoded = name.encode()
-        body += (_NAME.pack(len(encoded)), encoded)
-        body.append(_PEER.pack(one.run_id, *attrs.astuple(one.seen), *attrs.astuple(one.before)))
-    return with_checksum(_MAGIC, _HEADER.pack(FORMAT_VERSION, len(peers), sum(map(len, body))), *body)
-
-
-def _decode(data: bytes) -> tuple[int, StartRecord] | None:
-    at = PREFIX_BYTES + _HEADER.size
-    if len(data) < at or not data.startswith(_MAGIC):
-        return None
-    version, count, length = _HEADER.unpack_from(data, PREFIX_BYTES)
-    if not checksum_matches(data[: at + length]):
-        return None
-    if version != FORMAT_VERSION:
-        raise CorruptLog(f"the starts file has format version {version}, but this release reads version {FORMAT_VERSION}")
-    sequence, *own = _OWN.unpack_from(data, at)
-    at += _OWN.size
-    peers = []
-    for _ in range(count):
-        end = at + _NAME.size + _NAME.unpack_from(data, at)[0]
-        run_id, *values = _PEER.unpack_from(data, end)
-        peers.append((data[at + _NAME.size : end].decode(), PeerRecord(run_id, HighWater(*values[:4]), HighWater(*values[4:]))))
-        at = end + _PEER.size
-    return sequence, StartRecord(own[0], own[1], own[2], own[3], own[4], own[5], tuple(peers))
 
 
 class StartFile(SlotFile[StartRecord]):
@@ -132,19 +103,42 @@ class StartFile(SlotFile[StartRecord]):
 
     file_name = "starts"
     slot_bytes = slot_step = _SLOT_BYTES
-    lost = "both copies of the start record are corrupt"
+    lost_message = "both copies of the start record are corrupt"
 
     @classmethod
     def encode(cls, state: StartRecord, sequence: int) -> bytes:
-        return _encode(state, sequence)
+        peers = state.peers[:MAX_PEERS]
+        body = [_OWN.pack(sequence, *attrs.astuple(state)[:6])]
+        for name, peer in peers:
+            encoded = name.encode()
+            body += (_NAME.pack(len(encoded)), encoded)
+            body.append(_PEER.pack(peer.run_id, *attrs.astuple(peer.seen), *attrs.astuple(peer.before)))
+        return with_checksum(_MAGIC, _HEADER.pack(FORMAT_VERSION, len(peers), sum(map(len, body))), *body)
 
     @classmethod
     def decode(cls, data: bytes) -> tuple[int, StartRecord] | None:
-        return _decode(data)
+        at = PREFIX_BYTES + _HEADER.size
+        if len(data) < at or not data.startswith(_MAGIC):
+            return None
+        version, count, length = _HEADER.unpack_from(data, PREFIX_BYTES)
+        if not checksum_matches(data[: at + length]):
+            return None
+        if version != FORMAT_VERSION:
+            raise CorruptLog(f"the starts file has format version {version}, but this release reads version {FORMAT_VERSION}")
+        sequence, *own = _OWN.unpack_from(data, at)
+        at += _OWN.size
+        peers = []
+        for _ in range(count):
+            end = at + _NAME.size + _NAME.unpack_from(data, at)[0]
+            name = data[at + _NAME.size : end].decode()
+            run_id, *values = _PEER.unpack_from(data, end)
+            peers.append((name, PeerRecord(run_id, HighWater(*values[:4]), HighWater(*values[4:]))))
+            at = end + _PEER.size
+        return sequence, attrs.evolve(StartRecord(*own), peers=tuple(peers))
 
     def remember(self, record: StartRecord) -> None:
         """Save ``record`` in the ``starts`` file, syncing it if it contains a new start. Raises ``StoragePoisoned``."""
-        self.save(record, sync=record.runs != self.state.runs)
+        self.save(record, sync=record.synced_fields != self.state.synced_fields)
 
 
 def begin_start(
@@ -160,9 +154,7 @@ def begin_start(
     try:
         try:
             opened = StartFile.open(files, directory, Poison())
-        except FileNotFoundError:
-            return fresh, StartFile.create(files, directory, Poison(), fresh)
-        except LostBytes:
+        except (FileNotFoundError, LostBytes):
             return fresh, StartFile.create(files, directory, Poison(), fresh)
     except OSError as error:
         if error.errno not in NO_SPACE:

@@ -135,7 +135,7 @@ class World:
 
     def copy(self, line: HistoryId, log: Log, known: Any = None, node_id: str = "n") -> SnapshotWriter:
         """Archive a snapshot of a node at its applied index. The fake segment contains its number of entries."""
-        mark = log.position.mark
+        mark = log.position.last_entry
         trailer = b"%d entries of %s " % (mark.index, node_id.encode()) * 20
         data = [b"state %d" % mark.index, trailer]
         names = [f"{CHECKPOINTS}/{checkpoint_name(mark.index)}", f"{LOG}/seg-0000000000000001.log"]

@@ -38,8 +38,8 @@ ENCRYPTED = (
 def test_objects_of_the_first_version_are_read() -> None:
     assert b"".join(OBJECT.encode()).hex() == CONTENT
     assert LogObject.decode(NAME, bytes.fromhex(CONTENT)) == OBJECT
-    assert Envelope().open(NAME, bytes.fromhex(PLAIN)).hex() == CONTENT
-    assert Envelope(bytes(range(32))).open(NAME, bytes.fromhex(ENCRYPTED)).hex() == CONTENT
+    assert Envelope().decode(NAME, bytes.fromhex(PLAIN)).hex() == CONTENT
+    assert Envelope(bytes(range(32))).decode(NAME, bytes.fromhex(ENCRYPTED)).hex() == CONTENT
 
 
 def test_every_changed_or_missing_byte_of_an_object_is_detected() -> None:
@@ -47,13 +47,13 @@ def test_every_changed_or_missing_byte_of_an_object_is_detected() -> None:
     for at in range(len(data)):
         for damaged in (data[:at], data[:at] + bytes([data[at] ^ 1]) + data[at + 1 :]):
             with pytest.raises(DamagedObject, match=f"^{NAME}: "):
-                Envelope().open(NAME, damaged)
+                Envelope().decode(NAME, damaged)
     for at in range(len(CONTENT) // 2):
         with pytest.raises(CorruptLog, match=f"^{NAME}: "):
             LogObject.decode(NAME, bytes.fromhex(CONTENT)[:at])
 
 
-def test_objects_of_a_later_release_are_rejected_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_objects_of_a_later_release_are_rejected_with_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     world = World()
     log = Log([entry(1, 1, world.now_ms)])
     writer = world.writer(log)
@@ -69,7 +69,7 @@ def test_objects_of_a_later_release_are_rejected_by_name(monkeypatch: pytest.Mon
         SnapshotManifest.decode(NAME, msgspec.structs.replace(manifest, format=77).encode())
     with monkeypatch.context() as later:
         later.setattr(envelope, "FORMAT_VERSION", 77)
-        written = Envelope().close(NAME, b"x")
+        written = Envelope().encode(NAME, b"x")
     with pytest.raises(DamagedObject, match=f"{NAME}: has format version 77"):
-        Envelope().open(NAME, written)
+        Envelope().decode(NAME, written)
     assert snapshot_manifest.FORMAT_VERSION == 1

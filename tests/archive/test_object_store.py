@@ -108,7 +108,7 @@ async def test_erased_data_is_gone_from_a_bucket(service: str, tmp_path: Path, m
 
     def left() -> set[str]:
         names = [one.name for folder in place.folders() for one in place.objects(folder)]
-        return {name for name in names if VALUE in envelope.open(name, place.get(name))}
+        return {name for name in names if VALUE in envelope.decode(name, place.get(name))}
 
     async with living(tmp_path / "a", archive__url=f"s3://{BUCKET}/erased", archive__interval_ms=100, **settings) as client:
         await filled(client)

@@ -56,7 +56,7 @@ def copy(world: World, log: Log) -> None:
         pass
 
 
-def test_times_before_the_start_in_a_gap_and_after_the_end_are_refused() -> None:
+def test_times_before_the_start_in_a_gap_and_after_the_end_are_rejected() -> None:
     world = World()
     began = world.now_ms
     log = started(world)

@@ -39,8 +39,8 @@ def state_at(world: World, until_ms: int | None) -> tuple[int, list[LogEntry], s
     best = point.snapshots[0]
     manifest = world.archived.read_snapshot(best.history_id, best.name)
     for piece in manifest.pieces:
-        world.archived.envelope.open(piece, world.bucket.get(piece))
-    end = LogEnd(manifest.mark, best.name.timestamp_ms)
+        world.archived.envelope.decode(piece, world.bucket.get(piece))
+    end = LogEnd(manifest.last_entry, best.name.timestamp_ms)
     behind = [one for block in entries_after(world.archived, best, end, point.log_time_ms) for one in block]
     return best.name.index, behind, end.damage
 
@@ -132,10 +132,10 @@ def test_erased_data_stays_erased_despite_leader_changes_and_failures(seed: int)
             reached, line = min(writer.cursor.end.index, *(log.applied for log in logs)), str(writer.cursor.history_id)
             lists = [
                 name
-                for name, found in writer.erasures.open.items()
+                for name, found in writer.erasures.pending.items()
                 if all(e.history_id != line or e.index <= reached for e in found)
             ]
-            erasures = [one for name in lists for one in writer.erasures.open[name]]
+            erasures = [one for name in lists for one in writer.erasures.pending[name]]
             begun = LogPass(world.archived, erasures, logs[number].position, world.nonce), lists
             passes[number] = begun = begun if lists else None
             for log in logs:  # a node that has finished erasing has rewritten its segments
@@ -190,7 +190,7 @@ def test_erased_data_stays_erased_despite_leader_changes_and_failures(seed: int)
                 assert erased_from(pending.erasures, line, found) == expected, (is_done, stored.name)
         if not is_done:
             erase(0)
-    assert pending.open == {}
+    assert pending.pending == {}
 
 
 def archive_all(world: World, log: Log) -> None:
@@ -314,8 +314,8 @@ def test_objects_are_encrypted_and_bound_to_their_names() -> None:
     from ayder.archive.envelope import DamagedObject, Envelope
 
     ours, theirs, none = Envelope(bytes(32)), Envelope(b"k" * 32), Envelope()
-    closed = ours.close("a/b", b"what is said " * 50)
-    assert b"what" not in closed and ours.open("a/b", closed) == b"what is said " * 50
+    closed = ours.encode("a/b", b"what is said " * 50)
+    assert b"what" not in closed and ours.decode("a/b", closed) == b"what is said " * 50
     for envelope, name, reason in ((theirs, "a/b", "not the key"), (none, "a/b", "no key"), (ours, "a/c", "not the key")):
         with pytest.raises(DamagedObject, match=f"{name}: .*{reason}"):
-            envelope.open(name, closed)
+            envelope.decode(name, closed)

@@ -84,7 +84,7 @@ def test_other_supported_legacy_variables() -> None:
     assert config.warnings == ()
 
 
-def test_rk5_rf_rocket_sets_the_default_storage_and_warns() -> None:
+def test_rf_rocket_sets_the_default_storage_and_warns() -> None:
     assert load_config({}, {}, None).topics.default_storage == "sealed"
     config = load_config({}, {"RF_ROCKET": "1"}, None)
     assert config.topics.default_storage == "rocket"

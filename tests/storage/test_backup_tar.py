@@ -36,7 +36,7 @@ def archive_path(leader: Leader, tmp_path: Path) -> Path:
 
 
 # -- the archive ------------------------------------------------------------------------------------------------------
-def test_every_truncation_is_refused_and_nothing_is_touched(archive_path: Path, tmp_path: Path) -> None:
+def test_every_truncation_is_rejected_and_nothing_is_touched(archive_path: Path, tmp_path: Path) -> None:
     config = load_config({"storage.data_dir": str(tmp_path / "r")}, {}, None)
     size = archive_path.stat().st_size
     os.truncate(archive_path, size + 1)
@@ -55,7 +55,7 @@ def test_a_compressed_archive_is_distinguished_from_a_damaged_one(archive_path: 
         Archive(str(packed))
 
 
-def test_every_changed_byte_is_refused_and_nothing_is_touched(archive_path: Path, tmp_path: Path) -> None:
+def test_every_changed_byte_is_rejected_and_nothing_is_touched(archive_path: Path, tmp_path: Path) -> None:
     config = load_config({"storage.data_dir": str(tmp_path / "r")}, {}, None)
     whole, dice = archive_path.read_bytes(), random.Random(1)
     with archive_path.open("r+b", buffering=0) as file:
@@ -159,7 +159,7 @@ def test_a_power_cut_during_a_restore_leaves_nothing_that_opens(archive_path: Pa
     assert unfinished > 100 and opened
 
 
-def test_a_directory_that_is_not_empty_is_refused(archive_path: Path, leader: Leader, tmp_path: Path) -> None:
+def test_a_directory_that_is_not_empty_is_rejected(archive_path: Path, leader: Leader, tmp_path: Path) -> None:
     target = tmp_path / "r"
     target.mkdir()
     (target / "lost+found").mkdir()

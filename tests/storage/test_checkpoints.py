@@ -21,7 +21,7 @@ def store(request: pytest.FixtureRequest, tmp_path: Path) -> Any:
     return FileCheckpointStore(tmp_path / "made" / "here") if request.param == "file" else MemoryCheckpointStore()
 
 
-def test_newest_and_the_two_that_are_kept(store: Any) -> None:
+def test_the_newest_checkpoint_is_read_and_two_are_kept(store: Any) -> None:
     assert store.newest() is None
     for index in (1, 7, 300, 2**40):
         store.write(index, b"state at %d" % index * 100)
@@ -31,7 +31,7 @@ def test_newest_and_the_two_that_are_kept(store: Any) -> None:
     assert store.damaged == []
 
 
-def test_an_empty_state_is_a_state(store: Any) -> None:
+def test_a_checkpoint_with_an_empty_state_is_valid(store: Any) -> None:
     store.write(3, b"")
     assert store.newest() == (3, b"")
 

@@ -387,7 +387,7 @@ def test_reading_runs_respects_its_limits(store: Any) -> None:
     assert bases(0, 100, 1) == [0]
 
 
-def test_after_close_everything_is_refused(store: Any) -> None:
+def test_after_close_every_call_is_rejected(store: Any) -> None:
     fill(store, 3)
     store.close()
     store.close()
@@ -445,7 +445,7 @@ def test_replaced_entries_between_a_sealed_segment_and_their_replacements(backen
 @given(
     kind=st.sampled_from(WITHOUT_FILES), seed=st.integers(0, 2**32), size=st.integers(150, 3000), partitions=st.integers(1, 40)
 )
-def test_look_ups_agree_with_a_naive_scan(kind: str, seed: int, size: int, partitions: int) -> None:
+def test_lookups_agree_with_a_naive_scan(kind: str, seed: int, size: int, partitions: int) -> None:
     backend = Backend(kind, None)
     choose = random.Random(seed)
     store = backend.open(segment_bytes=size)
@@ -484,7 +484,7 @@ def _open_twice(backend: Backend, check: Callable[[Any], None]) -> None:
         store.close()
 
 
-def test_opening_twice_gives_the_same(backend: Backend) -> None:
+def test_reopening_gives_the_same_log(backend: Backend) -> None:
     store = backend.open()
     entries = fill(store, 25)
     store.close()

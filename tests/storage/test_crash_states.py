@@ -165,7 +165,7 @@ def test_a_store_that_writes_the_watermark_before_the_sync_is_noticed(monkeypatc
     assert_red()
 
 
-def test_a_roll_that_forgets_the_directory_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_roll_that_does_not_sync_the_directory_is_noticed(monkeypatch: pytest.MonkeyPatch) -> None:
     real = SegmentWriter.create
 
     def create(files: Any, *rest: Any) -> SegmentWriter:
@@ -254,6 +254,6 @@ def test_a_meta_file_that_rewrites_its_only_good_slot_is_noticed(monkeypatch: py
 
 
 @pytest.mark.soak
-def test_without_a_mutation_the_same_workloads_are_green() -> None:
+def test_without_a_mutation_the_same_workloads_pass() -> None:
     for seed in range(4):
         judge_all(seed, images=300, steps=60)

@@ -153,7 +153,7 @@ def test_a_log_that_cannot_be_truncated_starts_empty() -> None:
         assert len(everything(open_store(files, incarnation=6))) == 3
 
 
-def test_a_crash_at_any_step_of_the_cut_leaves_a_damaged_log_that_opens() -> None:
+def test_a_crash_at_any_step_of_the_truncation_leaves_a_damaged_log_that_opens() -> None:
     for steps in range(200):
         files, entries = three_segments()
         damage(files, segment(2), frame_of(files, entries, 7))
@@ -191,7 +191,7 @@ def test_a_standalone_node_refuses_to_start_and_changes_nothing() -> None:
     assert files.tree() == before
 
 
-def test_another_name_or_cluster_is_refused_and_nothing_is_cut() -> None:
+def test_another_node_id_or_cluster_is_rejected_and_nothing_is_truncated() -> None:
     files, entries = three_segments()
     damage(files, segment(3), frame_of(files, entries, 9))
     before = files.tree()
@@ -202,7 +202,7 @@ def test_another_name_or_cluster_is_refused_and_nothing_is_cut() -> None:
     assert files.tree() == before
 
 
-def test_a_log_of_a_newer_release_is_refused_not_cut() -> None:
+def test_a_log_of_a_newer_release_is_rejected_not_truncated() -> None:
     files, _ = three_segments()
     before = files.tree()[META]
     data = bytearray(before)
@@ -216,7 +216,7 @@ def test_a_log_of_a_newer_release_is_refused_not_cut() -> None:
         open_store(files, incarnation=6)
 
 
-def test_founders_are_remembered() -> None:
+def test_the_initial_voters_survive_a_restart() -> None:
     files, _ = three_segments()
     store = open_store(files, incarnation=6)
     assert store.founders == ""

@@ -21,7 +21,7 @@ input()
 """
 
 
-def test_a_second_holder_is_refused_with_the_first_ones_pid(tmp_path: Path) -> None:
+def test_a_second_lock_is_rejected_with_the_holders_pid(tmp_path: Path) -> None:
     with DirectoryLock(tmp_path / "made"), pytest.raises(DirectoryInUse, match=f"in use by process {os.getpid()}"):
         DirectoryLock(tmp_path / "made")
     with DirectoryLock(tmp_path / "made") as lock:

@@ -43,7 +43,7 @@ print(store.last_index, refused, flush=True)
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("step", [0, 4096, 1 << 20])
-def test_a_file_size_limit_gives_a_short_write_and_a_clean_refusal(tmp_path: Path, step: int) -> None:
+def test_a_file_size_limit_gives_a_short_write_that_is_cleanly_rejected(tmp_path: Path, step: int) -> None:
     result = subprocess.run(
         [sys.executable, "-c", LIMITED, str(tmp_path / "log"), "100000", str(step)],
         capture_output=True, text=True, timeout=60, check=False, cwd=Path(__file__).parents[2],
@@ -79,7 +79,7 @@ def free(disk: Path) -> int:
 
 @pytest.mark.chaos
 @pytest.mark.parametrize("step", [0, 64 << 10])
-def test_a_full_disk_refuses_writes_serves_reads_and_takes_writes_again_after_deletion(small_disk: Path, step: int) -> None:
+def test_a_full_disk_rejects_writes_serves_reads_and_accepts_writes_after_deletion(small_disk: Path, step: int) -> None:
     options = AofOptions(segment_bytes=150_000, preallocate_bytes=step, reserve_bytes=300_000)
     store = AofLogStore.open(small_disk / "log", options, monotonic_ns=lambda: 0)
     checkpoints = FileCheckpointStore(small_disk / "checkpoints")

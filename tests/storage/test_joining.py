@@ -20,7 +20,7 @@ def opened(path: Path, files: Files = REAL_FILES) -> AofLogStore:
     return AofLogStore.open(path, monotonic_ns=time.monotonic_ns, node_id="b", cluster_id=NAMED, incarnation=7, files=files)
 
 
-def test_a_blank_log_takes_the_id_of_the_cluster_and_keeps_it(tmp_path: Path) -> None:
+def test_an_empty_log_adopts_the_cluster_id_and_keeps_it(tmp_path: Path) -> None:
     store = opened(tmp_path)
     store.join_cluster(JOINED)
     assert (store.cluster_id, store.damaged, store.incarnation, store.last_index) == (JOINED, True, 7, 0)
@@ -57,7 +57,7 @@ class Dying(RealFiles):
         super().rename(old, new)
 
 
-def test_a_crash_while_it_takes_the_id_leaves_a_blank_log_that_can_take_it_again(tmp_path: Path) -> None:
+def test_a_crash_while_adopting_the_cluster_id_leaves_an_empty_log_that_can_retry(tmp_path: Path) -> None:
     steps = 0
     while True:
         path, files = tmp_path / str(steps), Dying(1_000)

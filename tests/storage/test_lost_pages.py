@@ -137,7 +137,7 @@ def test_a_kill_during_the_tail_rewrite_then_another_start() -> None:
             assert entries_of(found) == shown
 
 
-def test_a_sync_that_fails_again_at_the_start_leaves_it_in_doubt() -> None:
+def test_the_tail_is_rewritten_again_if_the_sync_at_startup_fails_too() -> None:
     for seed in SEEDS:
         disk, _ = after_a_failed_append(seed)
         disk.failing = LosesAll()
@@ -251,7 +251,7 @@ def test_a_log_truncated_after_an_intact_segment_keeps_that_segment(monkeypatch:
     disk = a_damaged_member()
     assert len(opened_and_cut(disk)) == 3
     assert len(opened_and_cut(disk.killed().power_cut(LosesAll(), torn=True))) == 3
-    monkeypatch.setattr(damage, "_make_last", lambda *_: None)
+    monkeypatch.setattr(damage, "_sync_last_segment", lambda *_: None)
     disk = a_damaged_member()
     assert len(opened_and_cut(disk)) == 3
     assert len(opened_and_cut(disk.killed().power_cut(LosesAll(), torn=True))) < 3, "the fault was not there"

@@ -204,6 +204,6 @@ async def test_renaming_a_part_before_its_data_is_durable_is_noticed(
 async def test_removing_the_install_record_before_the_links_are_durable_is_noticed(
     disk: RecordedDisk, place: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    real = install._name_parts
-    monkeypatch.setattr(install, "_name_parts", lambda _, *rest: real(Deaf("fsync_dir"), *rest))
+    real = install._link_parts
+    monkeypatch.setattr(install, "_link_parts", lambda _, *rest: real(Deaf("fsync_dir"), *rest))
     await assert_follower_red(disk, place)

@@ -385,7 +385,7 @@ def test_the_golden_packed_segment_is_read():
     log.check(log.open(log.disk))
 
 
-def test_a_chunk_of_a_later_release_is_refused_by_name(monkeypatch):
+def test_a_chunk_of_a_later_release_is_rejected_with_its_version(monkeypatch):
     with monkeypatch.context() as later:
         later.setattr(chunk, "CHUNK_VERSION", 77)
         log = partly_packed()

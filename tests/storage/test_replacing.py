@@ -44,7 +44,7 @@ def without(payload: bytes, chance: float, seed: int) -> bytes:
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_a_segment_with_other_payloads_is_read_as_the_old_one_was(seed: int) -> None:
+def test_a_segment_with_replaced_payloads_reads_like_the_original(seed: int) -> None:
     choose, disk = random.Random(seed), RecordingFiles()
     store = opened(disk)
     entries: list[LogEntry] = []

@@ -195,7 +195,7 @@ def expect_red() -> None:
 
 @pytest.mark.parametrize(
     ("step", "calls"),
-    [("_name_parts", ("fsync_dir",)), ("replace_file", ("fsync", "fsync_dir"))],
+    [("_link_parts", ("fsync_dir",)), ("replace_file", ("fsync", "fsync_dir"))],
 )
 def test_a_step_of_the_switch_that_does_not_wait_for_the_disk_is_noticed(
     step: str, calls: tuple[str, ...], monkeypatch: pytest.MonkeyPatch

@@ -194,7 +194,7 @@ def test_segments_of_two_nodes_that_only_look_alike_do_not_become_one_log() -> N
     assert (store.last_index, store.hard_state, store.verify()) == (second.index, VOTE, [])
 
 
-def test_a_set_that_lacks_a_segment_is_refused_before_anything_is_switched() -> None:
+def test_a_set_that_lacks_a_segment_is_rejected_before_anything_is_switched() -> None:
     leader = Leader.make(collected=False)
     pinned = leader.pin()
     without = [part for part in pinned.manifest.parts if part.name != "log/seg-0000000000000002.log"]
@@ -308,7 +308,7 @@ def test_a_disk_that_lies_about_a_sync_is_noticed(call: str) -> None:
         crash_everywhere(Leader.make(), deaf=(call,))
 
 
-@pytest.mark.parametrize("step", ["_clear_log", "_point_meta"])
+@pytest.mark.parametrize("step", ["_clear_log", "_update_meta"])
 def test_a_switch_that_leaves_out_a_step_is_noticed(step: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(install, step, lambda *arguments: None)
     with pytest.raises((AssertionError, CorruptLog, LookupError, OSError, StoragePoisoned)):
@@ -362,7 +362,7 @@ def test_an_error_during_the_switch_poisons_the_store_and_a_start_completes_it()
     check_installed(open_log(disk), leader, disk)
 
 
-def test_identity_of_an_unreadable_meta_is_not_made_up() -> None:
+def test_no_identity_is_invented_for_an_unreadable_meta_file() -> None:
     leader = Leader.make()
     files = RecordingFiles()
     store = follower_with_another_log(files)
@@ -375,7 +375,7 @@ def test_identity_of_an_unreadable_meta_is_not_made_up() -> None:
         finish_switch("/f", files)
 
 
-def test_where_there_are_no_hard_links_files_are_copied() -> None:
+def test_files_are_copied_if_there_are_no_hard_links() -> None:
     leader = Leader.make()
     no_links = FaultFiles(leader.files)
     no_links.fail_always("link", errno.EPERM)

@@ -35,7 +35,7 @@ def test_the_bytes_are_those_of_the_first_version() -> None:
     assert StartFile.decode(bytes.fromhex(GOLDEN) + b"of a longer record") == (5, RECORD)
 
 
-def test_a_record_of_a_later_release_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_record_of_a_later_release_is_rejected_with_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(start_record, "FORMAT_VERSION", 77)
         written = StartFile.encode(RECORD, 5)
@@ -43,7 +43,7 @@ def test_a_record_of_a_later_release_is_refused_by_name(monkeypatch: pytest.Monk
         StartFile.decode(written)
 
 
-def test_as_many_peers_as_are_kept_fit_a_slot_and_no_more_are_written() -> None:
+def test_the_maximum_number_of_peers_fits_a_slot_and_no_more_are_written() -> None:
     many = attrs.evolve(RECORD, peers=tuple((f"{number:0128}", PEER) for number in range(100)))
     encoded = StartFile.encode(many, 1)
     assert len(encoded) <= StartFile.slot_bytes

@@ -53,7 +53,7 @@ def entries_after(files: RecordingFiles) -> list[LogEntry]:
     return found
 
 
-def test_cut_at_every_byte_of_the_tail() -> None:
+def test_a_tail_truncated_at_any_byte_is_recovered() -> None:
     files, entries, marked, end = unmarked_tail()
     log = files.tree()[SEGMENT % 1]
     ends = {store_end(entries, n, end): n for n in (3, 4, 5, 6)}
@@ -75,7 +75,7 @@ def store_end(entries: list[LogEntry], count: int, end: int) -> int:
     return end - sum(48 + len(entry.payload) for entry in entries[count:])
 
 
-def test_flip_of_every_bit_of_the_tail_cuts_there() -> None:
+def test_a_flipped_bit_in_the_tail_truncates_the_log_there() -> None:
     files, entries, marked, end = unmarked_tail()
     log = files.tree()[SEGMENT % 1]
     ends = [store_end(entries, n, end) for n in (4, 5, 6)]
@@ -84,7 +84,7 @@ def test_flip_of_every_bit_of_the_tail_cuts_there() -> None:
         assert entries_after(disk(files, log1=flip(log, bit))) == entries[:kept]
 
 
-def test_flip_of_every_bit_before_the_watermark_is_refused_and_nothing_is_changed() -> None:
+def test_a_flipped_bit_before_the_watermark_is_rejected_and_nothing_is_changed() -> None:
     files, _, marked, _ = unmarked_tail()
     log = files.tree()[SEGMENT % 1]
     for bit in range(8 * marked):
@@ -99,7 +99,7 @@ def test_flip_of_every_bit_before_the_watermark_is_refused_and_nothing_is_change
     assert "restored backup" in str(caught.value)
 
 
-def test_the_file_cut_before_the_watermark_is_refused() -> None:
+def test_a_file_truncated_before_the_watermark_is_rejected() -> None:
     files, _, marked, _ = unmarked_tail()
     log = files.tree()[SEGMENT % 1]
     for cut in range(marked):
@@ -150,7 +150,7 @@ def several_segments() -> tuple[RecordingFiles, list[LogEntry]]:
     return files, entries
 
 
-def test_any_damage_of_an_older_unsealed_segment_is_refused() -> None:
+def test_any_damage_of_an_older_unsealed_segment_is_rejected() -> None:
     files, _ = several_segments()
     log = files.tree()[SEGMENT % 4]
     tail = len(log.rstrip(b"\0"))
@@ -166,7 +166,7 @@ def test_a_missing_segment_is_refused() -> None:
             open_store(disk(files, **{f"log{number}": None}))
 
 
-def test_a_damaged_trailer_in_the_middle_is_refused_and_the_newest_one_is_scanned_again() -> None:
+def test_a_damaged_trailer_in_the_middle_is_rejected_and_the_newest_one_is_scanned_again() -> None:
     files, entries = several_segments()
     for number in (1, 2, 3):
         log = files.tree()[SEGMENT % number]
@@ -198,7 +198,7 @@ def test_damage_of_a_sealed_segment_is_never_served() -> None:
         store.close()
 
 
-def test_meta_one_slot_damaged_is_survived_both_are_refused() -> None:
+def test_one_damaged_meta_slot_is_tolerated_and_two_are_rejected() -> None:
     files, entries = several_segments()
     meta = files.tree()[META]
     for first in range(0, 8 * 512, 37):
@@ -242,7 +242,7 @@ def test_leftover_and_unknown_files() -> None:
     store.close()
 
 
-def test_another_nodes_directory_is_refused() -> None:
+def test_another_nodes_directory_is_rejected() -> None:
     files = RecordingFiles()
     AofLogStore.open("/d", monotonic_ns=lambda: 0, files=files, node_id="a", cluster_id="5" * 32).close()
     with pytest.raises(CorruptLog, match="belongs to node 'a'"):

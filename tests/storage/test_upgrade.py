@@ -327,7 +327,7 @@ def test_data_from_a_later_release_is_rejected_with_its_version(
         one.read(tmp_path, written)
 
 
-def test_an_unknown_kind_of_frame_and_an_unknown_command_are_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_an_unknown_frame_kind_or_command_is_rejected_with_its_number(monkeypatch: pytest.MonkeyPatch) -> None:
     with pytest.raises(CorruptLog, match=f"kind {LATER}"):
         _scan(Path(), _frame(LATER))
     with pytest.raises(CorruptLog, match=f"tag {LATER}"):
@@ -348,7 +348,7 @@ DIRECTORIES = {
 
 
 @pytest.mark.parametrize("name", DIRECTORIES)
-async def test_a_directory_of_a_later_release_stops_the_node_by_name(
+async def test_a_directory_of_a_later_release_stops_the_node_with_its_version(
     name: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The later release is simulated by changing only the version number, so everything else is valid."""
@@ -385,7 +385,7 @@ def _leaf(error: BaseException) -> BaseException:
     return error
 
 
-async def test_a_backup_of_a_later_release_is_refused_by_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_backup_of_a_later_release_is_rejected_with_its_version(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     async with living(tmp_path / "a") as client:
         await some(client)
         with monkeypatch.context() as later:
@@ -405,7 +405,7 @@ async def test_lmdb_of_a_later_release_is_rebuilt(tmp_path: Path, monkeypatch: p
     assert (tmp_path / "kv.aside").exists()
 
 
-def test_a_run_of_a_later_release_is_refused_by_name(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_run_of_a_later_release_is_rejected_with_its_version(monkeypatch: pytest.MonkeyPatch) -> None:
     with monkeypatch.context() as later:
         later.setattr(runs, "RUN_VERSION", LATER)
         run = runs.encode_values(1, 0, [b"value"])

@@ -1,10 +1,12 @@
 """Removes erased records and KV keys from archived log entries.
 
+An *erasure* permanently removes the records and KV values with given keys. It names those keys by salted hashes, or *digests*.
+
 A restore applies archived entries again, so each entry keeps all its commands and their effects on offsets, counters,
 revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
-An erasure applies to the entries that precede it. Indices are not comparable between histories, so in other histories the
-timestamp decides.
+An erasure applies to the entries that precede it. Indices are not comparable between the archive's *histories* (its separate
+gapless logs), so in histories other than the erasure's own the timestamp decides.
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ class _Limit:
     index: LogIndex
     log_time_ms: int
 
-    def counts(self, index: LogIndex, log_time_ms: int) -> bool:
+    def covers(self, index: LogIndex, log_time_ms: int) -> bool:
         return index <= self.index and log_time_ms <= self.log_time_ms
 
 
@@ -70,23 +72,25 @@ class EntryMasks:
     def __init__(self, erasures: Sequence[ArchivedErasure], on_scanned: Callable[[int], None] = lambda _size: None) -> None:
         self.erasures = erasures
         self._on_scanned = on_scanned
-        self._last: tuple[HistoryId, int, EntryMask] | None = None
+        self._cached: tuple[object, EntryMask | None] = None, None
+        """The arguments and result of the last call of ``of``. One value, so that threads replace both at once."""
 
     def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
         """Return the ``EntryMask`` for one history, whose timestamps are log time plus ``correction_ms``."""
-        last = self._last
-        if last is None or last[:2] != (history_id, correction_ms):
-            self._last = last = history_id, correction_ms, EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
-        return last[2]
+        cached_for, mask = self._cached
+        if mask is None or cached_for != (history_id, correction_ms):
+            mask = EntryMask(self.erasures, history_id, correction_ms, self._on_scanned)
+            self._cached = (history_id, correction_ms), mask
+        return mask
 
-    def without(self, history_id: HistoryId, found: LogObject) -> LogObject:
+    def without(self, history_id: HistoryId, log: LogObject) -> LogObject:
         """Return the log object with erased data removed, or the same object if it has none. May raise ``CorruptLog``."""
-        mask, entries = self.of(history_id, found.correction_ms), []
-        for entry in found.entries:
+        mask, entries = self.of(history_id, log.correction_ms), []
+        for entry in log.entries:
             is_block = entry.kind is EntryKind.BLOCK
             payload = mask.applied(entry.index, entry.log_time_ms, entry.payload) if is_block else entry.payload
             entries.append(entry if payload is entry.payload else attrs.evolve(entry, payload=payload))
-        return found if entries == list(found.entries) else attrs.evolve(found, entries=entries)
+        return log if entries == list(log.entries) else attrs.evolve(log, entries=entries)
 
 
 class EntryMask:
@@ -101,17 +105,21 @@ class EntryMask:
         self._topics: set[int] = set()
         self._last = 0
         """Entries after this index are unaffected."""
-        for one in erasures:
-            is_own = one.history_id == str(history_id)
-            until_ms = _NEVER if is_own else one.timestamp_ms - correction_ms
-            limit = _Limit(one, frozenset(one.topic_ids), one.index if is_own else _NEVER, until_ms)
+        for erasure in erasures:
+            topics = frozenset(erasure.topic_ids)
+            is_own = erasure.history_id == str(history_id)
+            if is_own:
+                limit = _Limit(erasure, topics, erasure.index, _NEVER)
+            else:
+                limit = _Limit(erasure, topics, _NEVER, erasure.timestamp_ms - correction_ms)
             self._last = max(self._last, limit.index)
-            self._topics.update(one.topic_ids)
-            for digest in one.digests if one.topic_ids else ():
-                self._records.setdefault(one.salt, {}).setdefault(digest, []).append(limit)
-            for digest, deleted_at in one.keys.items():
-                ended = attrs.evolve(limit, index=deleted_at) if is_own else limit
-                self._keys.setdefault(one.salt, {}).setdefault(digest, []).append(ended)
+            self._topics |= topics
+            if topics:
+                for digest in erasure.digests:
+                    self._records.setdefault(erasure.salt, {}).setdefault(digest, []).append(limit)
+            for digest, deleted_at in erasure.keys.items():
+                key_limit = attrs.evolve(limit, index=deleted_at) if is_own else limit
+                self._keys.setdefault(erasure.salt, {}).setdefault(digest, []).append(key_limit)
 
     @property
     def names_keys(self) -> bool:
@@ -129,13 +137,15 @@ class EntryMask:
         key is renamed in every such command up to the erasure itself.
         """
 
-        def counts(limit: _Limit) -> bool:
-            return limit.counts(limit.index if expiring and index <= limit.erasure.index else index, log_time_ms)
+        def applies(limit: _Limit) -> bool:
+            if expiring and index <= limit.erasure.index:
+                return log_time_ms <= limit.log_time_ms
+            return limit.covers(index, log_time_ms)
 
         def renamed(key: bytes) -> bytes | None:
             for salt, digests in self._keys.items():
                 digest = digest_of(salt, key)
-                if any(map(counts, digests.get(digest, ()))):
+                if any(map(applies, digests.get(digest, ()))):
                     return name_for(digest)
             return None
 
@@ -154,8 +164,7 @@ class EntryMask:
                 flags, topic_id = _RUN_HEAD.unpack_from(payload, at)
                 if flags & KEYS and topic_id in self._topics:
                     run = Run(payload[at : at + length])
-                    named = self._named_in(run.keys(0, run.count))
-                    if named and (erased := self._meant(named, topic_id, (index, log_time_ms), passed)):
+                    if erased := self._erased_in_run(run, topic_id, index, log_time_ms, passed):
                         changed[at] = emptied(run, erased)
             elif tag in KV_TAGS and tag != KV_CLOCK_TICK and self._keys:
                 body = payload[at : at + length]
@@ -163,7 +172,7 @@ class EntryMask:
                 if (new := command_without(tag, body, renamed)) != body:
                     changed[at] = new
             elif isinstance(command, Erase):
-                passed.append(tuple(one for one in command.digests if len(one) == DIGEST_BYTES))
+                passed.append(tuple(digest for digest in command.digests if len(digest) == DIGEST_BYTES))
         if not changed:
             return payload
         return encode_block([(tag, changed.get(at) or payload[at : at + length]) for tag, at, length, _ in decode_block(payload)])
@@ -181,27 +190,25 @@ class EntryMask:
         return {
             place
             for place, limits in self._named_in(chunk.keys())
-            if any(topic_id in limit.topics and limit.counts(last_index + 1, chunk.log_times[place]) for limit in limits)
+            if any(topic_id in limit.topics and limit.covers(last_index + 1, chunk.log_times[place]) for limit in limits)
         }
 
     def _named_in(self, keys: list[bytes]) -> list[tuple[int, list[_Limit]]]:
         """Return the position of each record whose key appears in any erasure, with those erasures. Usually there are none."""
-        found = []
+        matches = []
         for salt, digests in self._records.items():
             for place, key in enumerate(keys):
                 if key and (limits := digests.get(digest_of(salt, key))):
-                    found.append((place, limits))
-        return found
+                    matches.append((place, limits))
+        return matches
 
-    @staticmethod
-    def _meant(
-        named: list[tuple[int, list[_Limit]]], topic_id: int, entry: tuple[LogIndex, int], passed: list[tuple[bytes, ...]]
+    def _erased_in_run(
+        self, run: Run, topic_id: int, index: LogIndex, log_time_ms: int, passed: list[tuple[bytes, ...]]
     ) -> set[int]:
-        """Return the positions of the records in ``named`` that an erasure covers, given their topic and log entry."""
+        """Return the positions of the erased records in a run. ``passed`` has the erasures that precede it in its log entry."""
 
-        def counts(limit: _Limit) -> bool:
-            erasure = limit.erasure
-            is_later = entry[0] == erasure.index and erasure.digests in passed
-            return topic_id in limit.topics and limit.counts(*entry) and not is_later
+        def applies(limit: _Limit) -> bool:
+            follows_erasure = index == limit.erasure.index and limit.erasure.digests in passed
+            return topic_id in limit.topics and limit.covers(index, log_time_ms) and not follows_erasure
 
-        return {place for place, limits in named if any(map(counts, limits))}
+        return {place for place, limits in self._named_in(run.keys(0, run.count)) if any(map(applies, limits))}

@@ -1,7 +1,11 @@
 """Schedules the passes that remove erased data from the archive.
 
-A pass starts only when every cluster member has completed the erasure, because a snapshot of a member's files would otherwise
-bring the records back. It runs concurrently with log archiving, and yields to a snapshot that is due.
+A *pass* is one scan of the whole archive (``rewrite.py``), which applies the pending *erasure lists* (``pending.py``) and then
+deletes them. It starts only when every cluster member has completed those erasures, because a snapshot of a member's files
+would otherwise bring the records back. It runs concurrently with log archiving.
+
+A pass pauses for a snapshot that is due and after a bucket error, and later resumes where it stopped. It is abandoned, and
+later starts from the beginning, if an object is damaged or this node loses leadership.
 """
 
 from __future__ import annotations
@@ -25,6 +29,7 @@ logger = logging.getLogger("ayder.archive")
 
 _PAUSE_DIVISOR: Final = 4
 """After each step, pause for a quarter of the time that it took, to leave CPU time for clients."""
+_FINISHED: Final = object()
 _RETRY_S: Final = 10.0
 _DAMAGE_RETRY_S: Final = 3600.0
 
@@ -63,15 +68,18 @@ class ArchiveEraser:
     def _ready(self, cursor: ArchiveCursor) -> list[str]:
         """Return the names of the erasure lists that can be applied: their erasures are archived and complete on every member."""
         reached, history_id = min(cursor.end.index, self._node.erased_everywhere()), str(cursor.history_id)
-        lists = self._erasures.open.items()
-        return [name for name, erasures in lists if all(one.history_id != history_id or one.index <= reached for one in erasures)]
+        return [
+            name
+            for name, erasures in self._erasures.pending.items()
+            if all(erasure.history_id != history_id or erasure.index <= reached for erasure in erasures)
+        ]
 
     async def run(self, cursor: ArchiveCursor) -> None:
         """Remove erased data from the archive until that is done or a snapshot is due. Errors are logged and retried later."""
         try:
             if self._active is None:
                 lists = self._ready(cursor)
-                erasures = [one for name in lists for one in self._erasures.open[name]]
+                erasures = [erasure for name in lists for erasure in self._erasures.pending[name]]
                 work = ErasurePass(self._catalog, erasures, self._node.position(), self._new_nonce)
                 self._active = _ActivePass(lists, work, work.steps())
             if await self._continue(self._active):
@@ -89,26 +97,26 @@ class ArchiveEraser:
         finally:
             self.busy = False
 
-    async def _continue(self, begun: _ActivePass) -> bool:
+    async def _continue(self, active: _ActivePass) -> bool:
         """Run steps until the pass finishes or has to pause, and return whether it finished."""
         while not self.should_yield:
             if not self._node.leads:
                 self._active = None
                 return False
             began = trio.current_time()
-            if await self._in_thread(lambda: next(begun.steps, self)) is self:
+            if await self._in_thread(lambda: next(active.steps, _FINISHED)) is _FINISHED:
                 return True
             await trio.sleep((trio.current_time() - began) / _PAUSE_DIVISOR)
         return False
 
-    async def _finish(self, begun: _ActivePass) -> None:
-        if begun.work.problems:
+    async def _finish(self, active: _ActivePass) -> None:
+        if active.work.problems:
             self._active = None
-            self._pause("; ".join(begun.work.problems[:3]), _DAMAGE_RETRY_S)
+            self._pause("; ".join(active.work.problems[:3]), _DAMAGE_RETRY_S)
             return
-        await self._in_thread(lambda: self._erasures.remove(begun.lists))
+        await self._in_thread(lambda: self._erasures.remove(active.lists))
         self._active, self.problem = None, ""
-        logger.info("erased data has been removed from the archive", extra={"objects": begun.work.written})
+        logger.info("erased data has been removed from the archive", extra={"objects": active.work.written})
 
     def _pause(self, problem: str, retry_s: float) -> None:
         self._retry_at = trio.current_time() + retry_s

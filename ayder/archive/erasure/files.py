@@ -18,7 +18,7 @@ from ayder.storage.segments.frame import Frame
 from ayder.storage.segments.replacing import is_changed, replace_chunks, replace_payloads
 from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.snapshots.checkpoints import read_checkpoint, write_checkpoint
-from ayder.storage.snapshots.snapshot_set import LOG
+from ayder.storage.snapshots.snapshot_set import LOG, is_segment
 
 Replace = Callable[[str, Callable[[Files, str], None]], None]
 """Replaces a file. It takes the file's name and a function that writes the new contents sequentially to a given path."""
@@ -29,7 +29,7 @@ def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Re
 
     Raise ``CorruptLog`` or ``OSError``. Errors from ``source`` and ``replace`` propagate.
     """
-    if name.startswith(f"{LOG}/seg-"):
+    if is_segment(name):
         _erase_segment(source, root, name, mask, replace)
     elif name.endswith(".kvx") and mask.names_keys:
         _erase_export(source, root, name, mask, replace)
@@ -38,7 +38,7 @@ def erase_file(source: Files, root: str, name: str, mask: EntryMask, replace: Re
 def clear_kv_checksum(source: Files, root: str, name: str, replace: Replace) -> None:
     """Rewrite a checkpoint without its checksum of KV changes, which no longer matches once KV keys have been erased."""
     index, state = read_checkpoint(read_file(source, root + name))
-    replace(name, lambda files, path: write_pieces(files, path, iter((write_checkpoint(index, state, 0),))))
+    replace(name, lambda files, path: write_pieces(files, path, [write_checkpoint(index, state, 0)]))
 
 
 def _erase_segment(source: Files, root: str, name: str, mask: EntryMask, replace: Replace) -> None:

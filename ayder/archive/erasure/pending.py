@@ -8,11 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 from threading import Lock
-from typing import Final
 
 import msgspec
 
-from ayder.archive.bucket import MissingObject
+from ayder.archive.bucket import INCOMPLETE_SUFFIX, MissingObject
 from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.erasure.entries import ArchivedErasure
 from ayder.archive.layout import ERASURES, HistoryId, erasure_name
@@ -22,68 +21,69 @@ from ayder.model.erasure import DIGEST_BYTES, Erasure, deleted_keys
 from ayder.model.errors import CorruptLog
 from ayder.model.records import topic_of
 
-_TEMPORARY_SUFFIX: Final = ".part"
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(tuple[ArchivedErasure, ...]).decode
 
 
 class ErasureList:
-    """Reads and writes the archive objects that list pending erasures. ``open`` holds the lists known to this process."""
+    """Reads and writes the archive objects that list pending erasures. ``pending`` holds the lists known to this process."""
 
     def __init__(self, catalog: ArchiveCatalog) -> None:
         self._catalog = catalog
-        self.open: dict[str, tuple[ArchivedErasure, ...]] = {}
+        self.pending: dict[str, tuple[ArchivedErasure, ...]] = {}
         """The pending erasures by object name. The dict is replaced, never modified, so any thread may read it."""
         self._changing = Lock()
         self.damages: list[str] = []
         """A message for each unreadable list, whose erasures are therefore unknown."""
 
     def load(self) -> None:
-        """Read all erasure lists from the archive into ``open``. Raises ``BucketError``."""
-        found, damages = {}, []
-        for one in self._catalog.bucket.objects(ERASURES):
-            if not one.name.endswith(_TEMPORARY_SUFFIX):
-                try:
-                    found[one.name] = self.open.get(one.name) or self._read(one.name)
-                except MissingObject:
-                    continue  # completed since the listing
-                except (CorruptLog, msgspec.MsgspecError) as damage:
-                    damages.append(str(damage) if isinstance(damage, CorruptLog) else f"{one.name}: {damage}")
+        """Read all erasure lists from the archive into ``pending``. Raises ``BucketError``."""
+        pending, damages = {}, []
+        for info in self._catalog.bucket.objects(ERASURES):
+            if info.name.endswith(INCOMPLETE_SUFFIX):
+                continue
+            try:
+                pending[info.name] = self.pending.get(info.name) or _decode(self._catalog.read_content(info.name))
+            except MissingObject:
+                continue  # completed since the listing
+            except CorruptLog as damage:
+                damages.append(str(damage))
+            except msgspec.MsgspecError as damage:
+                damages.append(f"{info.name}: {damage}")
         with self._changing:
-            self.open, self.damages = found, damages
-
-    def _read(self, name: str) -> tuple[ArchivedErasure, ...]:
-        return _decode(self._catalog.envelope.open(name, self._catalog.bucket.get(name)))
+            self.pending, self.damages = pending, damages
 
     @property
     def erasures(self) -> list[ArchivedErasure]:
-        return [one for erasures in self.open.values() for one in erasures]
+        return [erasure for erasures in self.pending.values() for erasure in erasures]
 
     def add(self, history_id: HistoryId, erasures: Sequence[ArchivedErasure]) -> None:
         """Store these erasures durably in the archive as a new pending list. Raises ``BucketError``."""
         if erasures:
-            name = erasure_name(history_id, max(one.index for one in erasures), max(one.timestamp_ms for one in erasures))
-            self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, _encode(erasures)))
+            last_index = max(erasure.index for erasure in erasures)
+            name = erasure_name(history_id, last_index, max(erasure.timestamp_ms for erasure in erasures))
+            self._catalog.write(name, _encode(erasures))
             with self._changing:
-                self.open = {**self.open, name: tuple(erasures)}
+                self.pending = {**self.pending, name: tuple(erasures)}
 
     def remove(self, names: Collection[str]) -> None:
         """Delete lists whose erasures are complete. May raise ``BucketError``."""
         self._catalog.bucket.delete(names)
         with self._changing:
-            self.open = {name: erasures for name, erasures in self.open.items() if name not in names}
+            self.pending = {name: erasures for name, erasures in self.pending.items() if name not in names}
 
     def has(self, index: LogIndex) -> bool:
         """Return whether the erasure at ``index`` may still be pending."""
-        return bool(self.damages) or any(one.index == index for one in self.erasures)
+        return bool(self.damages) or any(erasure.index == index for erasure in self.erasures)
 
 
 def erasures_in(entry: LogEntry, history_id: HistoryId, correction_ms: int) -> list[ArchivedErasure]:
     """Return the erasures that a log entry starts."""
-    commands = (command for _, _, _, command in decode_block(entry.payload) if isinstance(command, Erase))
+    timestamp_ms = entry.log_time_ms + correction_ms
     return [
-        _to_archived(history_id, entry.index, entry.log_time_ms + correction_ms, one.topic_ids, one.salt, one.digests)
-        for one in commands
+        _to_archived(history_id, entry.index, timestamp_ms, command.topic_ids, command.salt, command.digests)
+        for _, _, _, command in decode_block(entry.payload)
+        if isinstance(command, Erase)
     ]
 
 
@@ -99,5 +99,5 @@ def archived_erasure(erasure: Erasure, history_id: HistoryId, correction_ms: int
 def _to_archived(
     history_id: HistoryId, index: LogIndex, timestamp_ms: int, topics: tuple[int, ...], salt: bytes, digests: tuple[bytes, ...]
 ) -> ArchivedErasure:
-    records = tuple(one for one in digests if len(one) == DIGEST_BYTES)
+    records = tuple(digest for digest in digests if len(digest) == DIGEST_BYTES)
     return ArchivedErasure(str(history_id), index, timestamp_ms, topics, salt, records, deleted_keys(digests))

@@ -50,26 +50,27 @@ class LaterErasures:
 
     def add(self, erasures: Iterable[ArchivedErasure]) -> None:
         """Add the erasures that come after the restore point, and ignore the others."""
-        for one in erasures:
-            if self._is_later(one) and one.digests and one.topic_ids:
-                self._digests.setdefault((one.salt, tuple(sorted(one.topic_ids))), set()).update(one.digests)
+        for erasure in erasures:
+            if self._is_later(erasure) and erasure.digests and erasure.topic_ids:
+                self._digests.setdefault((erasure.salt, tuple(sorted(erasure.topic_ids))), set()).update(erasure.digests)
 
     def _is_later(self, erasure: ArchivedErasure) -> bool:
-        is_own = erasure.history_id == str(self._history.name)
-        return erasure.index > self._end.index if is_own else erasure.timestamp_ms > self._timestamp_ms
+        if erasure.history_id == str(self._history.name):
+            return erasure.index > self._end.index
+        return erasure.timestamp_ms > self._timestamp_ms  # indices are not comparable between histories
 
     def search(self, history: History) -> None:
         """Add the later erasures of a history, searching back from its newest snapshot as far as necessary."""
-        known_from: LogIndex | None = None
+        known_from: LogIndex | None = None  # the checkpoints read so far list every erasure from this index on
         until_ms: int | None = None
         for snapshot in reversed(history.snapshots):
             if (manifest := history.read_snapshot(snapshot)) is None:
                 continue
             if known_from is None or snapshot.index < known_from:
-                found = SnapshotRef(history.name, snapshot)
+                ref = SnapshotRef(history.name, snapshot)
                 try:
                     oldest = self._search_from(
-                        history, found, ArchivedSet(history.catalog, manifest, str(found), lambda _: None), until_ms
+                        history, ref, ArchivedSet(history.catalog, manifest, str(ref), lambda _: None), until_ms
                     )
                 except (CorruptLog, MissingObject) as damage:
                     self.damages.append(str(damage))
@@ -77,7 +78,7 @@ class LaterErasures:
                 if oldest is None or not self._is_later(oldest):
                     return
                 known_from = oldest.index
-            until_ms = manifest.mark.log_time_ms
+            until_ms = manifest.last_entry.log_time_ms
 
     def _search_from(
         self, history: History, snapshot: SnapshotRef, files: ArchivedSet, until_ms: int | None
@@ -86,11 +87,12 @@ class LaterErasures:
 
         Return the oldest erasure recorded in the checkpoint, or ``None`` if it has none.
         """
-        image = decode_image(read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))[1])
+        _, state = read_checkpoint(b"".join(files.pieces(files.set.checkpoint)))
+        image = decode_image(state)
         timestamps = Timestamps(image.timestamps)
         known = [
-            archived_erasure(one, snapshot.history_id, correction_at(timestamps.stretches, one.log_time_ms))
-            for one in image.erasures
+            archived_erasure(erasure, snapshot.history_id, correction_at(timestamps.stretches, erasure.log_time_ms))
+            for erasure in image.erasures
         ]
         self.add(known)
         end = LogEnd(EntryId(image.applied_index, image.applied_term, image.log_time_ms), 0)
@@ -105,9 +107,10 @@ class LaterErasures:
 
     def entries(self) -> Iterator[LogEntry]:
         """Yield log entries that repeat the collected erasures, to be appended to the restored log."""
-        index, term = self._end.index, self._end.term + _TERMS_PER_KEY * sum(map(len, self._digests.values()))
-        for (salt, topic_ids), found in sorted(self._digests.items()):
-            digests = sorted(found)
+        index = self._end.index
+        term = self._end.term + _TERMS_PER_KEY * sum(map(len, self._digests.values()))
+        for salt, topic_ids in sorted(self._digests):
+            digests = sorted(self._digests[salt, topic_ids])
             for at in range(0, len(digests), _DIGESTS_PER_ENTRY):
                 erase = Erase(topic_ids, salt, tuple(digests[at : at + _DIGESTS_PER_ENTRY]), True, self._end.index)
                 index += 1

@@ -12,7 +12,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from itertools import groupby, pairwise
+from itertools import count, groupby, pairwise
 from typing import Final
 
 import msgspec
@@ -22,7 +22,18 @@ from ayder.archive.catalog import ArchiveCatalog, histories_of, snapshots_of
 from ayder.archive.chunked_files import ArchivedFiles, NewFile
 from ayder.archive.erasure.entries import ArchivedErasure, EntryMasks
 from ayder.archive.erasure.files import clear_kv_checksum, erase_file
-from ayder.archive.layout import CHUNKS, LOG, SNAPSHOTS, HistoryId, Position, SnapshotId, log_index_of, log_name, revision_of
+from ayder.archive.layout import (
+    CHUNKS,
+    LOG,
+    HistoryId,
+    Position,
+    SnapshotId,
+    chunk_name,
+    log_index_of,
+    log_name,
+    manifest_name,
+    revision_of,
+)
 from ayder.archive.log_object import LogObject
 from ayder.archive.snapshot_manifest import ChunkedFile, SnapshotManifest
 from ayder.model.entries import LogIndex
@@ -38,6 +49,7 @@ _PAUSE_BYTES: Final = 256 << 10
 _PAUSE_S: Final = 0.001
 """Pause, in seconds, after scanning ``_PAUSE_BYTES``. Hashing keys holds the GIL, so the event loop needs these pauses."""
 _Described = tuple[BackupPart, ChunkedFile]
+"""A file's two entries in a snapshot manifest."""
 
 
 class ErasurePass:
@@ -89,18 +101,20 @@ class ErasurePass:
 
     def _erase_log(self, history_id: HistoryId) -> Iterator[None]:
         mask = self._masks.of(history_id, 0)
-        listed = [one for one in self._catalog.bucket.objects(f"{history_id}/{LOG}") if log_index_of(one.name) is not None]
-        revisions = [list(group) for _, group in groupby(listed, key=lambda one: log_index_of(one.name))]
-        indexes = [log_index_of(group[0].name) or 0 for group in revisions]
         done = self._log_done.get(history_id, 0)
-        wanted = [group for index, group in zip(indexes, revisions, strict=True) if index > done and not mask.ends_before(index)]
+        listed = [info for info in self._catalog.bucket.objects(f"{history_id}/{LOG}") if log_index_of(info.name) is not None]
+        wanted = [
+            list(revisions)
+            for index, revisions in groupby(listed, key=lambda info: log_index_of(info.name) or 0)
+            if index > done and not mask.ends_before(index)
+        ]
         for batch in _batches(wanted):
             with ThreadPoolExecutor(len(batch), "archive") as threads:
-                found = list(threads.map(self._read_log, [group[-1].name for group in batch]))
-            for group, log in zip(batch, found, strict=True):
-                if log is not None and self._erase_log_object(history_id, group[-1].name, log):
-                    self._catalog.bucket.delete([one.name for one in group[:-1]])  # older revisions left by an interrupted pass
-                self._log_done[history_id] = log_index_of(group[0].name) or 0
+                logs = list(threads.map(self._read_log, [revisions[-1].name for revisions in batch]))
+            for (*older, newest), log in zip(batch, logs, strict=True):
+                if log is not None and self._erase_log_object(history_id, newest.name, log):
+                    self._catalog.bucket.delete([info.name for info in older])  # left by an interrupted pass
+                self._log_done[history_id] = log_index_of(newest.name) or 0
             yield
 
     def _read_log(self, name: str) -> LogObject | None:
@@ -112,21 +126,22 @@ class ErasurePass:
             self.problems.append(str(damage))
             return None
 
-    def _erase_log_object(self, history_id: HistoryId, name: str, found: LogObject) -> bool:
+    def _erase_log_object(self, history_id: HistoryId, name: str, log: LogObject) -> bool:
         """Rewrite a log object if necessary. Return whether its newest revision is now free of erased data."""
         try:
-            new = self._masks.without(history_id, found)
+            new = self._masks.without(history_id, log)
         except CorruptLog as damage:
             self.problems.append(f"{name}: {damage}")
             return False
-        if new is found:
+        if new is log:
             return True
-        new_name = log_name(history_id, found.first, revision_of(name) + 1)
-        envelope = self._rewriter_of(name).envelope
-        if self._catalog.bucket.put_new(new_name, envelope.close(new_name, *new.encode())):
+        new_name = log_name(history_id, log.first, revision_of(name) + 1)
+        if self._rewriter_of(name).write(new_name, *new.encode()):
             self.written += 1
-        elif (theirs := self._read_log(new_name)) is None or not self._erase_log_object(history_id, new_name, theirs):
-            return False  # another node wrote this revision, perhaps for fewer erasures
+        else:  # another node wrote this revision, perhaps for fewer erasures
+            theirs = self._read_log(new_name)
+            if theirs is None or not self._erase_log_object(history_id, new_name, theirs):
+                return False
         self._catalog.bucket.delete([name])
         return True
 
@@ -136,35 +151,40 @@ class ErasurePass:
         for snapshot, following in pairwise(tuple(snapshots)):
             if (snapshot.index, snapshot.timestamp_ms) == (following.index, following.timestamp_ms):
                 self._catalog.read_snapshot(history_id, following)  # check that the replacement is readable
-                self._catalog.bucket.delete([f"{history_id}/{SNAPSHOTS}/{snapshot}"])
+                self._catalog.bucket.delete([manifest_name(history_id, snapshot)])
                 snapshots.remove(snapshot)
         return snapshots
 
     def _erase_snapshot(self, history_id: HistoryId, snapshot: SnapshotId) -> Iterator[None]:
+        name = manifest_name(history_id, snapshot)
         try:
             manifest = self._catalog.read_snapshot(history_id, snapshot)
             yield from self._erase_files(history_id, snapshot, manifest)
         except MissingObject:
-            self._catalog.bucket.delete(
-                [f"{history_id}/{SNAPSHOTS}/{snapshot}"]
-            )  # pruned, or missing a chunk and so impossible to restore
+            self._catalog.bucket.delete([name])  # pruned, or missing a chunk and so impossible to restore
         except (CorruptLog, OSError) as damage:
-            self.problems.append(f"{history_id}/{SNAPSHOTS}/{snapshot}: {damage}")
+            self.problems.append(f"{name}: {damage}")
 
     def _erase_files(self, history_id: HistoryId, snapshot: SnapshotId, manifest: SnapshotManifest) -> Iterator[None]:
+        """Rewrite the files of a snapshot that contain erased data. If there are any, replace the snapshot's manifest too."""
         mask = self._masks.of(history_id, snapshot.timestamp_ms - manifest.backup.log_time_ms)
         files = ArchivedFiles(manifest, self._catalog.read_content)
         new_snapshot = SnapshotId(snapshot.index, snapshot.timestamp_ms, self._new_nonce())
-        rewriter = self._rewriter_of(f"{history_id}/{SNAPSHOTS}/{snapshot}")
-        writer = _ChunkWriter(rewriter, history_id, new_snapshot)
+        rewriter = self._rewriter_of(manifest_name(history_id, snapshot))
+        chunk_names = (chunk_name(history_id, new_snapshot, number) for number in count())
         new: dict[str, _Described] = {}
 
-        def replace(name: str, write: Callable[[Files, str], None]) -> None:
-            file = NewFile(writer.put)
-            write(file, name)
-            new[name] = file.described(name, is_segment=name.startswith(f"{LOG}/seg-"))
+        def upload_chunk(data: bytes) -> str:
+            name = next(chunk_names)
+            rewriter.write(name, data)
+            return name
 
-        for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True):
+        def replace(name: str, write: Callable[[Files, str], None]) -> None:
+            file = NewFile(upload_chunk)
+            write(file, name)
+            new[name] = file.described(name)
+
+        for file_info, part in manifest.files:
             if (history_id, part) not in self._seen:
                 erase_file(files, "", file_info.name, mask, replace)
                 self._seen[history_id, part] = new.get(file_info.name)
@@ -175,14 +195,12 @@ class ErasurePass:
             return
         if mask.names_keys:
             clear_kv_checksum(files, "", manifest.backup.set.checkpoint, replace)
-        old = {file_info.name: (file_info, part) for file_info, part in zip(manifest.backup.parts, manifest.parts, strict=True)}
-        files_now = [new.get(name, old[name]) for name in old]
+        files_now = [new.get(file_info.name, (file_info, part)) for file_info, part in manifest.files]
         backup = msgspec.structs.replace(manifest.backup, parts=tuple(file_info for file_info, _ in files_now))
         renewed = msgspec.structs.replace(manifest, backup=backup, parts=tuple(part for _, part in files_now))
-        name = f"{history_id}/{SNAPSHOTS}/{new_snapshot}"
-        self._catalog.bucket.put_new(name, rewriter.envelope.close(name, renewed.encode()))
+        rewriter.write(manifest_name(history_id, new_snapshot), renewed.encode())
         self._snapshots_done.add((history_id, new_snapshot))
-        self._catalog.bucket.delete([f"{history_id}/{SNAPSHOTS}/{snapshot}"])
+        self._catalog.bucket.delete([manifest_name(history_id, snapshot)])
         self.written += 1
         yield
 
@@ -194,32 +212,18 @@ class ErasurePass:
             for snapshot in snapshots_of(self._catalog.bucket, history_id):
                 needed |= self._catalog.read_snapshot(history_id, snapshot).pieces
         for history_id in histories:
-            pieces = [one.name for one in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
-            self._catalog.bucket.delete([name for name in pieces if name not in needed and self._is_older(name)])
+            chunks = [info.name for info in self._catalog.bucket.objects(f"{history_id}/{CHUNKS}")]
+            self._catalog.bucket.delete([name for name in chunks if name not in needed and self._is_older(name)])
 
     def _is_older(self, chunk: str) -> bool:
+        """Return whether a chunk's snapshot was taken before this pass began, or the chunk belongs to no snapshot."""
         snapshot = SnapshotId.read(chunk.split("/")[2])
         began = self._began  # the index decides for a snapshot taken while the clock was ahead
-        return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.mark.index
-
-
-class _ChunkWriter:
-    """Uploads the chunks of one snapshot."""
-
-    def __init__(self, catalog: ArchiveCatalog, history_id: HistoryId, snapshot: SnapshotId) -> None:
-        self._catalog = catalog
-        self._folder = f"{history_id}/{CHUNKS}/{snapshot}"
-        self._count = 0
-
-    def put(self, data: bytes) -> str:
-        name = f"{self._folder}/{self._count:06x}"
-        self._count += 1
-        self._catalog.bucket.put_new(name, self._catalog.envelope.close(name, data))
-        return name
+        return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.index
 
 
 def _batches(groups: Sequence[list[ObjectInfo]]) -> Iterator[Collection[list[ObjectInfo]]]:
-    """Group log objects into batches that are small enough to read concurrently."""
+    """Split log objects, each given as its list of revisions, into batches that are small enough to read concurrently."""
     batch: list[list[ObjectInfo]] = []
     size = 0
     for group in groups:

@@ -43,7 +43,7 @@ ERASED: Final = 8
 UNSIZED: Final = 16
 """Flag of a chunk that is one whole run, in which a release before 0.4.0 erased records without storing their sizes."""
 _VALUES, _LOG_TIMES = 1 << 8, 1 << 9
-"""Stand-ins for flags, which name the two columns that every chunk has."""
+"""Keys for the two columns that every chunk has. An optional column's key is the header flag that says it is present."""
 _COLUMNS: Final = {_VALUES: "I", KEYS: "I", HEADERS: "I", _LOG_TIMES: "q", TIMESTAMPS: "q", ERASED: "I"}
 """The array type of each column, in the order in which they are stored."""
 _RUN_FLAGS: Final = KEYS | HEADERS | TIMESTAMPS
@@ -56,7 +56,7 @@ _SCAN_BYTES: Final = 1 << 20
 
 
 def encode_chunk(uid: int, base_offset: int, records: JoinedRecords, flags: int = 0) -> Chunk:
-    """Compress records into a chunk, and check that it decodes to the same records, whose original is about to be deleted."""
+    """Compress records into a chunk. The result is decoded and compared, because the caller will delete the originals."""
     keys, headers, values = b"".join(records.keys), b"".join(records.headers), b"".join(records.values)
     count = len(records.values)
     columns = {_VALUES: array("I", map(len, records.values))}
@@ -69,7 +69,7 @@ def encode_chunk(uid: int, base_offset: int, records: JoinedRecords, flags: int 
         columns[TIMESTAMPS] = _differences(producer_times)
     if records.erased_sizes:
         columns[ERASED] = array("I", [records.erased_sizes.get(index, 0) for index in range(count)])
-    flags |= sum(columns) - _VALUES - _LOG_TIMES
+    flags |= sum(columns) - _VALUES - _LOG_TIMES  # the flags of the optional columns that are present
     metadata = b"".join((*map(_transposed, columns.values()), keys, headers))
     frames = zstd.compress(metadata, _LEVEL), zstd.compress(values, _LEVEL)
     header = _HEADER.pack(0, CHUNK_VERSION, flags, 0, uid, base_offset, count, count, *map(len, (*frames, metadata, values)))
@@ -139,6 +139,7 @@ class Chunk:
         return array(typecode, numbers)
 
     def _sums(self, flag: int) -> array[int]:
+        """Return a column's running totals, which turn lengths into end positions and time differences into times."""
         return array(_COLUMNS[flag], accumulate(self._column(flag)))
 
     @cached_property

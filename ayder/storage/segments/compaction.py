@@ -1,7 +1,8 @@
 """Compaction: rewrites one or more sealed segments as a single segment, without the records that retention removed.
 
 The new segment is packed (``packing.py``) unless packing is off and no source is packed. In that case it keeps the frames of
-its sources, which every release can read, and records are kept or dropped in whole *runs*.
+its sources, which every release can read, and records are kept or dropped in whole *runs* (batches of one partition's records).
+``log_starts`` maps each partition's uid to its oldest retained offset, and a ``Mask`` selects the records to erase.
 
 The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
@@ -34,7 +35,7 @@ from ayder.model.entries import EntryKind
 from ayder.model.erasure import Mask
 from ayder.model.errors import CorruptLog
 from ayder.model.runs import Run
-from ayder.storage.files import Files, write_exactly
+from ayder.storage.files import Files, open_file, write_exactly
 from ayder.storage.interface import Packing
 from ayder.storage.segments.footer import (
     BLOCKS,
@@ -75,9 +76,10 @@ def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> 
 
 
 def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained, partitions: int) -> int:
-    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write on a node with ``partitions``.
+    """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write.
 
-    What compression would save is not known beforehand, so for a segment that is not packed yet this is an upper bound.
+    ``partitions`` is the node's number of partitions. For a segment that is not packed yet, the result is an upper bound,
+    because it is not known beforehand how well the records compress.
     """
     if not retained.runs:
         return 0
@@ -119,7 +121,9 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
     If the erasure deletes KV keys, any KV command counts as a match, whichever key it names.
     """
     if segment.trailer.packed:
-        chunks = (chunk for chunk in segment.chunks() if mask.covers(chunk.uid, chunk.base_offset)) if mask else ()
+        if not mask:
+            return False
+        chunks = (chunk for chunk in segment.chunks() if mask.covers(chunk.uid, chunk.base_offset))
         return any(mask.erased_among(chunk.uid, chunk.base_offset, chunk.keys()) for chunk in chunks)
     indexed = _IndexedRuns(segment)
     since_pause = 0
@@ -138,12 +142,15 @@ def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
                 continue
             run = Run(payload[at : at + length])
             base_offset = indexed.base_offset(run.uid, frame.position + FRAME_HEADER_BYTES + at)
-            if mask.has_erased_key(run) if base_offset is None else mask.erased_indexes(run.uid, base_offset, run):
+            if base_offset is None:
+                if mask.has_erased_key(run):
+                    return True
+            elif mask.erased_indexes(run.uid, base_offset, run):
                 return True
     return False
 
 
-@attrs.define(slots=True)
+@attrs.define
 class _NewFrames:
     """The frames written to the compacted segment so far, with the position and term indexes for its footer."""
 
@@ -166,7 +173,7 @@ class _NewFrames:
         return header + payload
 
 
-@attrs.define(slots=True)
+@attrs.define
 class _LiveRuns:
     """The retained record runs (batches) of one segment being compacted, and their positions in the new file."""
 
@@ -198,17 +205,20 @@ class _LiveRuns:
         runs = self.runs
         # Merge instead of sorting: a large sort would hold the GIL and block the event loop.
         wanted = list(merge(*self.live.values(), key=lambda i: runs[_STEP * i + POSITION]))
-        nth = 0
-        for frame in self.segment.frames() if wanted else ():
-            first = nth
-            while nth < len(wanted) and runs[_STEP * wanted[nth] + POSITION] < frame.end:
-                nth += 1
-            if nth > first:
+        if not wanted:
+            return
+        stop = 0
+        for frame in self.segment.frames():
+            first = stop
+            while stop < len(wanted) and runs[_STEP * wanted[stop] + POSITION] < frame.end:
+                stop += 1
+            in_frame = wanted[first:stop]
+            if in_frame:
                 data = self.segment.read(FRAME_HEADER_BYTES + frame.length, frame.position)
-                commands = [self._command(data, frame.position, i) for i in wanted[first:nth]]
+                commands = [self._command(data, frame.position, i) for i in in_frame]
                 start = new.position
                 at = start + FRAME_HEADER_BYTES + BLOCK_HEADER_BYTES
-                for i, command in zip(wanted[first:nth], commands, strict=True):
+                for i, command in zip(in_frame, commands, strict=True):
                     self.moved[i] = at + COMMAND_HEADER_BYTES
                     at += len(command)
                 yield new.add(frame, commands), start
@@ -218,6 +228,7 @@ class _LiveRuns:
         position, length = self.runs[_STEP * number + POSITION], self.runs[_STEP * number + LENGTH]
         at = position - frame_position
         start = at - _COMMAND_HEADER.size
+        # The first and last fields of a command's header are its tag and its length.
         if start < FRAME_HEADER_BYTES or _COMMAND_HEADER.unpack_from(data, start)[::3] != (RUN, length):
             raise CorruptLog(
                 f"{self.segment.name}: the index lists a run of {length} bytes at byte {position}, but no such run is there"
@@ -235,14 +246,14 @@ class _LiveRuns:
     def entries(self, uid: int) -> array[int]:
         """Return a partition's offset index entries, updated with the positions and lengths in the new file."""
         numbers = self.live.get(uid, range(0))
-        found = array("q", self.runs[_STEP * numbers.start : _STEP * numbers.stop].tobytes())
-        found[POSITION::_STEP] = self.moved[numbers.start : numbers.stop]
-        found[LENGTH::_STEP] = self.lengths[numbers.start : numbers.stop]
-        return found
+        entries = array("q", self.runs[_STEP * numbers.start : _STEP * numbers.stop].tobytes())
+        entries[POSITION::_STEP] = self.moved[numbers.start : numbers.stop]
+        entries[LENGTH::_STEP] = self.lengths[numbers.start : numbers.stop]
+        return entries
 
 
 class _Body(NamedTuple):
-    """What the footer says about the frames or chunks of a new segment."""
+    """The end position, last checksum and indexes of a new segment's frames or chunks, from which its footer is written."""
 
     end: int
     chain: int
@@ -267,9 +278,8 @@ def rewrite_into(
     flags = COMPACTED | PACKED if is_packed else COMPACTED
     header = SegmentHeader(old.segment_id, old.first_index, old.chain_in, old.cluster_id, old.first_time_ms, flags)
     ends = [end for end in segments[-1].directory() if end.uid in log_starts]
-    fd = files.open(path, create=True)
-    write = partial(write_exactly, files, fd)
-    try:
+    with open_file(files, path, create=True) as fd:
+        write = partial(write_exactly, files, fd)
         if preallocate:
             files.fallocate(fd, 0, preallocate)
         write(header.encode(), 0)
@@ -289,8 +299,6 @@ def rewrite_into(
         if preallocate:
             files.ftruncate(fd, footer.position + TRAILER_BYTES)
         files.fsync(fd)
-    finally:
-        files.close(fd)
     return trailer, footer.position + TRAILER_BYTES
 
 

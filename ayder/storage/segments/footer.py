@@ -26,7 +26,7 @@ import attrs
 from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog
-from ayder.storage.files import Files
+from ayder.storage.files import Files, open_file
 
 FORMAT_VERSION = 1
 COMPACTED = 1
@@ -34,7 +34,7 @@ COMPACTED = 1
 PACKED = 2
 """Flag of a compacted segment that holds chunks instead of frames (``packing.py``)."""
 PACKED_VERSION = 2
-"""The format version in the header and trailer of a packed segment, which makes earlier releases refuse it."""
+"""The format version in the header and trailer of a packed segment, which makes earlier releases reject it."""
 
 BLOCKS, TERMS, RUNS, DIRECTORY = range(4)
 ELEMENT_BYTES = (16, 16, 48, 48)
@@ -63,7 +63,7 @@ class Part(NamedTuple):
     """The size of the footer index in bytes, including page padding and checksums."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class Trailer:
     """The fixed-size record at the end of a sealed segment, which summarises it and locates its footer indexes."""
 
@@ -142,12 +142,9 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
 
     Raises ``OSError``, or ``CorruptLog`` for a newer format.
     """
-    fd = files.open(path, write=False)
-    try:
+    with open_file(files, path, write=False) as fd:
         size = files.size(fd)
         data = files.pread(fd, TRAILER_BYTES, size - TRAILER_BYTES) if size >= TRAILER_BYTES else b""
-    finally:
-        files.close(fd)
     return Trailer.decode(data), size
 
 
@@ -197,13 +194,13 @@ class FooterWriter:
 
 def _paged(data: bytearray, pages: int, step: int, part: int, first_page: int, own_chain: int) -> bytes:
     """Encode the first ``pages`` pages of ``data`` with their checksums. The last page of a footer index may be short."""
-    found = []
+    encoded = []
     for number in range(pages):
         body = bytes(data[number * step : (number + 1) * step])
         if len(data) > (number + 1) * step:
             body = body.ljust(_PAGE_CAPACITY, b"\0")
-        found.append(body + crc32c(body, _salt(own_chain, part, first_page + number)).to_bytes(_CRC_BYTES, "little"))
-    return b"".join(found)
+        encoded.append(body + crc32c(body, _salt(own_chain, part, first_page + number)).to_bytes(_CRC_BYTES, "little"))
+    return b"".join(encoded)
 
 
 def page_of(part: int, element: int) -> int:
@@ -223,8 +220,7 @@ def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
 def decode_page(data: bytes, part: int, page: int, own_chain: int) -> memoryview:
     """Return a page's contents as 64-bit words. Raises ``CorruptLog`` if its checksum does not match."""
     body_bytes = len(data) - _CRC_BYTES
-    if body_bytes < 0 or crc32c(memoryview(data)[:body_bytes], _salt(own_chain, part, page)) != int.from_bytes(
-        data[body_bytes:], "little"
-    ):
+    stored_crc = int.from_bytes(data[body_bytes:], "little")
+    if body_bytes < 0 or crc32c(memoryview(data)[:body_bytes], _salt(own_chain, part, page)) != stored_crc:
         raise CorruptLog(f"page {page} of footer part {part} fails its checksum")
     return memoryview(data)[: body_bytes - body_bytes % ELEMENT_BYTES[part]].cast("q")

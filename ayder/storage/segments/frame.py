@@ -117,8 +117,8 @@ def scan_frames(pread: Callable[[int, int], bytes], position: int, end: int, see
             view, base, at = memoryview(chunk), position, 0
             if len(chunk) < FRAME_HEADER_BYTES:
                 return
-        magic, crc, named, length, index, term, time_ms, kind, version, _, _ = unpack(chunk, at)
-        if magic != FRAME_MAGIC or named != seed:
+        magic, crc, stored_seed, length, index, term, time_ms, kind, version, _, _ = unpack(chunk, at)
+        if magic != FRAME_MAGIC or stored_seed != seed:
             return
         size = FRAME_HEADER_BYTES + length
         if at + size > len(chunk):

@@ -16,12 +16,14 @@ import attrs
 from ayder.storage.files import Files
 
 
-@attrs.define(slots=True, eq=False)
+@attrs.define(eq=False)
 class _Handle:
     fd: int
     readers: int = 0
     pinned: bool = False
+    """Whether the descriptor must not be evicted, because its file is about to be replaced or removed."""
     retired: bool = False
+    """Whether the descriptor has left the cache, so that its last reader must close it."""
 
 
 class FileHandles:

@@ -1,10 +1,11 @@
 """Lookups across all segments: runs by partition and offset, time or size, and entries by log index.
 
-The searched directory columns never decrease from one sealed segment to the next, so bisection finds the segment that
-contains an offset, a time or a byte count. It also skips segments without runs of the partition.
+A *run* is a batch of one partition's records. Each sealed segment's footer gives, for every partition, its end offset and the
+log time and byte count of its newest run so far. These three values never decrease from one segment to the next, so bisection
+finds the segment that contains an offset, a time or a byte count. It also skips segments without runs of the partition.
 
-After an interrupted merge, the merged segment precedes some segments whose runs it duplicates. A column then drops once and
-rises again to the merged segment's value. Bisection ends at a segment whose value is above the target while its predecessor's
+After an interrupted merge, the merged segment precedes some segments whose runs it duplicates. The values then drop once and
+rise again to those of the merged segment. Bisection ends at a segment whose value is above the target while its predecessor's
 is not, and every such segment contains the target, so lookups need no special case for this.
 
 In a packed segment, an index entry describes a chunk, whose records were written at different times. ``find_run``,
@@ -43,7 +44,7 @@ _READ_AHEAD_BYTES = 64 << 10
 """Minimum read size for log entries."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class View:
     """An immutable list of the segments, oldest first. The last unsealed segment is the open one."""
 
@@ -69,12 +70,12 @@ class View:
 
     @copied.default
     def _find_copied(self) -> frozenset[int]:
-        found, last = [], 0
+        copied_ids, last = [], 0
         for segment in self.sealed:
             if 0 < segment.trailer.last_index <= last:
-                found.append(segment.segment_id)
+                copied_ids.append(segment.segment_id)
             last = max(last, segment.trailer.last_index)
-        return frozenset(found)
+        return frozenset(copied_ids)
 
     sealed_infos: tuple[SegmentInfo, ...] = attrs.field(init=False, repr=False, eq=False)
     """The metadata of the sealed segments, which many periodic tasks list."""
@@ -104,6 +105,12 @@ class View:
             if segment.segment_id == segment_id:
                 return segment
         return self.sealed_segment(segment_id)
+
+    def replacing(self, old: SealedSegment, new: SealedSegment) -> View:
+        return View(tuple(new if segment is old else segment for segment in self.sealed), self.unsealed)
+
+    def without(self, removed: SealedSegment) -> View:
+        return View(tuple(segment for segment in self.sealed if segment is not removed), self.unsealed)
 
 
 class Views:
@@ -144,8 +151,8 @@ class Views:
         with self._lock:
             self.current = change(self.current)
 
-    def look(self, look: Callable[[View], _Result]) -> _Result:
-        """Call ``look`` on the current view, retrying if it failed because a segment was compacted or removed meanwhile.
+    def read(self, lookup: Callable[[View], _Result]) -> _Result:
+        """Call ``lookup`` on the current view, retrying if it failed because a segment was compacted or removed meanwhile.
 
         Those operations run one at a time, and each retry means that another has completed, so the loop terminates.
         """
@@ -157,7 +164,7 @@ class Views:
             while True:
                 view = self.current
                 try:
-                    return look(view)
+                    return lookup(view)
                 except (CorruptLog, FileNotFoundError):
                     if view is self.current:
                         raise
@@ -229,9 +236,10 @@ def _narrowed(segment: Segment, uid: int, entry: RunEntry, choose: Callable[[Seq
 
 
 def find_run(view: View, uid: int, offset: int) -> RunEntry | None:
-    segment, entry = next(_runs_from(view, uid, offset), (None, None))
-    if segment is None or entry is None:
+    first = next(_runs_from(view, uid, offset), None)
+    if first is None:
         return None
+    segment, entry = first
     return _narrowed(segment, uid, entry, lambda _times, _positions: max(0, offset - entry.base_offset))
 
 
@@ -260,7 +268,8 @@ def find_bytes(view: View, uid: int, bytes_before: int) -> RunEntry | None:
         table = _sealed_table(sealed[k], uid)
         if table is not None and (i := last_at_bytes(table, bytes_before)) >= 0:
             return _narrowed(sealed[k], uid, table.entry(i), lambda _, positions: bisect_right(positions, bytes_before) - 1)
-        if k == 0 or not (end := _end_offset(sealed[k - 1], uid)):
+        end = _end_offset(sealed[k - 1], uid) if k else 0
+        if not end:
             return None
         # Continue in the newest older segment that has runs of the partition.
         k = bisect_left(sealed, end, hi=k, key=lambda segment: _end_offset(segment, uid))
@@ -280,7 +289,7 @@ def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_reco
             break
     reads: list[RunRead] = []
     size = 0
-    for segment, entry, data in _stored(reader, chosen):
+    for segment, entry, data in _read_combined(reader, chosen):
         if isinstance(segment, SealedSegment) and segment.trailer.packed:
             chunk = segment.chunk(uid, entry, data)
             size += chunk.decoded_bytes
@@ -293,11 +302,11 @@ def read_runs(reader: SegmentReader, view: View, uid: int, offset: int, max_reco
     return reads
 
 
-def _stored(reader: SegmentReader, chosen: list[tuple[Segment, RunEntry]]) -> Iterator[tuple[Segment, RunEntry, bytes]]:
+def _read_combined(reader: SegmentReader, chosen: list[tuple[Segment, RunEntry]]) -> Iterator[tuple[Segment, RunEntry, bytes]]:
     """Yield each of the ``chosen`` index entries with its stored bytes, reading those that are close together at once."""
     at = 0
     while at < len(chosen):
-        stop = _together(chosen, at)
+        stop = _end_of_combined_read(chosen, at)
         (segment, first), (_, last) = chosen[at], chosen[stop - 1]
         data = reader.read(segment, last.position + last.length - first.position, first.position)
         for _, entry in chosen[at:stop]:
@@ -306,7 +315,7 @@ def _stored(reader: SegmentReader, chosen: list[tuple[Segment, RunEntry]]) -> It
         at = stop
 
 
-def _together(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
+def _end_of_combined_read(chosen: list[tuple[Segment, RunEntry]], at: int) -> int:
     """Return the index just after the last of the record runs from ``chosen[at]`` onwards that one read can fetch."""
     segment, first = chosen[at]
     end = first.position + first.length

@@ -4,10 +4,12 @@ The body starts with one frame that has no payload. It repeats the index, term a
 by which an archive recognises a log (``archive/histories.py``). The chunks follow in the order of the offset index, which has
 one element for each, with the log time of its *last* record.
 
+A source is a sealed segment, which holds either *runs* (batches of one partition's records, as they were produced) or chunks.
 Runs and small chunks are joined. Other chunks are copied without being decompressed, unless they have lost records.
 
-Invariant: the records of a chunk are consecutive both in offset and in byte position, so each record's position follows from
-the sizes before it. Only in an ``UNSIZED`` chunk are those sizes unknown.
+A record's *byte position* is the total size of the keys and values written to its partition before it. Invariant: the records
+of a chunk are consecutive both in offset and in byte position, so each record's position follows from the sizes before it. Only
+in an ``UNSIZED`` chunk are those sizes unknown.
 """
 
 from __future__ import annotations
@@ -45,7 +47,7 @@ class PackedBody:
     """Writes the first frame and then chunks, sequentially, and collects their offset index."""
 
     def __init__(self, write: Callable[[bytes, int], None], seed: int, sources: Sequence[SealedSegment]) -> None:
-        """``seed`` is the checksum of the new segment's header. Raises ``CorruptLog``."""
+        """Write the first frame. ``seed`` is the checksum of the new segment's header. Raises ``CorruptLog``."""
         frame, self.chain = encode_header(seed, *_oldest_entry(sources), EntryKind.NOOP, b"")
         write(frame, SEGMENT_HEADER_BYTES)
         self._write = write
@@ -107,7 +109,7 @@ class _PartitionPacker:
         """A small chunk that is copied as it is unless more records join it. While it is set, ``_records`` is empty."""
 
     def add_from(self, source: SealedSegment, pages: Iterator[memoryview], pause: Callable[[], None]) -> None:
-        """Add what these pages of a segment's offset index list."""
+        """Read and add the runs or chunks that are listed in ``pages``, which come from the offset index of ``source``."""
         with source.opened() as read:
             for words in pages:
                 numbers = iter(words.tolist())
@@ -123,6 +125,7 @@ class _PartitionPacker:
     def _add_runs(
         self, source: SealedSegment, read: Callable[[int, int], bytes], entries: Iterator[RunEntry], pause: Callable[[], None]
     ) -> None:
+        """Add runs. Most hold one record, so those are verified and added without the cost of creating a ``Run``."""
         self._join_small_chunk(pause)
         uid_bytes = topic_of(self._uid).to_bytes(4, "little") + partition_of(self._uid).to_bytes(4, "little")
         for entry in entries:
@@ -172,7 +175,9 @@ class _PartitionPacker:
     def _join(self, entry: RunEntry, run: Run, log_times: int | Sequence[int], pause: Callable[[], None]) -> None:
         """Add a run's retained records, writing each chunk that they fill."""
         first = max(0, self._log_start - entry.base_offset)
-        offset, position = entry.base_offset + first, entry.bytes_before + (RunSizes(run, 0).until(first) if first else 0)
+        offset, position = entry.base_offset + first, entry.bytes_before
+        if first:
+            position += RunSizes(run, 0).until(first)
         if (offset, position) != (self._base_offset + len(self._records.values), self._bytes_before + self._records.record_bytes):
             self._start_at(offset, position)
 
@@ -191,6 +196,7 @@ class _PartitionPacker:
                 pause()
 
     def _start_at(self, offset: int, position: int) -> JoinedRecords:
+        """Write the waiting records, and return the empty buffer of a new chunk at this offset and byte position."""
         self.flush()
         self._base_offset, self._bytes_before = offset, position
         return self._records

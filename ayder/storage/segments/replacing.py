@@ -1,7 +1,8 @@
 """Rewrites a sealed segment with modified payloads, keeping every entry readable as part of the log.
 
-Compaction keeps only retained runs, but an archived copy of a node's files may also need the commands: KV commands after the
-KV export, and entries that a follower lacks. A packed segment has no entries, and its chunks are replaced instead.
+The archive uses this to remove erased data from the segments of its snapshots. Compaction would not do, because it keeps only
+records, and a node restored from a snapshot may need the other commands too: KV commands after the KV export, and entries that
+a follower lacks. A packed segment has no entries, and its chunks are replaced instead.
 
 The header and the checksum that the next segment continues from (``chain_out``) are preserved, so no other segment has to
 change.
@@ -10,14 +11,14 @@ change.
 from __future__ import annotations
 
 from array import array
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 import attrs
 
 from ayder.model.commands import RUN, decode_block
 from ayder.model.entries import EntryKind
-from ayder.storage.files import Files, write_exactly
+from ayder.storage.files import Files, open_file, write_exactly
 from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import BLOCKS, DIRECTORY, ELEMENT_BYTES, RUNS, TERMS, FooterWriter
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
@@ -47,23 +48,18 @@ def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Ch
     header = segment.read(SEGMENT_HEADER_BYTES, 0)
     decoded = SegmentHeader.decode(header)
     assert decoded is not None, "frames() verifies it"
-    moved = _Moved(segment, decoded.seed)
-    fd = files.open(path, create=True)
-    try:
-        write_exactly(files, fd, header, 0)
+    moved = _MovedFrames(segment, decoded.seed)
+    with open_file(files, path, create=True) as fd:
+        write = partial(write_exactly, files, fd)
+        write(header, 0)
         for frame in segment.frames():
             payload = segment.read(frame.length, frame.position + FRAME_HEADER_BYTES)
             new = change(frame, payload) if frame.kind == EntryKind.BLOCK else payload
             at = moved.position
-            write_exactly(files, fd, moved.add(frame, payload, new), at)
-        parts = FooterWriter(partial(write_exactly, files, fd), moved.position, moved.seed)
-        for part in (moved.blocks, segment.part(TERMS), moved.runs, segment.part(DIRECTORY)):
-            parts.add([part.tobytes()])
-        trailer = attrs.evolve(segment.trailer, frames_end=moved.position, parts=parts.parts, own_chain=moved.seed)
-        write_exactly(files, fd, trailer.encode(), parts.position)
+            write(moved.add(frame, payload, new), at)
+        indexes = (moved.blocks, segment.part(TERMS), moved.runs, segment.part(DIRECTORY))
+        _write_footer(write, segment, moved.position, moved.seed, (index.tobytes() for index in indexes))
         files.fsync(fd)
-    finally:
-        files.close(fd)
 
 
 def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Callable[[Chunk], Chunk]) -> None:
@@ -71,24 +67,28 @@ def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Call
     header = segment.read(SEGMENT_HEADER_BYTES, 0)
     runs = segment.part(RUNS)
     places = zip(runs[BYTES_BEFORE::RUN_ENTRY_WORDS], runs[LOG_TIME_MS::RUN_ENTRY_WORDS], strict=True)
-    fd = files.open(path, create=True)
-    write = partial(write_exactly, files, fd)
-    try:
+    with open_file(files, path, create=True) as fd:
+        write = partial(write_exactly, files, fd)
         write(header, 0)
         body = PackedBody(write, int.from_bytes(header[-4:], "little"), [segment])
         for chunk, (bytes_before, last_time_ms) in zip(segment.chunks(), places, strict=True):
             body.add(change(chunk), bytes_before, last_time_ms)
-        parts = FooterWriter(write, body.position, body.chain)
-        for part in (b"", b"", b"".join(body.entries.values()), segment.part(DIRECTORY).tobytes()):
-            parts.add([part])
-        trailer = attrs.evolve(segment.trailer, frames_end=body.position, parts=parts.parts, own_chain=body.chain)
-        write(trailer.encode(), parts.position)
+        indexes = (b"", b"", b"".join(body.entries.values()), segment.part(DIRECTORY).tobytes())
+        _write_footer(write, segment, body.position, body.chain, indexes)
         files.fsync(fd)
-    finally:
-        files.close(fd)
 
 
-class _Moved:
+def _write_footer(
+    write: Callable[[bytes, int], None], old: SealedSegment, end: int, chain: int, indexes: Iterable[bytes]
+) -> None:
+    """Write the four indexes and the trailer, after frames or chunks that end at byte ``end`` with checksum ``chain``."""
+    footer = FooterWriter(write, end, chain)
+    for index in indexes:
+        footer.add([index])
+    write(attrs.evolve(old.trailer, frames_end=end, parts=footer.parts, own_chain=chain).encode(), footer.position)
+
+
+class _MovedFrames:
     """Tracks the frames of a rewritten segment, and updates the footer indexes with their new positions."""
 
     def __init__(self, segment: SealedSegment, seed: int) -> None:
@@ -110,10 +110,11 @@ class _Moved:
         if at < len(self.blocks) and self.blocks[at] == frame.position:  # otherwise a later frame replaced this entry
             self.blocks[at] = start
             self._next_block += 1
-        self._move_runs(frame, start - frame.position, {} if new is old or new == old else _runs(old, new))
+        self._move_runs(frame, start - frame.position, {} if new == old else _new_run_places(old, new))
         return header + new
 
     def _move_runs(self, frame: Frame, distance: int, changed: dict[int, tuple[int, int]]) -> None:
+        """Update the index entries of the runs in a frame that moved by ``distance`` bytes. See ``_new_run_places``."""
         payload_at = frame.position + FRAME_HEADER_BYTES
         while self._next_run < len(self._by_position):
             number = self._by_position[self._next_run]
@@ -129,7 +130,7 @@ class _Moved:
             self._next_run += 1
 
 
-def _runs(old: bytes, new: bytes) -> dict[int, tuple[int, int]]:
+def _new_run_places(old: bytes, new: bytes) -> dict[int, tuple[int, int]]:
     """Map each record run's position in the old payload to its position and length in the new one."""
     pairs = zip(decode_block(old), decode_block(new), strict=True)
     return {before: (after, length) for (tag, before, _, _), (_, after, length, _) in pairs if tag == RUN}

@@ -1,5 +1,7 @@
 """Counts the record runs of sealed segments that are still retained, and caches the counts between garbage collections.
 
+A *run* is a batch of one partition's records. It is *retained* until the partition's log start offset moves past its end.
+
 The log cleaner asks about every segment whenever a log start offset moves. ``RetainedCounts`` reads a segment's index once,
 and afterwards only the entries of partitions whose log start has moved inside that segment.
 
@@ -29,7 +31,7 @@ from ayder.storage.segments.sealed import PagedRuns, PartitionEnd, SealedSegment
 from ayder.storage.segments.segment import PAUSE_PARTITIONS, PAUSE_S
 
 
-@attrs.define(slots=True)
+@attrs.define
 class Retained:
     """The number and total size in bytes of a segment's retained record runs (batches)."""
 
@@ -103,7 +105,7 @@ class _PartitionBits:
         return [uid for uid, digit in zip(self._uids, reversed(f"{bitmap:b}"), strict=False) if digit == "1"]
 
 
-@attrs.define(slots=True)
+@attrs.define
 class _Cached:
     retained: Retained
     partitions: int
@@ -154,7 +156,8 @@ class RetainedCounts:
         self._highest_removed_uid = max(self._highest_removed_uid, *removed, -1)
         lowest_added_uid = min(added, default=None)
         moved = self._bits.bitmap(changed)
-        for segment in () if has_moved_back else view.sealed:
+        reusable = () if has_moved_back else view.sealed
+        for segment in reusable:
             cached = previous.get(segment)
             if cached is None or segment.segment_id in view.copied:
                 continue
@@ -169,12 +172,18 @@ class RetainedCounts:
         self._bits.release(removed)
 
     def _undoes_changes(self, added: set[int], removed: set[int], old: Mapping[int, int]) -> bool:
-        """Return whether a topic has lost only some of its partitions, or a deleted topic may have returned."""
+        """Return whether the new log start offsets seem older than ``old``, judging by the added and removed partitions.
+
+        Partitions are removed only with their whole topic, and a deleted topic's uids are never used again.
+        """
         has_shrunk = any(partition_uid(topic_of(uid), 0) in self._log_starts for uid in removed)
         return has_shrunk or any(uid <= self._highest_removed_uid and partition_uid(topic_of(uid), 0) not in old for uid in added)
 
     def _update(self, segment: SealedSegment, cached: _Cached, uids: list[int], old: Mapping[int, int]) -> int:
-        """Subtract the runs that these partitions have lost. Return the bitmap of those that lose none in later segments."""
+        """Update a segment's count for the partitions ``uids``, whose log start offsets have changed since ``old``.
+
+        Returns the bitmap of the partitions whose new log start is not beyond this segment, so later segments are unaffected.
+        """
         emptied, finished = [], []
         retained = attrs.evolve(cached.retained)  # other threads may still be using the previous count
         for end in _with_pauses(filter(None, map(segment.partition, uids))):

@@ -48,9 +48,9 @@ def rewrite_unsynced_tail(files: Files, fd: int, header: SegmentHeader, end: int
     if start == end:
         return 0
     rewrite_in_place(files, fd, start, end)
-    found = seed
+    last_crc = seed
     for frame, _ in scan_frames(partial(files.pread, fd), start or SEGMENT_HEADER_BYTES, end, seed):
-        found = frame.crc
-    if found != chain or SegmentHeader.decode(files.pread(fd, SEGMENT_HEADER_BYTES, 0)) != header:
+        last_crc = frame.crc
+    if last_crc != chain or SegmentHeader.decode(files.pread(fd, SEGMENT_HEADER_BYTES, 0)) != header:
         raise OSError(errno.EIO, f"bytes {start} to {end} of segment {header.segment_id} changed while they were being rewritten")
     return end - start

@@ -1,6 +1,7 @@
 """Reads a sealed segment, fetching index pages and frames from the file on demand.
 
-Only the trailer stays in memory. Index pages go into a shared, bounded cache, so memory use does not grow with the log.
+A sealed segment ends with a footer of four indexes, called *parts*, and a trailer that locates them (``footer.py``). Only the
+trailer stays in memory. Index pages go into a shared, bounded cache, so memory use does not grow with the log.
 """
 
 from __future__ import annotations
@@ -44,14 +45,21 @@ class StoredSegment(Protocol):
         """A number that distinguishes successive files with the same name (``handles.py``)."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class SegmentReader:
     """Reads the files of one log directory through the shared caches."""
 
     files: Files
     directory: str
     handles: FileHandles
-    pages: PageCache
+    pages: PageCache = attrs.Factory(PageCache)
+
+    def open_sealed(self, name: str) -> SealedSegment:
+        """Read a file's trailer and return the segment. Raises ``CorruptLog`` if it is not sealed, or ``OSError``."""
+        trailer, size = footer.read_trailer(self.files, f"{self.directory}/{name}")
+        if trailer is None:
+            raise CorruptLog(f"{self.directory}/{name} is not a sealed segment")
+        return SealedSegment(self, name, trailer, size)
 
     def read(self, segment: StoredSegment, length: int, position: int) -> bytes:
         """Read from a segment file. Raises ``CorruptLog`` if it is too short, or ``FileNotFoundError`` if it is gone."""
@@ -60,7 +68,7 @@ class SegmentReader:
 
     @contextmanager
     def opened(self, segment: StoredSegment) -> Iterator[Callable[[int, int], bytes]]:
-        """Keep a segment file open, and yield a function that takes the ``length`` and ``position`` of ``read``."""
+        """Keep a segment file open, and yield a function ``read(length, position)`` for it."""
         with self.handles.borrow(segment.name, segment.generation) as fd:
             yield partial(self._read, segment, fd)
 
@@ -138,11 +146,11 @@ class SealedSegment:
         return self._reader.opened(self)
 
     def run(self, uid: int, entry: RunEntry, data: bytes) -> Run:
-        """See ``SegmentReader.run``."""
+        """Return the run that was read for an index entry. Raises ``CorruptLog`` unless it is intact and matches the entry."""
         return self._reader.run(self, uid, entry, data)
 
     def chunk(self, uid: int, entry: RunEntry, data: bytes) -> Chunk:
-        """Return the chunk that was read for an index entry of a packed segment. Raises ``CorruptLog`` unless it is that one."""
+        """Return the chunk that was read for an index entry of a packed segment. Raises ``CorruptLog`` as ``run`` does."""
         try:
             chunk = Chunk(data)
             if (chunk.uid, chunk.base_offset, chunk.count) != (uid, entry.base_offset, entry.count):
@@ -191,9 +199,9 @@ class SealedSegment:
             data = self.read(start + length - position, position)
             for page in range(number, last + 1):
                 start, length, page_first = footer.page_span(where, part, page)
-                found = self._decode(data[start - position : start - position + length], part, page, start)
-                end = min(stop - page_first, len(found) // words)
-                yield found[words * (first - page_first) : words * end]
+                elements = self._decode(data[start - position : start - position + length], part, page, start)
+                end = min(stop - page_first, len(elements) // words)
+                yield elements[words * (first - page_first) : words * end]
                 first = page_first + end
 
     def _decode(self, data: bytes, part: int, number: int, position: int) -> memoryview:
@@ -205,8 +213,8 @@ class SealedSegment:
     def part(self, part: int) -> memoryview:
         """Return the whole footer index ``part`` as 64-bit words."""
         words = bytearray()
-        for found in self.slices(part, 0, self.trailer.parts[part].count):
-            words += found.cast("B")
+        for page in self.slices(part, 0, self.trailer.parts[part].count):
+            words += page.cast("B")
         return memoryview(words).cast("q")
 
     @property
@@ -247,16 +255,20 @@ class SealedSegment:
             return self.directory(), ""
         except CorruptLog as error:
             damage = str(error)
-        where, found = self.trailer.parts[DIRECTORY], list[PartitionEnd]()
-        for page in range(footer.page_of(DIRECTORY, where.count - 1) + 1):
+        where = self.trailer.parts[DIRECTORY]
+        ends: list[PartitionEnd] = []
+        for number in range(footer.page_of(DIRECTORY, where.count - 1) + 1):
+            _, _, first_element = footer.page_span(where, DIRECTORY, number)
             with suppress(CorruptLog):
-                found += _partition_ends(self.page(DIRECTORY, footer.page_span(where, DIRECTORY, page)[2])[0])
-        return found, damage
+                page, _ = self.page(DIRECTORY, first_element)
+                ends += _partition_ends(page)
+        return ends, damage
 
     # -- entries --------------------------------------------------------------------------------------------------
     def frames(self) -> Iterator[Frame]:
         """Yield all frames, verifying each. Raises ``CorruptLog`` if the checksum chain ends early."""
-        end, frames_end = SEGMENT_HEADER_BYTES, CHUNKS_START if self.trailer.packed else self.trailer.frames_end
+        end = SEGMENT_HEADER_BYTES
+        frames_end = CHUNKS_START if self.trailer.packed else self.trailer.frames_end
         header = SegmentHeader.decode(self.read(end, 0))
         if header is None:
             raise CorruptLog(f"{self.name}: the header fails its checksum")
@@ -268,16 +280,16 @@ class SealedSegment:
 
     def position_of(self, index: int) -> int:
         """Return the position of an entry's frame, or ``frames_end`` for the index after the last. Raises ``LookupError``."""
-        t = self.trailer
-        if t.compacted or not t.last_index or not t.first_index <= index <= t.last_index + 1:
+        trailer = self.trailer
+        if trailer.compacted or not trailer.last_index or not trailer.first_index <= index <= trailer.last_index + 1:
             raise LookupError(f"entry {index} is not in segment {self.segment_id}")
-        return t.frames_end if index > t.last_index else self.word(BLOCKS, index - t.first_index, 1)
+        return trailer.frames_end if index > trailer.last_index else self.word(BLOCKS, index - trailer.first_index, 1)
 
     def terms(self) -> list[tuple[int, int]]:
         """Return ``(first index, term)`` for each term in the segment."""
-        t = self.trailer
-        if t.first_term == t.last_term:  # the common case, which needs no file read
-            return [(t.first_index, t.first_term)] if t.last_index else []
+        trailer = self.trailer
+        if trailer.first_term == trailer.last_term:  # the common case, which needs no file read
+            return [(trailer.first_index, trailer.first_term)] if trailer.last_index else []
         words = self.part(TERMS).tolist()
         return list(zip(words[::2], words[1::2], strict=True))
 

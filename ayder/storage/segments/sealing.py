@@ -11,7 +11,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 
 from ayder.model.entries import LogIndex, Term
-from ayder.storage.files import Files, write_exactly
+from ayder.storage.files import Files, open_file, write_exactly
 from ayder.storage.segments.footer import TRAILER_BYTES, FooterWriter, Part, Trailer
 from ayder.storage.segments.run_index import PackedRuns
 from ayder.storage.segments.sealed import PartitionEnd
@@ -32,21 +32,19 @@ def seal_file(
     offset at the end of the segment. ``older`` holds the partition states from the previous segment's footer, and
     ``all_known`` is false if some of those could not be read.
     """
-    fd = files.open(path)
-    try:
+    unknown = _NEVER if all_known else (-1, segment.header.log_time_ms)
+    with open_file(files, path) as fd:
         parts = FooterWriter(partial(write_exactly, files, fd), segment.tail, segment.tail_chain)
         parts.add(_block_index(segment))
         parts.add([array("q", (word for start in terms for word in start)).tobytes()])
         runs = segment.runs.copy()
         parts.add(runs.get(uid, b"") for uid in sorted(end_offsets))
-        parts.add([_directory(runs, end_offsets, older, _NEVER if all_known else (-1, segment.header.log_time_ms))])
+        parts.add([_directory(runs, end_offsets, older, unknown)])
         files.ftruncate(fd, parts.position)
         files.fsync(fd)
         trailer = _sealed_trailer(segment, terms, parts.parts)
         write_exactly(files, fd, trailer.encode(), parts.position)
         files.fsync(fd)
-    finally:
-        files.close(fd)
     return trailer, parts.position + TRAILER_BYTES
 
 

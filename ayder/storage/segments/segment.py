@@ -68,7 +68,7 @@ def segment_id_of(name: str) -> int | None:
     return int(match[1], 16) if match else None
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class SegmentHeader:
     """The first 64 bytes of a segment."""
 
@@ -311,7 +311,8 @@ class SegmentWriter:
         The first write to a preallocated block changes file metadata, which the file system must commit to its journal during
         the sync. Doing that in advance makes the sync of a small append about a third faster.
         """
-        if self.allocated == _UNLIMITED or self._last_length > _SMALL_BYTES or self._filled - self.tail > 2 * self._last_length:
+        has_enough_zeros = self._filled - self.tail > 2 * self._last_length
+        if self.allocated == _UNLIMITED or self._last_length > _SMALL_BYTES or has_enough_zeros:
             return
         start = max(self._filled, self.tail)
         length = min(max(_MIN_FILL_BYTES, _APPENDS_FILLED * self._last_length), self.allocated - start)
@@ -351,6 +352,7 @@ class SegmentWriter:
             raise StorageFull(f"no space for {length} bytes in {self.path}: {error}") from error
 
     def _extend(self, end: int) -> OSError | None:
+        """Preallocate up to byte ``end``. Returns the error if the disk is full, and otherwise ``None``."""
         try:
             self._files.fallocate(self.fd, self.tail, end - self.tail)
         except OSError as error:
@@ -383,5 +385,4 @@ class SegmentWriter:
         raise StorageFull(f"no space to append to {self.path}: {error}") from error
 
     def close(self) -> None:
-        """Close the file descriptor."""
         self._files.close(self.fd)

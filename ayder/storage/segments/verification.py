@@ -15,57 +15,65 @@ from functools import partial
 from crc32c import crc32c
 
 from ayder.model.errors import CorruptLog
-from ayder.storage.files import Files, FreshReads
+from ayder.storage.files import Files, FreshReads, open_file
 from ayder.storage.segments.chunk import scan_chunks
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.segments.frame import scan_frames
-from ayder.storage.segments.sealed import SealedSegment
+from ayder.storage.segments.lookup import View
+from ayder.storage.segments.sealed import SealedSegment, SegmentReader
 from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES, SegmentHeader
+
+
+def verify_view(reader: SegmentReader, view: View) -> list[str]:
+    """Read all the segments of a log and return a description of each problem found."""
+    problems = [problem for segment in view.sealed for problem in verify_sealed(segment)]
+    for segment in view.unsealed:
+        problems += verify_unsealed(reader.files, f"{reader.directory}/{segment.name}", segment.tail)
+    return problems
 
 
 def verify_sealed(segment: SealedSegment) -> list[str]:
     """Read a whole sealed segment and return a description of each problem found."""
-    found = []
+    problems = []
     try:
         last = None
         for frame in segment.frames():
             last = frame.crc
-        for chunk in segment.chunks() if segment.trailer.packed else ():
-            last = chunk.chained(last or 0)
+        if segment.trailer.packed:
+            for chunk in segment.chunks():
+                last = chunk.chained(last or 0)
         if last is not None and last != segment.trailer.own_chain:
-            found.append(f"{segment.name}: the last frame's checksum does not match the trailer")
+            problems.append(f"{segment.name}: the last frame's checksum does not match the trailer")
     except (CorruptLog, OSError) as error:
-        found.append(str(error))
+        problems.append(str(error))
     for number, where in enumerate(segment.trailer.parts):
         try:
             data = segment.read(where.length, where.position)
         except (CorruptLog, OSError) as error:
-            found.append(str(error))
+            problems.append(str(error))
             continue
         if crc32c(data) != where.crc:
-            found.append(f"{segment.name}: footer part {number} fails its checksum")
+            problems.append(f"{segment.name}: footer part {number} fails its checksum")
     try:
         if Trailer.decode(segment.read(TRAILER_BYTES, segment.size_bytes - TRAILER_BYTES)) != segment.trailer:
-            found.append(f"{segment.name}: the trailer has changed since the store was opened")
+            problems.append(f"{segment.name}: the trailer has changed since the store was opened")
     except (CorruptLog, OSError) as error:
-        found.append(str(error))
-    return found
+        problems.append(str(error))
+    return problems
 
 
 def verify_unsealed(files: Files, path: str, tail: int) -> list[str]:
     """Read an unsealed segment up to its synced end, ``tail``, and return a description of each problem found."""
-    fd = files.open(path, write=False)
     end = SEGMENT_HEADER_BYTES
     try:
-        header = SegmentHeader.decode(files.pread(fd, SEGMENT_HEADER_BYTES, 0))
-        if header is None:
-            return [f"{path}: the header fails its checksum"]
-        for frame, _ in scan_frames(partial(files.pread, fd), end, tail, header.seed):
-            end = frame.end
+        with open_file(files, path, write=False) as fd:
+            header = SegmentHeader.decode(files.pread(fd, SEGMENT_HEADER_BYTES, 0))
+            if header is None:
+                return [f"{path}: the header fails its checksum"]
+            for frame, _ in scan_frames(partial(files.pread, fd), end, tail, header.seed):
+                end = frame.end
     except CorruptLog as error:
         return [f"{path}: {error}"]
-    finally:
-        files.close(fd)
     return [] if end == tail else [f"{path}: the frame at byte {end} fails its checksum"]
 
 
@@ -95,9 +103,10 @@ def _scrub_frames(reads: FreshReads, trailer: Trailer, path: str) -> Iterator[in
         end, chain = frame.end, frame.crc
         if fresh := reads.taken():
             yield fresh
-    for chunk in scan_chunks(reads.read, end, trailer.frames_end, path) if trailer.packed else ():
-        end, chain = end + len(chunk.data), chunk.chained(chain)
-        if fresh := reads.taken():
-            yield fresh
+    if trailer.packed:
+        for chunk in scan_chunks(reads.read, end, trailer.frames_end, path):
+            end, chain = end + len(chunk.data), chunk.chained(chain)
+            if fresh := reads.taken():
+                yield fresh
     if end != trailer.frames_end or chain != trailer.own_chain:
         raise CorruptLog(f"{path}, byte {end}: the frame there fails its checksum")

@@ -80,14 +80,7 @@ class BackupManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def set(self) -> Manifest:
         """The snapshot manifest for the backup's files. Raises ``CorruptLog`` if they do not form a valid snapshot."""
         parts = tuple(Part(part.name, part.size, int(part.crc32c, 16)) for part in self.parts)
-        manifest = Manifest(
-            index=self.index,
-            term=self.term,
-            log_time_ms=self.log_time_ms,
-            cluster_id=self.cluster_id,
-            membership=bytes.fromhex(self.membership),
-            parts=parts,
-        )
+        manifest = Manifest(self.index, self.term, self.log_time_ms, self.cluster_id, bytes.fromhex(self.membership), parts)
         manifest.check()
         return manifest
 
@@ -173,7 +166,7 @@ def _before_trailer(manifest: BackupManifest, read: Callable[[int, int, int], by
 
 
 # -- reading ----------------------------------------------------------------------------------------------------------
-@attrs.frozen(slots=True)
+@attrs.frozen
 class _Place:
     """A backed-up file and the byte position of its contents in the archive."""
 
@@ -198,7 +191,6 @@ class Archive:
                 at += _BLOCK
                 self.places[part.name] = _Place(part, at)
                 at += part.size + len(_padding(part.size))
-            self._trailer_at = at
             expected = at + len(_trailer(at, 0, self.manifest.created_ms))
             if self.size_bytes != expected:
                 raise self._damage(
@@ -209,7 +201,6 @@ class Archive:
             raise
 
     def close(self) -> None:
-        """Close the file."""
         self._files.close(self._fd)
 
     def _damage(self, what: str) -> CorruptLog:
@@ -314,7 +305,7 @@ class ArchiveFiles(ReadOnlyFiles):
         return self._archive.read(self._names[fd], length, position)
 
     def size(self, fd: int) -> int:
-        return self._archive.places[self._names[fd]].part.size
+        return self._archive.size_of(self._names[fd])
 
     def listdir(self, path: str) -> list[str]:
         return [name.removeprefix(f"{path}/") for name in self._names if name.startswith(f"{path}/")]

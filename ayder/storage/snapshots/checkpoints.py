@@ -1,6 +1,9 @@
 """Checkpoints: saved states of the state machine, each written atomically to a file ``checkpoint-<index>.ckp``.
 
-See guarantee S-4. Layout, little-endian::
+A node starts from its newest checkpoint and replays only the log after it (guarantee S-4). The KV store has its own files, so a
+checkpoint holds only a fingerprint of it (``keys_mark``), by which recovery notices a KV store that does not match.
+
+Layout, little-endian::
 
     u32 magic "AYCK" | u32 crc32c of all that follows | u16 version | u16 0 | u32 KV fingerprint (0: none)
     u64 index | u64 length | state
@@ -19,7 +22,17 @@ from crc32c import crc32c
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
 from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
-from ayder.storage.files import NO_SPACE, REAL_FILES, TEMPORARY_SUFFIX, Files, FreshReads, Poison, pread_readable, replace_file
+from ayder.storage.files import (
+    NO_SPACE,
+    REAL_FILES,
+    TEMPORARY_SUFFIX,
+    Files,
+    FreshReads,
+    Poison,
+    open_file,
+    read_if_readable,
+    replace_file,
+)
 from ayder.storage.interface import Scrub, StorageFull
 
 FORMAT_VERSION = 1
@@ -64,10 +77,13 @@ class FileCheckpointStore:
         # that checkpoint and remove the log before it.
         files.fsync_dir(self._directory)
 
+    def _path(self, index: LogIndex) -> str:
+        return f"{self._directory}/{checkpoint_name(index)}"
+
     def _indexes(self) -> list[LogIndex]:
         """Return the log indexes of all checkpoints, newest first."""
-        found = (_index_of(name) for name in self._files.listdir(self._directory))
-        return sorted((index for index in found if index is not None), reverse=True)
+        indexes = (_index_of(name) for name in self._files.listdir(self._directory))
+        return sorted((index for index in indexes if index is not None), reverse=True)
 
     def newest(self) -> tuple[LogIndex, bytes] | None:
         """Return the newest valid checkpoint.
@@ -87,12 +103,9 @@ class FileCheckpointStore:
         return None
 
     def _read(self, index: LogIndex) -> bytes | None:
-        path = f"{self._directory}/{checkpoint_name(index)}"
-        fd = self._files.open(path, write=False)
-        try:
-            data = pread_readable(self._files, fd, self._files.size(fd), 0)
-        finally:
-            self._files.close(fd)
+        """Return a checkpoint's state, or ``None`` if it is corrupt, in which case a message is added to ``damaged``."""
+        path = self._path(index)
+        data = read_if_readable(self._files, path)
         if len(data) < _HEADER_BYTES or not checksum_matches(data):
             self.damaged.append(f"{path} fails its checksum and was skipped")
             return None
@@ -105,17 +118,14 @@ class FileCheckpointStore:
         return _state_in(data)
 
     def keys_mark(self, index: LogIndex) -> int:
-        fd = self._files.open(f"{self._directory}/{checkpoint_name(index)}", write=False)
-        try:
+        with open_file(self._files, self._path(index), write=False) as fd:
             return read_keys_mark(self._files.pread(fd, _HEADER_BYTES, 0))
-        finally:
-            self._files.close(fd)
 
     def scrubs(self) -> list[Scrub]:
         return [Scrub(checkpoint_name(index), partial(self._scrub, index)) for index in self._indexes()]
 
     def _scrub(self, index: LogIndex) -> Iterator[int]:
-        path = f"{self._directory}/{checkpoint_name(index)}"
+        path = self._path(index)
         try:
             fd = self._files.open(path, write=False)
         except FileNotFoundError:
@@ -137,7 +147,7 @@ class FileCheckpointStore:
         """Remove the checkpoints after ``index``, where the log was truncated, and return their indexes. Raises ``OSError``."""
         beyond = [at for at in self._indexes() if at > index]
         for at in beyond:
-            self._files.unlink(f"{self._directory}/{checkpoint_name(at)}")
+            self._files.unlink(self._path(at))
         if beyond:
             self._files.fsync_dir(self._directory)
         return beyond
@@ -168,7 +178,7 @@ class FileCheckpointStore:
             self._damaged_indexes.discard(index)
             # A damaged checkpoint must not take the place of an intact older one.
             for old in sorted(self._indexes(), key=lambda at: at in self._damaged_indexes)[KEPT:]:
-                self._files.unlink(f"{self._directory}/{checkpoint_name(old)}")
+                self._files.unlink(self._path(old))
         except OSError as error:
             if error.errno in NO_SPACE:
                 raise StorageFull(f"no space for a checkpoint in {self._directory}: {error}") from error
@@ -183,7 +193,7 @@ class FileCheckpointStore:
         if not older or self._read(newest) is None:
             return False
         for index in older:
-            self._files.unlink(f"{self._directory}/{checkpoint_name(index)}")
+            self._files.unlink(self._path(index))
         self._files.fsync_dir(self._directory)
         return True
 

@@ -1,5 +1,8 @@
 """Receives a snapshot set into the ``incoming`` directory and replaces the log with it, in crash-safe steps.
 
+A *snapshot set* is a checkpoint with the sealed segments up to it, and each of its files is a *part* (``snapshot_set.py``). A
+follower receives one from the leader when it needs entries that the leader no longer has.
+
 ``incoming/manifest`` holds the set's manifest. Each part is written as ``NAME.part``, then verified, fsynced and renamed, so
 a file with its final name is complete. Parts left from before a crash or from a previous set are reused if their name, size
 and checksum match. That does not prove that the contents match: data that ends with its own CRC does not affect an enclosing
@@ -24,6 +27,8 @@ from __future__ import annotations
 
 import os
 import struct
+from collections.abc import Iterator
+from contextlib import closing, contextmanager
 
 import attrs
 
@@ -36,7 +41,10 @@ from ayder.storage.files import (
     TEMPORARY_SUFFIX,
     Files,
     Poison,
+    file_size,
     link_or_copy,
+    list_if_exists,
+    open_file,
     read_file,
     remove_if_exists,
     replace_file,
@@ -60,10 +68,7 @@ _INSTALL_HEADER = struct.Struct("<HHIQQQ")
 
 def has_received(data_directory: str, files: Files = REAL_FILES) -> bool:
     """Return whether files of a snapshot have been received but not yet installed. Raises ``OSError``."""
-    try:
-        return bool(files.listdir(f"{data_directory}/{INCOMING}/{LOG}"))
-    except FileNotFoundError:
-        return False
+    return bool(list_if_exists(files, f"{data_directory}/{INCOMING}/{LOG}"))
 
 
 def is_installing(data_directory: str) -> bool:
@@ -86,14 +91,14 @@ class IncomingSet:
 
         Files left from other snapshots are removed. Raises ``StorageFull`` or ``OSError``.
         """
-        same = set(manifest.parts) & set(self._earlier())
+        same = set(manifest.parts) & set(self._earlier_parts())
         wanted = {part.name for part in same} | {part.name + _INCOMPLETE for part in same}
         for place in self._received():
             if place not in wanted:
                 self._files.unlink(f"{self._directory}/{place}")
         self._sync_names()
-        if _MANIFEST not in self._files.listdir(self._directory) or manifest.parts != tuple(self._earlier()):
-            with _StorageFullFor(f"{self._directory}/{_MANIFEST}"):
+        if _MANIFEST not in self._files.listdir(self._directory) or manifest.parts != tuple(self._earlier_parts()):
+            with _storage_full_for(f"{self._directory}/{_MANIFEST}"):
                 replace_file(self._files, self._directory, _MANIFEST, manifest.encode())
         return [self._resume(part) for part in manifest.parts]
 
@@ -103,18 +108,14 @@ class IncomingSet:
         The bytes of an incomplete file are rewritten in place, because an earlier sync of them may have failed
         (``segments/rewrite_unsynced.py``).
         """
-        here = self._here(part)
-        if here and not self.is_complete(part):
+        size = self._received_bytes(part)
+        if size and not self.is_complete(part):
             path = f"{self._directory}/{part.name}{_INCOMPLETE}"
-            fd = self._files.open(path)
-            try:
-                with _StorageFullFor(path):
-                    rewrite_in_place(self._files, fd, 0, here)
-            finally:
-                self._files.close(fd)
-        return here
+            with open_file(self._files, path) as fd, _storage_full_for(path):
+                rewrite_in_place(self._files, fd, 0, size)
+        return size
 
-    def _earlier(self) -> tuple[Part, ...]:
+    def _earlier_parts(self) -> tuple[Part, ...]:
         """Return the files listed in the saved manifest of an earlier transfer, or none if it is missing or corrupt."""
         try:
             return Manifest.decode(read_file(self._files, f"{self._directory}/{_MANIFEST}")).parts
@@ -128,10 +129,10 @@ class IncomingSet:
         for where in (LOG, CHECKPOINTS):
             self._files.fsync_dir(f"{self._directory}/{where}")
 
-    def _here(self, part: Part) -> int:
+    def _received_bytes(self, part: Part) -> int:
         for suffix in ("", _INCOMPLETE):
             try:
-                size = _size_of(self._files, f"{self._directory}/{part.name}{suffix}")
+                size = file_size(self._files, f"{self._directory}/{part.name}{suffix}")
             except FileNotFoundError:
                 continue
             return min(size, part.size)
@@ -145,12 +146,8 @@ class IncomingSet:
     def write(self, part: Part, offset: int, data: bytes) -> None:
         """Write received bytes of a snapshot file at ``offset``. Raises ``StorageFull`` or ``OSError``."""
         path = f"{self._directory}/{part.name}{_INCOMPLETE}"
-        with _StorageFullFor(path):
-            fd = _open_or_create(self._files, path)
-            try:
-                write_exactly(self._files, fd, data, offset)
-            finally:
-                self._files.close(fd)
+        with _storage_full_for(path), _open_or_create(self._files, path) as fd:
+            write_exactly(self._files, fd, data, offset)
 
     def complete(self, part: Part) -> bool:
         """Verify and sync a fully received snapshot file, and return whether it is intact.
@@ -158,11 +155,8 @@ class IncomingSet:
         A corrupt file is removed. Raises ``OSError``.
         """
         path = f"{self._directory}/{part.name}"
-        fd = _open_or_create(self._files, path + _INCOMPLETE)
-        try:
+        with _open_or_create(self._files, path + _INCOMPLETE) as fd:
             self._files.fsync(fd)
-        finally:
-            self._files.close(fd)
         if crc_of_file(self._files, path + _INCOMPLETE) != (part.size, part.crc):
             self._files.unlink(path + _INCOMPLETE)
             return False
@@ -202,7 +196,7 @@ def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardStat
     """
     incoming = f"{data_directory}/{INCOMING}"
     name, prologue, mark = continuation(_last_trailer(files, incoming, manifest), manifest, hard_state)
-    with _StorageFullFor(f"{incoming}/{_INSTALL}"):
+    with _storage_full_for(f"{incoming}/{_INSTALL}"):
         replace_file(files, f"{incoming}/{LOG}", name, prologue)
         files.fsync_dir(f"{incoming}/{CHECKPOINTS}")
         replace_file(files, incoming, _INSTALL, _encode_install(manifest, mark))
@@ -225,9 +219,7 @@ def _last_trailer(files: Files, incoming: str, manifest: Manifest) -> Trailer:
     name = manifest.segments[-1]
     trailer = _trailer_of(files, incoming, manifest, name)
     if trailer.end_index != manifest.index:
-        raise CorruptLog(
-            f"{incoming}/{LOG}/{name} ends with entry {trailer.last_index}, but the snapshot is at {manifest.index}"
-        )  # fmt: skip
+        raise CorruptLog(f"{incoming}/{LOG}/{name} ends with entry {trailer.last_index}, but the snapshot is at {manifest.index}")
     return trailer
 
 
@@ -294,8 +286,8 @@ def finish_switch(data_directory: str, files: Files = REAL_FILES) -> LogIndex | 
     # The process that wrote the record may have been killed before it was durable.
     files.fsync_dir(incoming)
     _clear_log(files, f"{data_directory}/{LOG}")
-    _name_parts(files, data_directory, manifest, mark)
-    _point_meta(files, f"{data_directory}/{LOG}", manifest.cluster_id, mark)
+    _link_parts(files, data_directory, manifest, mark)
+    _update_meta(files, f"{data_directory}/{LOG}", manifest.cluster_id, mark)
     for name in (_MANIFEST, _INSTALL):
         remove_if_exists(files, f"{incoming}/{name}")
         files.fsync_dir(incoming)
@@ -310,7 +302,7 @@ def _clear_log(files: Files, directory: str) -> None:
     files.fsync_dir(directory)
 
 
-def _name_parts(files: Files, data_directory: str, manifest: Manifest, mark: Watermark) -> None:
+def _link_parts(files: Files, data_directory: str, manifest: Manifest, mark: Watermark) -> None:
     files.mkdir(f"{data_directory}/{CHECKPOINTS}")
     for name in (*(part.name for part in manifest.parts), f"{LOG}/{segment_name(mark.segment_id)}"):
         if name.startswith(CHECKPOINTS):
@@ -320,12 +312,9 @@ def _name_parts(files: Files, data_directory: str, manifest: Manifest, mark: Wat
     files.fsync_dir(f"{data_directory}/{LOG}")
 
 
-def _point_meta(files: Files, directory: str, cluster_id: str, mark: Watermark) -> None:
-    meta = MetaFile.open(files, directory, Poison())
-    try:
+def _update_meta(files: Files, directory: str, cluster_id: str, mark: Watermark) -> None:
+    with closing(MetaFile.open(files, directory, Poison())) as meta:
         meta.save(attrs.evolve(meta.state, cluster_id=cluster_id, watermark=mark), sync=True)
-    finally:
-        meta.close()
 
 
 def _sweep(files: Files, incoming: str) -> None:
@@ -337,30 +326,24 @@ def _sweep(files: Files, incoming: str) -> None:
 
 
 # -- files ----------------------------------------------------------------------------------------------------------
-class _StorageFullFor:
-    """A context manager that converts out-of-space errors to ``StorageFull``."""
-
-    def __init__(self, path: str) -> None:
-        self._path = path
-
-    def __enter__(self) -> None:
-        return None
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        if isinstance(error, OSError) and error.errno in NO_SPACE:
-            raise StorageFull(f"no space for {self._path}: {error}") from error
-
-
-def _size_of(files: Files, path: str) -> int:
-    fd = files.open(path, write=False)
+@contextmanager
+def _storage_full_for(path: str) -> Iterator[None]:
+    """Convert out-of-space errors to ``StorageFull``, naming ``path`` in the message."""
     try:
-        return files.size(fd)
+        yield
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            raise StorageFull(f"no space for {path}: {error}") from error
+        raise
+
+
+@contextmanager
+def _open_or_create(files: Files, path: str) -> Iterator[int]:
+    try:
+        fd = files.open(path)
+    except FileNotFoundError:
+        fd = files.open(path, create=True)
+    try:
+        yield fd
     finally:
         files.close(fd)
-
-
-def _open_or_create(files: Files, path: str) -> int:
-    try:
-        return files.open(path)
-    except FileNotFoundError:
-        return files.open(path, create=True)

@@ -1,7 +1,7 @@
 """Restores a backup into an empty data directory, so that an interrupted restore is detected at every later start.
 
 A ``restoring`` marker is durably written first and durably removed last. In between, each file is written under its final
-name and fsynced. A node refuses to open a directory that contains the marker; the operator must empty it and restore again.
+name and fsynced. A node does not open a directory that contains the marker; the operator must empty it and restore again.
 
 A restore can change the cluster ID. A sealed segment's header holds the ID of the cluster that wrote it, which seeds the
 frame checksums. Its trailer holds the ID of the cluster that now owns it, and recovery checks that one, so only trailers are
@@ -29,7 +29,7 @@ from ayder.storage.meta import MetaFile, MetaState
 from ayder.storage.segments.footer import TRAILER_BYTES, Trailer
 from ayder.storage.snapshots.checkpoints import read_checkpoint, read_keys_mark, write_checkpoint
 from ayder.storage.snapshots.install import continuation
-from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
+from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part, is_segment
 
 RESTORING = "restoring"
 """The marker file that exists while a restore is unfinished."""
@@ -54,10 +54,6 @@ class RestorableSet(Protocol):
         """Read a range of bytes from the snapshot file ``name``. Raises ``CorruptLog`` or ``OSError``."""
 
 
-def _nothing() -> None:
-    """Do nothing. This is the default ``finish`` callback."""
-
-
 class NotEmpty(Exception):
     """The directory to restore into is not empty."""
 
@@ -74,7 +70,7 @@ def restore_archive(
     identity: MetaState,
     state: Callable[[bytes], bytes],
     files: Files = REAL_FILES,
-    finish: Callable[[], None] = _nothing,
+    finish: Callable[[], None] = lambda: None,
 ) -> None:
     """Restore the already verified ``archive`` into ``data_directory``, as the node described by ``identity``.
 
@@ -96,13 +92,13 @@ def write_directory(
     identity: MetaState,
     state: Callable[[bytes], bytes],
     files: Files = REAL_FILES,
-    finish: Callable[[], None] = _nothing,
+    finish: Callable[[], None] = lambda: None,
 ) -> None:
     """Restore ``archive`` into a data directory that the caller has locked and found empty.
 
     The arguments are those of ``restore_archive``. Raises ``CorruptLog`` or ``OSError``.
     """
-    write_pieces(files, f"{data_directory}/{RESTORING}", iter((archive.path.encode() + b"\n",)))
+    write_pieces(files, f"{data_directory}/{RESTORING}", [archive.path.encode() + b"\n"])
     files.fsync_dir(data_directory)
     for where in (LOG, CHECKPOINTS):
         files.mkdir(f"{data_directory}/{where}")
@@ -126,7 +122,7 @@ def _begin_log(archive: RestorableSet, directory: str, identity: MetaState, file
         return
     trailer = _trailer_of(archive, f"{LOG}/{manifest.segments[-1]}", identity.cluster_id)
     name, prologue, mark = continuation(trailer, manifest, HardState(manifest.term, None))
-    write_pieces(files, f"{directory}/{name}", iter((prologue,)))
+    write_pieces(files, f"{directory}/{name}", [prologue])
     files.fsync_dir(directory)
     MetaFile.create(files, directory, Poison(), attrs.evolve(identity, watermark=mark)).close()
 
@@ -138,7 +134,7 @@ def _bytes_of(archive: RestorableSet, part: Part, cluster_id: str, state: Callab
         index, data = read_checkpoint(checkpoint)
         yield write_checkpoint(index, state(data), read_keys_mark(checkpoint))
         return
-    if not part.name.startswith(f"{LOG}/seg-") or cluster_id == archive.set.cluster_id:
+    if not is_segment(part.name) or cluster_id == archive.set.cluster_id:
         yield from archive.pieces(part.name)
         return
     left = part.size - TRAILER_BYTES

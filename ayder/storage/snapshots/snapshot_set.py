@@ -28,11 +28,9 @@ from crc32c import crc32c
 from ayder.model.entries import LogIndex, Term
 from ayder.model.errors import CorruptLog
 from ayder.storage.checksums import PREFIX_BYTES, checksum_matches, with_checksum
-from ayder.storage.files import REAL_FILES, Files, link_or_copy, pread_exactly, remove_if_exists
+from ayder.storage.files import REAL_FILES, Files, link_or_copy, list_if_exists, open_file, pread_exactly, remove_if_exists
 from ayder.storage.interface import Pinnable
 from ayder.storage.snapshots.checkpoints import checkpoint_name
-
-__all__ = ["CHECKPOINTS", "LOG", "Manifest", "Part", "Pinnable", "PinnedSet", "SnapshotSets", "crc_of_file", "pinned_files"]
 
 LOG, CHECKPOINTS = "log", "checkpoints"
 """The subdirectories of a data directory that may contain the files of a snapshot."""
@@ -46,7 +44,12 @@ _NAME = re.compile(rf"({LOG}/(seg-[0-9a-f]{{16}}\.log|dropped)|{CHECKPOINTS}/[a-
 _READ_BYTES = 1 << 20
 
 
-@attrs.frozen(slots=True)
+def is_segment(name: str) -> bool:
+    """Return whether a path within a data directory is that of a log segment."""
+    return name.startswith(f"{LOG}/seg-")
+
+
+@attrs.frozen
 class Part:
     """One file of a snapshot set, named by its path within a data directory."""
 
@@ -56,7 +59,7 @@ class Part:
     """The CRC-32C of the whole file."""
 
 
-@attrs.frozen(slots=True)
+@attrs.frozen
 class Manifest:
     """The list of files in a snapshot set, and the log position that the set represents."""
 
@@ -83,8 +86,7 @@ class Manifest:
     @property
     def segments(self) -> list[str]:
         """The file names of the segments, oldest first."""
-        prefix = f"{LOG}/seg-"
-        return sorted(part.name.removeprefix(f"{LOG}/") for part in self.parts if part.name.startswith(prefix))
+        return sorted(part.name.removeprefix(f"{LOG}/") for part in self.parts if is_segment(part.name))
 
     def encode(self) -> bytes:
         """Return the encoding that is stored on disk and sent to peers."""
@@ -132,7 +134,7 @@ class Manifest:
             raise CorruptLog("a manifest lists no checkpoint or no segments")
 
 
-@attrs.define(slots=True, eq=False)
+@attrs.define(eq=False)
 class PinnedSet:
     """A snapshot set whose files remain unchanged until it is released. Called from worker threads."""
 
@@ -150,13 +152,11 @@ class PinnedSet:
             raise LookupError(
                 f"bytes {offset} to {offset + length} of part {part} are out of range for this set of {len(self._paths)} parts"
             )
-        fd = self._files.open(self._paths[part], write=False)
         try:
-            return pread_exactly(self._files, fd, length, offset)
+            with open_file(self._files, self._paths[part], write=False) as fd:
+                return pread_exactly(self._files, fd, length, offset)
         except EOFError as error:
             raise LookupError(str(error)) from error
-        finally:
-            self._files.close(fd)
 
     def release(self) -> None:
         """Remove the snapshot's hard links, freeing the space of any files deleted meanwhile. Raises ``OSError``."""
@@ -169,10 +169,7 @@ def pinned_files(data_directory: str, files: Files = REAL_FILES) -> set[str]:
 
     Raises ``OSError``.
     """
-    try:
-        return set(files.listdir(f"{data_directory}/{OUTGOING}"))
-    except FileNotFoundError:
-        return set()
+    return set(list_if_exists(files, f"{data_directory}/{OUTGOING}"))
 
 
 class SnapshotSets:
@@ -188,11 +185,7 @@ class SnapshotSets:
         """Number of links created so far, which is used to name them."""
         self._known: dict[tuple[str, int], Part] = {}
         """The last snapshot's files by name and generation, so that each segment is checksummed only once."""
-        try:
-            names = files.listdir(self._directory)
-        except FileNotFoundError:
-            names = []
-        for name in names:
+        for name in list_if_exists(files, self._directory):
             remove_if_exists(files, f"{self._directory}/{name}")
 
     def pin(
@@ -222,6 +215,7 @@ class SnapshotSets:
             return PinnedSet(manifest, self._files, paths)
 
     def _link_all(self, store: Pinnable, index: LogIndex, extra: Iterable[str], paths: list[str]) -> list[tuple[str, int]]:
+        """Link the snapshot's files, appending each link to ``paths``. Returns each file's name and generation."""
         names: list[tuple[str, int]] = []
 
         def link(name: str, generation: int) -> None:
@@ -245,13 +239,10 @@ class SnapshotSets:
 
 def crc_of_file(files: Files, path: str) -> tuple[int, int]:
     """Return the size and CRC-32C of a file. Raises ``OSError``."""
-    fd = files.open(path, write=False)
-    try:
+    with open_file(files, path, write=False) as fd:
         size = files.size(fd)
         crc = at = 0
         while data := files.pread(fd, min(_READ_BYTES, size - at), at):
             crc = crc32c(data, crc)
             at += len(data)
-    finally:
-        files.close(fd)
     return at, crc

@@ -20,10 +20,10 @@ from ayder.storage.files import Poison
 from ayder.storage.meta import DroppedSegments, MetaFile, MetaState
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.recovery import Listing, Recovered, recover_log
-from ayder.storage.segments import verification
-from ayder.storage.segments.handles import FileHandles, PageCache
+from ayder.storage.segments.handles import FileHandles
 from ayder.storage.segments.lookup import View, read_from
 from ayder.storage.segments.sealed import SegmentReader
+from ayder.storage.segments.verification import verify_view
 from ayder.storage.snapshots.restore import refuse_unfinished
 from ayder.storage.snapshots.snapshot_set import LOG, Manifest
 
@@ -65,10 +65,7 @@ class StoppedLog:
 
     def damages(self) -> list[str]:
         """Read every segment and return a description of each problem found. Raises ``OSError``."""
-        found = [damage for segment in self.view.sealed for damage in verification.verify_sealed(segment)]
-        for segment in self.view.unsealed:
-            found += verification.verify_unsealed(self.reader.files, f"{self.reader.directory}/{segment.name}", segment.tail)
-        return found
+        return verify_view(self.reader, self.view)
 
     def entries_after(self, index: LogIndex) -> Iterator[list[LogEntry]]:
         """Yield all entries after ``index``, committed or not, in bounded batches. Raises ``CorruptLog`` or ``OSError``."""
@@ -86,7 +83,7 @@ def open_stopped_log(directory: str) -> Iterator[StoppedLog]:
     names = files.listdir(path)
     dropped = DroppedSegments.load(files, path, names)
     with closing(MetaFile.open(files, path, Poison())) as meta, closing(FileHandles(files, path)) as handles:
-        reader = SegmentReader(files, path, handles, PageCache())
+        reader = SegmentReader(files, path, handles)
         log = recover_log(reader, Listing.of(names, dropped), dropped, meta.state)
         yield StoppedLog(meta.state, log, View(tuple(log.sealed), tuple(log.unsealed)), reader)
 

@@ -53,7 +53,7 @@ def left_in(archive: Path, *texts: bytes) -> list[str]:
     for path in archive.rglob("*"):
         if path.is_file() and path.parent.name != "heads":  # an idle node may be writing one
             name = str(path.relative_to(archive))
-            content = revealed(Envelope().open(name, path.read_bytes()))
+            content = revealed(Envelope().decode(name, path.read_bytes()))
             found += [name] if any(text in content for text in texts) else []
     return found
 

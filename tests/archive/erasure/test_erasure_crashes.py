@@ -97,7 +97,7 @@ def erase(root: Path, steps: int = 1 << 30) -> None:
     for _ in work.steps():
         pass
     assert work.problems == []
-    erasures.remove(list(erasures.open))
+    erasures.remove(list(erasures.pending))
 
 
 async def test_every_point_in_time_can_be_restored_after_a_crash_at_any_step(
