@@ -159,7 +159,7 @@ def test_any_damage_of_an_older_unsealed_segment_is_rejected() -> None:
             open_store(disk(files, log4=flip(log, bit)))
 
 
-def test_a_missing_segment_is_refused() -> None:
+def test_a_missing_segment_is_rejected() -> None:
     files, _ = several_segments()
     for number in range(1, 6):
         with pytest.raises(CorruptLog, match="missing"):

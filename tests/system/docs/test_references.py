@@ -104,7 +104,7 @@ def test_links_and_anchors_resolve(page: pathlib.Path) -> None:
 
 def test_every_supported_legacy_variable_is_documented() -> None:
     page = text_of("guides/migrating.md")
-    assert [name for name in sorted(legacy_environment.HONOURED) if f"`{name}`" not in page and f"`{name}=" not in page] == []
+    assert [name for name in sorted(legacy_environment.SUPPORTED) if f"`{name}`" not in page and f"`{name}=" not in page] == []
 
 
 def test_error_codes_in_the_migration_guide_exist() -> None:
