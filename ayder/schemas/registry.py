@@ -14,6 +14,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Any, Final
 
@@ -27,6 +28,7 @@ from ayder.config.settings import Config
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
 from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
+from ayder.kv.state_machine import KvEntry
 from ayder.model.commands import KV_DELETE, KV_PUT
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.raft.driver import Driver
@@ -113,7 +115,7 @@ class SchemaRegistry:
         store = self._kv.store
         if store.revision != self._store_revision:
             entry = self._get(_DIRECTORY)
-            version, data = (0, b"") if entry is None else entry
+            version, data = (0, b"") if entry is None else (entry.version, entry.value)
             if version != self.version:
                 self._directory = Directory.decode(data) if data else Directory()
                 self._by_id = dict(self._directory.by_id())
@@ -132,35 +134,33 @@ class SchemaRegistry:
     def with_id(self, number: int) -> Registered | None:
         """Return the version with this id, or ``None``. Raises ``AyderError`` (storage_damaged)."""
         self.directory()
-        found = self._by_id.get(number)
-        return None if found is None else self._registered(*found)
+        return self._registered(*self._by_id[number]) if number in self._by_id else None
 
     def _registered(self, name: str, version_entry: VersionEntry) -> Registered:
         return Registered(name, version_entry.version, version_entry.id, self._content(version_entry))
 
     def _content(self, version_entry: VersionEntry) -> SchemaContent:
-        found = self._contents.get(version_entry.key)
-        if found is None:
+        content = self._contents.get(version_entry.key)
+        if content is None:
             entry = self._get(_CONTENT + version_entry.key)
             if entry is None:
                 raise AyderError(
                     ErrorCode.STORAGE_DAMAGED,
                     f"the schema with id {version_entry.id} is registered, but its text is missing from the KV store",
                 )
-            found = self._contents[version_entry.key] = decode_content(entry[1])
+            content = self._contents[version_entry.key] = decode_content(entry.value)
             if len(self._contents) > _CACHED_CONTENTS:
                 self._contents.popitem(last=False)
         self._contents.move_to_end(version_entry.key)
-        return found
+        return content
 
-    def _get(self, key: bytes) -> tuple[int, bytes] | None:
+    def _get(self, key: bytes) -> KvEntry | None:
         try:
-            entry = self._kv.store.get(key)
+            return self._kv.store.get(key)
         except KvDamaged as damage:
             raise AyderError(
                 ErrorCode.KEYS_DAMAGED, f"the KV store is damaged on disk and is being restored: {damage}"
             ) from damage
-        return None if entry is None else (entry.version, entry.value)
 
     # -- checking -------------------------------------------------------------------------------------------------
     async def content_of(self, kind: str, text: str, message: str | None) -> SchemaContent:
@@ -169,9 +169,8 @@ class SchemaRegistry:
             text = plain_schema_text(text, kind)
             content = SchemaContent(kind, text, message, await compiled(text) if kind == "proto" else b"")
             await run_schema_work(partial(codec_of, content, Decode(message=message)), text)
-        except SchemaRefused as refused:
-            path = refused.path or "$"
-            raise AyderError(ErrorCode.INVALID_SCHEMA, f"{path}: {refused.reason}", path=path, reason=refused.reason) from None
+        except SchemaRefused as error:
+            raise _invalid_schema(error.reason, error.path or "$") from None
         return content
 
     async def check_compatibility(
@@ -212,15 +211,15 @@ class SchemaRegistry:
                 return None
             if (same := subject.with_digest(content.digest)) is not None:
                 return same
-            unread = [one for one in subject.versions if one.key not in self._normal_digests]
+            unread = [entry for entry in subject.versions if entry.key not in self._normal_digests]
             if not unread:
-                return next((one for one in reversed(subject.versions) if self._normal_digests[one.key] == digest), None)
+                return next((entry for entry in reversed(subject.versions) if self._normal_digests[entry.key] == digest), None)
             if len(self._normal_digests) >= _CACHED_DIGESTS:
                 self._normal_digests.clear()
-            for one in unread:
+            for entry in unread:
                 if self.directory().subjects.get(name) is not subject:
                     break  # its contents may have been deleted
-                self._normal_digests[one.key] = await _digest_of(self._content(one))
+                self._normal_digests[entry.key] = await _digest_of(self._content(entry))
                 await trio.lowlevel.checkpoint()  # a name may have many versions
 
     # -- changing -------------------------------------------------------------------------------------------------
@@ -260,12 +259,11 @@ class SchemaRegistry:
                 latest_version=result.latest_version,
             )
         if result.version is not None:
-            if before.subjects[name].compatibility != result.compatibility and not await self._replace(
-                before.with_compatibility(name, result.compatibility), version
-            ):
+            is_new_rule = before.subjects[name].compatibility != result.compatibility
+            if is_new_rule and not await self._replace(before.with_compatibility(name, result.compatibility), version):
                 return None
-            found = self.find(name, result.version)
-            return None if found is None else Registration(found, created=False)
+            registered = self.find(name, result.version)
+            return None if registered is None else Registration(registered, created=False)
         key = self._new_token()
         after = before.with_version(name, result.compatibility, content.digest, key)
         stored = _CONTENT + key, encode_content(content)
@@ -295,10 +293,9 @@ class SchemaRegistry:
 
     def _require_unused(self, name: str) -> None:
         """Raise ``AyderError`` (schema_in_use) if a topic or a continuous query uses the schema."""
-        state = self._state
-        by_name = state.catalogue.by_name
+        by_name, queries = self._state.catalogue.by_name, self._state.streams.by_name.values()
         topics = sorted(topic.name for topic in by_name.values() if topic.schema is not None and topic.schema.name == name)
-        streams = sorted(one.name for one in state.streams.by_name.values() if name in schemas_named(_decode_spec(one.spec)))
+        streams = sorted(stream.name for stream in queries if name in schemas_named(_decode_spec(stream.spec)))
         users = [f"topics {_some(topics)}"] if topics else []
         users += [f"continuous queries {_some(streams)}"] if streams else []
         if users:
@@ -308,7 +305,7 @@ class SchemaRegistry:
             )
 
     async def _replace(self, after: Directory, version: int, content: tuple[bytes, bytes] | None = None) -> bool:
-        """Store ``after`` as the registry's directory, or return false if the stored one is no longer at KV version ``version``.
+        """Replace the directory with ``after``, if its KV key still has this version. Return false if it has changed.
 
         ``content``, if given, is the KV key and value of a new schema version, and is written first.
         """
@@ -337,15 +334,13 @@ class SchemaRegistry:
 
     def _delete_content(self, key: bytes) -> None:
         """Propose deleting a schema that is no longer registered, without waiting. A failure only leaves an unused KV key."""
-        try:
+        with suppress(AyderError):
             self._proposer.submit(KV_DELETE, encode_delete(_CONTENT + key, ANY_VERSION), None)
-        except AyderError:
-            return
 
     def supply_gauges(self, supply: Callable[[str, Callable[[], float]], None]) -> None:
         """Register the gauges, which are read at each scrape."""
         supply("ayder_schemas", lambda: len(self.directory().subjects))
-        supply("ayder_schema_versions", lambda: sum(len(one.versions) for one in self.directory().subjects.values()))
+        supply("ayder_schema_versions", lambda: sum(len(subject.versions) for subject in self.directory().subjects.values()))
 
 
 async def _digest_of(content: SchemaContent) -> bytes:
@@ -359,13 +354,15 @@ def _check_limits(content: SchemaContent) -> None:
     """
     if content.type != "proto":
         return
-    file, reason = own_file_of(content.compiled), ""
+    file = own_file_of(content.compiled)
     if (levels := message_levels(file.message_type)) > MAX_DEPTH:
-        reason = f"messages are nested {levels} deep, but the limit is {MAX_DEPTH} levels"
-    elif size_of(file) > MAX_NODES:
-        reason = f"the schema has more than {MAX_NODES} types, fields and symbols"
-    if reason:
-        raise AyderError(ErrorCode.INVALID_SCHEMA, f"$: {reason}", path="$", reason=reason)
+        raise _invalid_schema(f"messages are nested {levels} deep, but the limit is {MAX_DEPTH} levels")
+    if size_of(file) > MAX_NODES:
+        raise _invalid_schema(f"the schema has more than {MAX_NODES} types, fields and symbols")
+
+
+def _invalid_schema(reason: str, path: str = "$") -> AyderError:
+    return AyderError(ErrorCode.INVALID_SCHEMA, f"{path}: {reason}", path=path, reason=reason)
 
 
 def _some(names: list[str]) -> str:
@@ -379,4 +376,4 @@ def _contended() -> AyderError:
 def schemas_named(body: Any) -> set[str]:
     """Return the registered schemas that a continuous query uses. ``body`` is untyped, as another release may have written it."""
     decodes = [body[side].get("decode") for side in ("source", "left", "right") if isinstance(body.get(side), dict)]
-    return {one["schema"] for one in decodes if isinstance(one, dict) and isinstance(one.get("schema"), str)}
+    return {decode["schema"] for decode in decodes if isinstance(decode, dict) and isinstance(decode.get("schema"), str)}

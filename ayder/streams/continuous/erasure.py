@@ -92,6 +92,20 @@ def state_pages(store: KvStateMachine, prefix: bytes) -> Iterator[list[KvEntry]]
         after = page.next_after
 
 
+def operator_state(store: KvStateMachine, incarnation: int) -> Iterator[list[tuple[int, bytes]]]:
+    """Yield the number and the value of each entry of a query's stored state, in pages. May raise ``KvDamaged``."""
+    marker = mark_key(incarnation)
+    for entries in state_pages(store, state_prefix(incarnation)):
+        yield [(int.from_bytes(entry.key[-STATE_KEY_BYTES:], "big"), entry.value) for entry in entries if entry.key != marker]
+
+
+def kv_command(key: bytes, value: bytes | None, ttl_ms: int = 0) -> tuple[int, bytes]:
+    """Return the log command that writes a KV key, or deletes it if ``value`` is ``None``."""
+    if value is None:
+        return KV_DELETE, encode_delete(key, ANY_VERSION)
+    return KV_PUT, encode_put(key, value, ANY_VERSION, ttl_ms)
+
+
 @attrs.define(slots=True, eq=False)
 class StateEraser:
     """Removes erased keys from the state of one query. The query must not run concurrently."""
@@ -115,11 +129,9 @@ class StateEraser:
             return
         self._seq, self._metadata = stream.seq, stream.facts
         if stream.facts:  # otherwise the query has no state yet
-            await self._search(
-                decode_spec(stream.spec), _ErasedKeys(erasures), {id_ for one in erasures for id_ in one.topic_ids}
-            )
-        mark = erasures[-1].index.to_bytes(8, "big")
-        self._commands.append((KV_PUT, encode_put(mark_key(stream.incarnation), mark, ANY_VERSION, 0)))
+            topic_ids = {topic_id for erasure in erasures for topic_id in erasure.topic_ids}
+            await self._search(decode_spec(stream.spec), _ErasedKeys(erasures), topic_ids)
+        self._commands.append(kv_command(mark_key(stream.incarnation), erasures[-1].index.to_bytes(8, "big")))
         await self._step()
 
     async def _search(self, spec: StreamQuery | StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
@@ -130,26 +142,24 @@ class StateEraser:
         table = table_of(spec)
         if table is not None:
             fields = 0 if isinstance(spec, StreamJoin) or is_grouped(spec) else len(key_paths(spec))
-            for entries in state_pages(self.store, space := namespace_prefix(table.namespace)):
+            space = namespace_prefix(table.namespace)
+            for entries in state_pages(self.store, space):
                 for entry in entries:
                     if _is_row_of(erased, entry.key[len(space) :], entry.value, fields):
                         await self._add((KV_DELETE, encode_delete(entry.key, entry.version)))
                 await trio.lowlevel.checkpoint()
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
-        mark, owners = mark_key(self.stream.incarnation), set[int]()
-        for entries in state_pages(self.store, state_prefix(self.stream.incarnation)):
+        """Delete or rewrite the groups and chunks that hold an erased key. ``ops`` has the function of each measure."""
+        owners = set[int]()
+        for page in operator_state(self.store, self.stream.incarnation):
             pause_at = time.perf_counter() + SLICE_S
-            for entry in entries:
-                if entry.key == mark:
-                    continue
-                stored = unpack(entry.value)
-                clean = _clean_group if _number(entry.key) < FIRST_CHUNK else _clean_chunk
+            for number, state in page:
+                stored = unpack(state)
+                clean = _clean_group if number < FIRST_CHUNK else _clean_chunk
                 kept = clean(stored, ops, erased, owners)
-                if kept is None:
-                    await self._add((KV_DELETE, encode_delete(entry.key, ANY_VERSION)))
-                elif kept != stored:
-                    await self._add((KV_PUT, encode_put(entry.key, pack(kept), ANY_VERSION, 0)))
+                if kept != stored:
+                    await self._add(self._state_command(number, None if kept is None else pack(kept)))
                 if time.perf_counter() > pause_at:
                     await trio.lowlevel.checkpoint()
                     pause_at = time.perf_counter() + SLICE_S
@@ -161,39 +171,42 @@ class StateEraser:
         Events stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
         """
         erased_sides = self.stream.sides_of(topic_ids)
-        prefix, mark, found = state_prefix(self.stream.incarnation), mark_key(self.stream.incarnation), []
-        for entries in state_pages(self.store, prefix):
-            for entry in entries:
-                if entry.key == mark:
-                    continue
-                side, parts, record_key = keys_of_event(entry.value)
-                is_erased = side in erased_sides if record_key is None else bool(record_key) and erased.matches(record_key)
+        numbers = []
+        for page in operator_state(self.store, self.stream.incarnation):
+            for number, state in page:
+                side, parts, record_key = keys_of_event(state)
+                if record_key is None:
+                    is_erased = side in erased_sides
+                else:
+                    is_erased = record_key != b"" and erased.matches(record_key)
                 if is_erased or erased.matches_any(parts):
-                    found.append(entry.key)
+                    numbers.append(number)
             await trio.lowlevel.checkpoint()
         counters, watermark, created, *paired = unpack(self._metadata)
-        deletions = [(KV_DELETE, encode_delete(key, ANY_VERSION)) for key in found]
+        deletions = [self._state_command(number, None) for number in numbers]
         # The step metadata counts the partners that the newest event has been paired with. Deleting events changes that count, so
         # both must change in one step.
-        if found and paired:
+        if numbers and paired:
             machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
-            for entries in state_pages(self.store, prefix):
-                for entry in entries:
-                    if entry.key != mark:
-                        machine.load(_number(entry.key), entry.value)
+            for page in operator_state(self.store, self.stream.incarnation):
+                for number, state in page:
+                    machine.load(number, state)
                 await trio.lowlevel.checkpoint()
             machine.resume((counters, watermark, created, *paired))
-            self._metadata = pack(machine.step_metadata_without(set(map(_number, found))))
+            self._metadata = pack(machine.step_metadata_without(set(numbers)))
             self._commands += deletions
             await self._step()
             return
         for deletion in deletions:
             await self._add(deletion)
 
+    def _state_command(self, number: int, state: bytes | None) -> tuple[int, bytes]:
+        return kv_command(state_prefix(self.stream.incarnation) + number.to_bytes(STATE_KEY_BYTES, "big"), state)
+
     async def _add(self, command: tuple[int, bytes]) -> None:
-        if len(self._commands) >= MAX_STEP_CHANGES or (
-            self._commands and encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
-        ):
+        """Buffer a command, after committing the earlier ones if the step has no room for it."""
+        is_full = len(self._commands) >= MAX_STEP_CHANGES or encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
+        if is_full and self._commands:
             await self._step()
         self._commands.append(command)
 
@@ -203,10 +216,6 @@ class StateEraser:
         step = ErasingStep(self.stream.name, self.stream.incarnation, self._seq, {}, self._metadata, len(commands))
         if not await self.proposer.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS):
             raise StepRejected("another step was applied while erased keys were being removed from the query's state")
-
-
-def _number(key: bytes) -> int:
-    return int.from_bytes(key[-STATE_KEY_BYTES:], "big")
 
 
 def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bool:
@@ -227,7 +236,10 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
 
 
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
-    """Return a group's entry without erased values, or ``None`` to delete it. Add a kept group's chunk owners to ``owners``."""
+    """Return a group's entry without erased values, or ``None`` if the whole group must be deleted.
+
+    If the group is kept, the owners of its chunks (``group_state.py``) are added to ``owners``, for ``_clean_chunk``.
+    """
     values, start_ms, end_ms, last_ms, count, accumulated, *rest = entry
     if erased.matches_any(values):
         return None
@@ -246,7 +258,7 @@ def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
     """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
         case "distinct" | "approx_distinct" if type(state) is tuple:  # a sketch that has become bytes holds no values
-            return tuple([one for one in state if type(one) is tuple or not erased.matches_value(one)])
+            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])
         case "first" | "last":
             return (None, None) if erased.matches_value(state[1]) else state
         case "min" | "max":

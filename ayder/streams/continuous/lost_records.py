@@ -1,7 +1,7 @@
 """Finds the records that were deleted before a continuous query read them, and skips them on request.
 
 A skip is a step that only advances the query's offsets. It needs no operator, so it is stored without waiting until the query
-has loaded its state. Like any step, it is rejected if another one comes first.
+has loaded its state. Like any step, it is rejected if another step is applied first.
 """
 
 from __future__ import annotations
@@ -23,21 +23,22 @@ SKIP_LOST_ADVICE: Final = "to continue without them, resume the query with --ski
 _MAX_ATTEMPTS: Final = 10
 
 
-def _overtaken_inputs(state: StateMachine, stream: Stream) -> list[Input]:
+def _inputs_with_lost_records(state: StateMachine, stream: Stream) -> list[Input]:
+    """Return the inputs whose next record has been deleted."""
     try:
         inputs = stored_inputs(state, stream)
     except (AyderError, SpecRefused):
         return []  # the query's task reports this
-    return [one for one in inputs if one.next_offset < one.partition.log_start_offset]
+    return [input_ for input_ in inputs if input_.next_offset < input_.partition.log_start_offset]
 
 
 def count_lost(state: StateMachine, stream: Stream) -> int:
     """Return the number of deleted records that the query has neither read nor skipped."""
-    return sum(one.partition.log_start_offset - one.next_offset for one in _overtaken_inputs(state, stream))
+    return sum(input_.partition.log_start_offset - input_.next_offset for input_ in _inputs_with_lost_records(state, stream))
 
 
 async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: SetStreamState) -> StreamChanged:
-    """Apply ``resume``, and return its result once the skip over all lost records is stored too. Raises ``AyderError``."""
+    """Resume a query and move it past its lost records. Return once both changes are stored. Raises ``AyderError``."""
     resumed = proposer.propose(resume)
     try:
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
@@ -67,8 +68,8 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
 async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
     """Move a query past its lost records, if it has any. Return ``False`` if the step was rejected."""
     stream = state.streams.by_name.get(name)
-    if stream is None or not (inputs := _overtaken_inputs(state, stream)):
+    if stream is None or not (inputs := _inputs_with_lost_records(state, stream)):
         return True
-    offsets = {one.place: one.partition.log_start_offset for one in inputs}
+    offsets = {input_.offset_key: input_.partition.log_start_offset for input_ in inputs}
     step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.facts, 0)
     return await proposer.step(step, [])

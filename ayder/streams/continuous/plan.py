@@ -34,7 +34,7 @@ _CACHED_SPECS: Final = 128
 Listings and erasures decode every specification, and a large one takes milliseconds.
 """
 _SOURCE_SHIFT: Final = 48
-"""Number of low bits of ``Input.place`` that hold the partition's uid."""
+"""Number of low bits of ``Input.offset_key`` that hold the partition's uid."""
 
 
 @lru_cache(_CACHED_SPECS)
@@ -64,7 +64,7 @@ class Input:
     source: int
     number: int
     partition: Partition
-    place: int
+    offset_key: int
     """The source index and partition uid packed into one integer. The replicated state stores the next offset under this key."""
     next_offset: int
 
@@ -74,14 +74,14 @@ def inputs_of(state: StateMachine, spec: StreamQuery | StreamJoin) -> list[Input
 
     Raises ``AyderError``: topic_not_found, partition_not_found, or not_supported for a rocket topic, which is not durable.
     """
-    found = []
+    inputs = []
     for source_number, source in enumerate(sources_of(spec)):
         topic = _durable(state, source.topic)
         for number in _partition_numbers(source, len(topic.partitions)):
             partition = topic.require_partition(number)
             start = max(_start(state, source, number, partition), partition.log_start_offset)
-            found.append(Input(source_number, number, partition, source_number << _SOURCE_SHIFT | partition.uid, start))
-    return found
+            inputs.append(Input(source_number, number, partition, source_number << _SOURCE_SHIFT | partition.uid, start))
+    return inputs
 
 
 def stored_inputs(state: StateMachine, stream: Stream) -> list[Input]:
@@ -90,10 +90,10 @@ def stored_inputs(state: StateMachine, stream: Stream) -> list[Input]:
     Partitions that were added since then start at 0. Raises like ``decode_spec`` and ``inputs_of``.
     """
     inputs = inputs_of(state, decode_spec(stream.spec))
-    topics_read = {whole_topic(place) for place in stream.next_offsets}
-    for one in inputs:
-        if whole_topic(one.place) in topics_read:
-            one.next_offset = stream.next_offsets.get(one.place, 0)
+    topics_read = {whole_topic(key) for key in stream.next_offsets}
+    for input_ in inputs:
+        if whole_topic(input_.offset_key) in topics_read:
+            input_.next_offset = stream.next_offsets.get(input_.offset_key, 0)
     return inputs
 
 
@@ -121,8 +121,10 @@ def _partition_numbers(source: Source, count: int) -> list[int]:
 
 
 def _start(state: StateMachine, source: Source, number: int, partition: Partition) -> int:
-    asked = source.offset if source.offset is not None else (source.offsets or {}).get(str(number))
-    if asked is not None:
-        return asked
+    """Return the offset at which a new query starts: the one in its source, the one after its group's commit, or 0."""
+    if source.offset is not None:
+        return source.offset
+    if source.offsets and str(number) in source.offsets:
+        return source.offsets[str(number)]
     committed = None if source.group is None else state.groups.get(source.group, partition.uid)
     return 0 if committed is None else committed + 1

@@ -1,8 +1,9 @@
 """Validates a continuous query's rows against the output topic's schema, at creation and in every step.
 
-Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the field names are known but
-most values are not, so example rows with values of every type are checked: a mismatch that they all share, at a field whose
-value is known, would occur in every row. Mismatches that depend on values are found before each step is proposed.
+Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the rows' field names are known,
+but most of their values are not. Example rows are therefore checked, one for each JSON type of those values. The query is
+rejected if every example fails and they reveal one mismatch that does not depend on the input, such as an unknown field.
+Mismatches that depend on values are found before each step is proposed.
 
 Invariant: rows are validated against the schema that the topic has when their step is proposed.
 """
@@ -47,22 +48,19 @@ class RowCheck:
         self.check.require_registered(schema)
         if schema.encoding == "binary" or schema.framing == "confluent":
             what = "binary values" if schema.encoding == "binary" else "framed values"
-            details = {
-                "topic": topic,
-                "schema": schema.name,
-                "path": "$",
-                "reason": f"rows are plain JSON, but the topic requires {what}",
-            }
-            raise _impossible(details)
+            reason = f"rows are plain JSON, but the topic requires {what}"
+            raise _impossible({"topic": topic, "schema": schema.name, "path": "$", "reason": reason})
         unknown = _unknown_paths(spec)
         mismatches = [await self._mismatch(schema, row) for row in _examples(spec)]
-        certain = {_path_and_reason(one): one for one in mismatches if one is not None and _is_certain(one, unknown)}
-        if None not in mismatches and len(certain) == 1:
+        if None in mismatches:
+            return
+        certain = {_path_and_reason(details): details for details in mismatches if details and _is_certain(details, unknown)}
+        if len(certain) == 1:
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
     async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:
         """Validate rows. Raises ``AyderError``: schema_mismatch for the first invalid row, schema_not_found."""
-        checked: TopicSchema | None = None
+        checked: TopicSchema | None = None  # the topic's schema can change during the check, which must then be repeated
         while rows and (schema := self._schema(topic)) is not None and schema != checked:
             try:
                 await self.check.check_all(schema, rows)
@@ -74,9 +72,9 @@ class RowCheck:
                 raise AyderError(error.code, message, topic=topic, **error.details) from None
             checked = schema
 
-    def _schema(self, topic: str) -> TopicSchema | None:
-        found = self.state.catalogue.by_name.get(topic)
-        return None if found is None else found.schema
+    def _schema(self, topic_name: str) -> TopicSchema | None:
+        topic = self.state.catalogue.by_name.get(topic_name)
+        return None if topic is None else topic.schema
 
     async def _mismatch(self, schema: TopicSchema, row: dict[str, Any]) -> dict[str, Any] | None:
         """Return the error details for a row that does not match the schema, or ``None`` if it matches."""
@@ -107,10 +105,11 @@ def _is_certain(mismatch: dict[str, Any], unknown: Sequence[str]) -> bool:
     path, reason = _path_and_reason(mismatch)
     if path == "$":
         return reason.startswith("unknown field") or "no field named" in reason
-    return not any(path == one or path.startswith((f"{one}.", f"{one}[")) for one in unknown)
+    return not any(path == prefix or path.startswith((f"{prefix}.", f"{prefix}[")) for prefix in unknown)
 
 
 def _unknown_paths(spec: StreamQuery | StreamJoin) -> tuple[str, ...]:
+    """Return the paths in a query's rows whose values depend on the input."""
     if isinstance(spec, StreamJoin):
         return _NEVER_KNOWN
     if is_grouped(spec):

@@ -8,14 +8,15 @@ The task is in one of these states:
 * *Erasing*: it removes erased keys from the stored state. The task of a paused or failed query then ends; otherwise it goes on
   to *loading*.
 * *Loading*: it builds the operator and restores the state of the last applied step. Next is *reading*.
-* *Reading*: it feeds records to the operator until the step is full or ``STEP_S`` has passed. If an offset or the state has
-  changed, it goes on to *committing*, and otherwise to *waiting*.
+* *Reading*: it feeds records to the operator until none are left, the step is full, or it has used up ``STEP_S`` or
+  ``STEP_RECORDS``. If an offset or the state has changed, it goes on to *committing*, and otherwise to *waiting*.
 * *Waiting*: it returns to *reading* when an input grows, or after a short time, because the clock alone can close windows.
-* *Committing*: it proposes the step, and returns to *reading* once that is applied. While the disk or the KV store is full, it
-  proposes the same step again. If the step does not fit in a log entry, or a group needs a newer storage format, it returns
-  to *loading* with smaller steps or a higher feature level.
+* *Committing*: it proposes the step, and returns to *reading* once that is applied. While the node is overloaded, or its disk or
+  KV store is full, it proposes the same step again. It returns to *loading* if the step does not fit in a log entry, to make
+  smaller steps, or if a group needs a newer storage format, after raising the feature level.
 
-Any state can end the task with an exception, which the supervisor handles:
+A *round* is one pass through *reading* and the state that follows it. In any state, the supervisor may cancel the task, or the
+task may end with one of these exceptions:
 
 * ``StreamInterrupted``: a step was rejected or its outcome is unknown, or an erasure or a skip changed the replicated state. A
   new task starts after a backoff.
@@ -41,7 +42,7 @@ import trio
 
 from ayder.broker.entry_size import EntryTooLarge, encoded_size
 from ayder.broker.erasure_mask import ErasedRecords
-from ayder.broker.erasure_streams import mark_key, pending_erasures, state_prefix
+from ayder.broker.erasure_streams import pending_erasures, state_prefix
 from ayder.broker.proposer import Proposer
 from ayder.broker.record_reader import Fetcher
 from ayder.broker.state.machine import StateMachine
@@ -49,15 +50,15 @@ from ayder.broker.state.streams import Stream
 from ayder.broker.state.topics import Topic, partition_for_key
 from ayder.kv.api import KvApi
 from ayder.kv.backend import KvDamaged
-from ayder.kv.commands import ANY_VERSION, encode_delete, encode_put, namespace_prefix
-from ayder.model.commands import KV_DELETE, KV_PUT, RUN, StreamStep
+from ayder.kv.commands import namespace_prefix
+from ayder.model.commands import RUN, StreamStep
 from ayder.model.errors import AyderError, ErrorCode, Outcome
 from ayder.model.fence import RUNNING
 from ayder.model.records import Record, whole_topic
 from ayder.model.runs import encode_records
 from ayder.schemas.errors import SpecRefused
 from ayder.schemas.registry_codecs import Schemas
-from ayder.streams.continuous.erasure import StateEraser, StepRejected, state_pages
+from ayder.streams.continuous.erasure import StateEraser, StepRejected, kv_command, operator_state
 from ayder.streams.continuous.group_state import GroupTooLarge
 from ayder.streams.continuous.lost_records import SKIP_LOST, SKIP_LOST_ADVICE
 from ayder.streams.continuous.plan import Input, build_machine, decode_spec, inputs_of, output_of, stored_inputs
@@ -99,6 +100,7 @@ _PERMANENT = (
     ErrorCode.SCHEMA_MISMATCH,
     ErrorCode.SCHEMA_NOT_FOUND,
 )
+"""Errors that mark the query as failed."""
 
 
 class StreamFailed(Exception):
@@ -119,21 +121,21 @@ async def read_round(
     """
     budget = Budget(records)
     cursors = []
-    for one in inputs:
-        end = one.partition.next_offset
-        reader = PartitionReader(fetcher, one.partition, end, with_keys=machine.takes_keys)
-        end = max(end, one.next_offset)
+    for input_ in inputs:
+        end = input_.partition.next_offset
+        reader = PartitionReader(fetcher, input_.partition, end, with_keys=machine.takes_keys)
+        end = max(end, input_.next_offset)
         # If retention overtakes this round, the cursor stops, and the next round finds that records were lost.
-        cursors.append(Cursor(one.source, one.number, reader, one.next_offset, end, budget, stops_at_gap=True))
+        cursors.append(Cursor(input_.source, input_.number, reader, input_.next_offset, end, budget, stops_at_gap=True))
     machine.stopped_by = None
-    machine.watermark.track((one.source, one.number) for one in inputs)
+    machine.watermark.track((input_.source, input_.number) for input_ in inputs)
     await execute(machine, Merge(cursors), node_scheduler(), trio.current_time() + seconds, machine.codecs)
     reads = []
-    for one, cursor in zip(inputs, cursors, strict=True):
-        reads.append(PartitionRead(one.source, one.number, cursor.next_offset > one.next_offset, not cursor.has_more))
-        one.next_offset = max(one.next_offset, cursor.next_offset)
+    for input_, cursor in zip(inputs, cursors, strict=True):
+        reads.append(PartitionRead(input_.source, input_.number, cursor.next_offset > input_.next_offset, not cursor.has_more))
+        input_.next_offset = max(input_.next_offset, cursor.next_offset)
     machine.advance_clock(now_ms(), reads)
-    return all(one.next_offset >= one.partition.next_offset for one in inputs)
+    return all(input_.next_offset >= input_.partition.next_offset for input_ in inputs)
 
 
 @attrs.frozen(eq=False)
@@ -165,8 +167,11 @@ class StreamRunner:
     stream: Stream
     on_step: Callable[[int], None]
     """Called after each applied step with the number of records that the step consumed."""
-    trouble: str = ""
-    """Why the current step is blocked or, until the first round is complete, why the previous task ended. Otherwise empty."""
+    blocked_by: str = ""
+    """The error that keeps the current step from being committed, or an empty string.
+
+    A restarted task starts with the reason why its predecessor was interrupted, and clears that after its first round.
+    """
     _machine: ContinuousMachine | None = None
     _seq: int = 0
     """Sequence number of the last applied step."""
@@ -178,8 +183,8 @@ class StreamRunner:
     @property
     def waits_for(self) -> str:
         """Why the query writes no output although it has input, or an empty string."""
-        if self.trouble or self._machine is None:
-            return self.trouble
+        if self.blocked_by or self._machine is None:
+            return self.blocked_by
         return silent_partitions(decode_spec(self.stream.spec), self._machine)
 
     def warnings(self) -> list[str]:
@@ -259,15 +264,15 @@ class StreamRunner:
         """Raise the feature level and rebuild the query, after a group outgrew the format that older releases can read."""
         try:
             await self.raise_level()
-        except AyderError as refusal:
-            if refusal.code is ErrorCode.NOT_SUPPORTED:
+        except AyderError as rejection:
+            if rejection.code is ErrorCode.NOT_SUPPORTED:
                 raise StreamFailed(str(error)) from error
             raise
         return await self._begin()
 
     def _require_same_topics(self, inputs: list[Input]) -> None:
-        topics_read = {whole_topic(place) for place in self.stream.next_offsets}
-        if any(whole_topic(one.place) not in topics_read for one in inputs):
+        topics_read = {whole_topic(key) for key in self.stream.next_offsets}
+        if any(whole_topic(input_.offset_key) not in topics_read for input_ in inputs):
             raise StreamFailed("an input topic was deleted and recreated")
 
     def _take_new_partitions(self, parts: _Parts) -> None:
@@ -275,20 +280,18 @@ class StreamRunner:
         version = self.state.policy_version
         if version != self._policy_version:
             self._policy_version = version
-            known = {one.place for one in parts.inputs}
-            new = [one for one in inputs_of(self.state, parts.spec) if one.place not in known]
-            parts.inputs.extend(attrs.evolve(one, next_offset=0) for one in new)
+            known = {input_.offset_key for input_ in parts.inputs}
+            new = [input_ for input_ in inputs_of(self.state, parts.spec) if input_.offset_key not in known]
+            parts.inputs.extend(attrs.evolve(input_, next_offset=0) for input_ in new)
 
     async def _load(self, machine: ContinuousMachine) -> None:
         """Load the operator's saved state from the KV store, in time slices."""
         incarnation, metadata = self.stream.incarnation, self.stream.facts
-        prefix, mark = state_prefix(incarnation), mark_key(incarnation)
 
         def load_entries() -> Iterator[None]:
-            for entries in state_pages(self.kv.store, prefix):
-                for entry in entries:
-                    if entry.key != mark:
-                        machine.load(int.from_bytes(entry.key[len(prefix) :], "big"), entry.value)
+            for page in operator_state(self.kv.store, incarnation):
+                for number, state in page:
+                    machine.load(number, state)
                     yield
 
         await drain(load_entries(), node_scheduler())
@@ -306,32 +309,30 @@ class StreamRunner:
         began = trio.current_time()
         machine, stored = parts.machine, self.stream.next_offsets
         done = await read_round(machine, self.fetcher, parts.inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
-        next_offsets = {
-            one.place: one.next_offset
-            for one in parts.inputs
-            if one.next_offset != stored.get(one.place, 0) or not self.stream.facts
-        }
+        is_first_step = not self.stream.facts
+        moved = [input_ for input_ in parts.inputs if is_first_step or input_.next_offset != stored.get(input_.offset_key, 0)]
+        next_offsets = {input_.offset_key: input_.next_offset for input_ in moved}
         if not next_offsets and not machine.has_effects:
-            self.trouble = ""
+            self.blocked_by = ""
             await self._wait(parts)
             return
         await self._step(parts, next_offsets)
-        if done and not machine.has_effects:
+        if done and not machine.has_effects:  # let records accumulate, so that a slow source does not cause a step for each
             await trio.sleep_until(began + STEP_S)
 
     def _check_topics(self, parts: _Parts) -> None:
         """Raise ``StreamFailed`` if a topic was deleted, or if retention deleted unread records that may not be skipped."""
-        for one in parts.inputs:
-            if not self.fetcher.is_live(one.partition):
+        for input_ in parts.inputs:
+            if not self.fetcher.is_live(input_.partition):
                 raise StreamFailed("an input topic was deleted")
-            if one.next_offset < one.partition.log_start_offset:
+            if input_.next_offset < input_.partition.log_start_offset:
                 if self.stream.reason != SKIP_LOST:
                     raise StreamFailed(
-                        f"retention deleted records before the query read them: partition {one.number} of source "
-                        f"{one.source} now starts at offset {one.partition.log_start_offset}, but the query had "
-                        f"reached {one.next_offset}; {SKIP_LOST_ADVICE}"
+                        f"retention deleted records before the query read them: partition {input_.number} of source "
+                        f"{input_.source} now starts at offset {input_.partition.log_start_offset}, but the query had "
+                        f"reached {input_.next_offset}; {SKIP_LOST_ADVICE}"
                     )
-                one.next_offset = one.partition.log_start_offset
+                input_.next_offset = input_.partition.log_start_offset
         if parts.output is not None:
             present = self.state.catalogue.by_name.get(parts.output.name)
             if present is None or present.topic_id != parts.output.topic_id:
@@ -341,13 +342,13 @@ class StreamRunner:
         """Wait for new records on any input, but only briefly, because wall-clock time alone can close windows."""
         with trio.move_on_after(_IDLE_WITH_OPEN_WINDOWS_S if parts.machine.waits_for_time else _IDLE_S):
             async with trio.open_nursery() as nursery:
-                for one in parts.inputs:
-                    nursery.start_soon(self._wait_for_records, one, nursery.cancel_scope)
+                for input_ in parts.inputs:
+                    nursery.start_soon(self._wait_for_records, input_, nursery.cancel_scope)
 
-    async def _wait_for_records(self, one: Input, others: trio.CancelScope) -> None:
-        while one.partition.next_offset <= one.next_offset and self.fetcher.is_live(one.partition):
-            await self.fetcher.wakeups.grown(one.partition.uid).wait()
-        others.cancel()
+    async def _wait_for_records(self, input_: Input, waiting: trio.CancelScope) -> None:
+        while input_.partition.next_offset <= input_.next_offset and self.fetcher.is_live(input_.partition):
+            await self.fetcher.wakeups.grown(input_.partition.uid).wait()
+        waiting.cancel()
 
     # -- one step ---------------------------------------------------------------------------------------------------
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
@@ -355,52 +356,45 @@ class StreamRunner:
         effects = parts.machine.take()
         metadata = pack(parts.machine.step_metadata())
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
-        guarded = self._commands(parts, effects)
+        commands = self._commands(parts, effects)
         await trio.lowlevel.checkpoint()
-        step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, metadata, len(guarded))
-        while True:
-            if parts.output is not None:
-                await self.row_check.check_rows(parts.output.name, [row.value for row in effects.rows])
-            try:
-                if effects.table or effects.state:
-                    self.kv.check_capacity()
-                taken = await self.proposer.step(step, guarded, timeout_ms=_STEP_TIMEOUT_MS)
-            except AyderError as error:
-                if isinstance(error, EntryTooLarge):
-                    raise
-                if error.code.outcome is Outcome.UNKNOWN or error.code not in _RETRYABLE:
-                    raise StreamInterrupted(error.message) from error
-                self.trouble = error.message
-                await trio.sleep(_RETRY_S)
-                continue
-            break
-        if not taken:
+        step = StreamStep(self.stream.name, self.stream.incarnation, self._seq + 1, next_offsets, metadata, len(commands))
+        if not await self._propose(step, commands, parts.output, effects):
             raise StreamInterrupted("a step was rejected because the query changed in the meantime")
-        self.trouble = ""
+        self.blocked_by = ""
         self._seq += 1
-        if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(guarded) < self.proposer.max_entry_bytes // 4:
+        # If steps were made smaller to fit in a log entry, let them grow again once they are well below the limit.
+        if parts.machine.max_changes < MAX_STEP_CHANGES and encoded_size(commands) < self.proposer.max_entry_bytes // 4:
             parts.machine.max_changes = min(2 * parts.machine.max_changes, MAX_STEP_CHANGES)
         records_in = parts.machine.counters.records_in
         self.on_step(records_in - self._records_before)
         self._records_before = records_in
+
+    async def _propose(self, step: StreamStep, commands: list[tuple[int, bytes]], output: Topic | None, effects: Effects) -> bool:
+        """Propose a step, retrying while the node has no room for it. Return whether it was accepted."""
+        while True:
+            if output is not None:
+                await self.row_check.check_rows(output.name, [row.value for row in effects.rows])
+            try:
+                if effects.table or effects.state:
+                    self.kv.check_capacity()
+                return await self.proposer.step(step, commands, timeout_ms=_STEP_TIMEOUT_MS)
+            except EntryTooLarge:
+                raise
+            except AyderError as error:
+                if error.code.outcome is Outcome.UNKNOWN or error.code not in _RETRYABLE:
+                    raise StreamInterrupted(error.message) from error
+                self.blocked_by = error.message
+            await trio.sleep(_RETRY_S)
 
     def _commands(self, parts: _Parts, effects: Effects) -> list[tuple[int, bytes]]:
         """Encode a step's changes as log commands."""
         commands = [] if parts.output is None else _runs(parts.output, effects.rows)
         if parts.table is not None:
             space = namespace_prefix(parts.table.namespace)
-            for key, row in effects.table.items():
-                if row is None:
-                    commands.append((KV_DELETE, encode_delete(space + key, ANY_VERSION)))
-                else:
-                    commands.append((KV_PUT, encode_put(space + key, row, ANY_VERSION, parts.table.ttl_ms)))
+            commands += [kv_command(space + key, row, parts.table.ttl_ms) for key, row in effects.table.items()]
         prefix = state_prefix(self.stream.incarnation)
-        for number, state in effects.state.items():
-            key = prefix + number.to_bytes(8, "big")
-            if state is None:
-                commands.append((KV_DELETE, encode_delete(key, ANY_VERSION)))
-            else:
-                commands.append((KV_PUT, encode_put(key, state, ANY_VERSION, 0)))
+        commands += [kv_command(prefix + number.to_bytes(8, "big"), state) for number, state in effects.state.items()]
         return commands
 
 
@@ -409,7 +403,9 @@ def _runs(topic: Topic, rows: list[OutRow]) -> list[tuple[int, bytes]]:
     count = len(topic.partitions)
     by_partition: dict[int, list[Record]] = {}
     for row in rows:
-        key = truncate_key(row.key, MAX_RECORD_KEY_BYTES) if row.key and not row.has_record_key else row.key
+        key = row.key
+        if key and not row.has_record_key:
+            key = truncate_key(key, MAX_RECORD_KEY_BYTES)
         partition = partition_for_key(key, count) if key else row.source_partition % count
         by_partition.setdefault(partition, []).append(Record(row.value, key, timestamp_ms=row.timestamp_ms))
     return [(RUN, encode_records(topic.topic_id, number, records)) for number, records in by_partition.items()]

@@ -1,8 +1,15 @@
 """Runs each continuous query in its own task, on the leader only, and deletes the state of deleted queries.
 
 Several times a second, and after each change, the running tasks are reconciled with the replicated table of queries. A new
-leader needs no other information. A query that cannot continue is marked as failed through the log, and an interrupted one is
-restarted with exponential backoff. Invariant: an error in a query ends only that query's task, never the node.
+leader needs no other information. On each node, a query is in one of these states:
+
+* *Without a task*: it gets one as soon as it is running or has pending erasures, if this node is the leader and queries are not
+  suspended.
+* *With a task* (``_tasks``): the task is cancelled if any of those conditions ends, or the Raft term changes. If it fails, the
+  query is marked as failed through the log. If it is interrupted, the query is *backing off*.
+* *Backing off* (``_backoffs``): it gets a new task after a delay, which doubles with each interruption.
+
+Invariants: a query has at most one task on a node, and an error in a query ends only that task, never the node.
 """
 
 from __future__ import annotations
@@ -62,8 +69,8 @@ class _Task:
 
 
 @attrs.frozen
-class _Pause:
-    """The backoff before an interrupted query is restarted."""
+class _Backoff:
+    """The delay before an interrupted query is restarted."""
 
     until: float
     length_s: float
@@ -96,8 +103,9 @@ class StreamSupervisor:
     records: int = 0
     """Records consumed by those steps (metrics)."""
     _tasks: dict[int, _Task] = attrs.field(factory=dict)
-    """The running tasks by incarnation, which tells a query from an earlier one of the same name. So is the next field."""
-    _pauses: dict[int, _Pause] = attrs.field(factory=dict)
+    """The running tasks, keyed by incarnation, which distinguishes a query from an earlier one of the same name."""
+    _backoffs: dict[int, _Backoff] = attrs.field(factory=dict)
+    """The last backoff of each interrupted query, keyed by incarnation."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
     _suspensions: int = 0
     """Number of ``suspended()`` contexts that are currently open."""
@@ -139,8 +147,8 @@ class StreamSupervisor:
         return [] if task is None else task.runner.warnings()
 
     def _interruption(self, stream: Stream) -> str:
-        pause = self._pauses.get(stream.incarnation)
-        return "" if pause is None else pause.reason
+        backoff = self._backoffs.get(stream.incarnation)
+        return "" if backoff is None else backoff.reason
 
     def poke(self) -> None:
         """Reconcile the tasks now instead of at the next interval."""
@@ -184,15 +192,15 @@ class StreamSupervisor:
         is_suspended = self._suspensions or self.proposals.has_fence  # an erasure that timed out may still be applied
         serving = driver.ready and not self.proposer.shutting_down and not is_suspended
         term = driver.consensus.current_term
-        wanted = {one.incarnation: one for one in state.streams.by_name.values() if self._has_work(one)} if serving else {}
+        wanted = {stream.incarnation: stream for stream in state.streams.by_name.values() if serving and self._has_work(stream)}
         for incarnation, task in list(self._tasks.items()):
             if task.runner.stream is not wanted.get(incarnation) or task.term != term:
                 task.scope.cancel()
-        for incarnation in self._pauses.keys() - wanted.keys():
-            self._pauses.pop(incarnation)
+        for incarnation in self._backoffs.keys() - wanted.keys():
+            self._backoffs.pop(incarnation)
         for incarnation, stream in wanted.items():
-            pause = self._pauses.get(incarnation)
-            if incarnation not in self._tasks and (pause is None or pause.until <= trio.current_time()):
+            backoff = self._backoffs.get(incarnation)
+            if incarnation not in self._tasks and (backoff is None or backoff.until <= trio.current_time()):
                 task = self._tasks[incarnation] = _Task(self._runner_of(stream), term)
                 nursery.start_soon(self._run_task, task)
 
@@ -221,7 +229,7 @@ class StreamSupervisor:
             now_ms=self.now_ms,
             stream=stream,
             on_step=self._count_step,
-            trouble=self._interruption(stream),
+            blocked_by=self._interruption(stream),
         )
 
     async def _run_task(self, task: _Task) -> None:
@@ -229,7 +237,7 @@ class StreamSupervisor:
         try:
             with task.scope:
                 await self._run_query(task.runner)
-        finally:  # also if ``run`` has failed, which must find the task gone when it is restarted
+        finally:  # if ``run`` fails and is restarted, it must not find a stale task
             del self._tasks[stream.incarnation]
             self._task_ended.set()
             self._task_ended = trio.Event()
@@ -242,7 +250,7 @@ class StreamSupervisor:
         try:
             await runner.run()
         except StreamInterrupted as interruption:
-            self._pause(stream, str(interruption), began)
+            self._back_off(stream, str(interruption), began)
         except StreamFailed as failure:
             await self._fail(stream, str(failure), began)
         except Exception as error:
@@ -253,12 +261,12 @@ class StreamSupervisor:
         self.steps += 1
         self.records += records
 
-    def _pause(self, stream: Stream, reason: str, began: float) -> None:
+    def _back_off(self, stream: Stream, reason: str, began: float) -> None:
         """Schedule a restart. The delay doubles each time, and is reset if the task ran for a long time."""
-        now, last = trio.current_time(), self._pauses.get(stream.incarnation)
+        now, last = trio.current_time(), self._backoffs.get(stream.incarnation)
         ran_long = now - began > _MAX_BACKOFF_S
         length_s = _INITIAL_BACKOFF_S if ran_long or last is None else min(2 * last.length_s, _MAX_BACKOFF_S)
-        self._pauses[stream.incarnation] = _Pause(now + length_s, length_s, reason)
+        self._backoffs[stream.incarnation] = _Backoff(now + length_s, length_s, reason)
         logger.info("a continuous query was interrupted and will restart", extra={"stream": stream.name, "reason": reason})
 
     async def _fail(self, stream: Stream, reason: str, began: float) -> None:
@@ -267,10 +275,10 @@ class StreamSupervisor:
         try:
             await self.proposer.execute(SetStreamState(stream.name, stream.incarnation, FAILED, reason))
         except AyderError as error:
-            self._pause(stream, f"{reason}; {error.message}", began)
+            self._back_off(stream, f"{reason}; {error.message}", began)
 
     async def _sweep(self) -> None:
-        """Delete the operator state of deleted queries in batches."""
+        """Delete the operator state of deleted queries in batches, unless nothing has changed since the last time."""
         driver, streams = self.driver, self.state.streams
         now = (driver.consensus.current_term, streams.version)
         if not driver.ready or now == self._swept:
@@ -279,7 +287,7 @@ class StreamSupervisor:
         after = b""
         try:
             while page := self.kv.store.page(space, after, _KEYS_DELETED_AT_ONCE, 1 << 20).entries:
-                existing = {one.incarnation for one in streams.by_name.values()}
+                existing = {stream.incarnation for stream in streams.by_name.values()}
                 after = page[-1].key
                 for entry in page:
                     incarnation = entry.key[len(space) : len(space) + 8]
