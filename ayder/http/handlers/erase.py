@@ -18,7 +18,7 @@ import trio
 from ayder.broker.rocket_topics import ROCKET
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.kv.backend import KvDamaged
 from ayder.kv.command_waiter import CommandWaiter
@@ -49,13 +49,10 @@ class EraseBody(msgspec.Struct, forbid_unknown_fields=True):
     stored: Annotated[list[StoredKey], msgspec.Meta(max_length=_MAX_KEYS)] = []
 
 
-_decode = msgspec.json.Decoder(EraseBody).decode
-
-
 def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/erase``. The records are hidden before the response is sent, and removed from disk later."""
     require_ready(context)
-    body: EraseBody = decode_json(_decode, request.body)
+    body = decode_struct(EraseBody, request.body)
     if bool(body.keys) != bool(body.topics) or not (body.keys or body.stored):
         raise invalid("keys", 'must be given together with topics ("*" means all topics); to erase KV keys, list them in stored')
     as_bytes = _from_base64 if Query(request.query).text("encoding", choices=("b64",)) == "b64" else str.encode

@@ -18,7 +18,7 @@ from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, checked_headers
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
@@ -45,9 +45,6 @@ class ScheduleBody(JsonKeyValue, kw_only=True):
     catch_up_ms: Annotated[int, msgspec.Meta(ge=0, le=_MAX_DURATION_MS)] = DEFAULT_CATCH_UP_MS
 
 
-_decode = msgspec.json.Decoder(ScheduleBody).decode
-
-
 def _not_found(name: str) -> AyderError:
     return AyderError(ErrorCode.SCHEDULE_NOT_FOUND, f"there is no schedule {name!r}", schedule=name)
 
@@ -63,7 +60,7 @@ def _token_holder(request: Request) -> Principal:
 def put_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /schedules/{name}``."""
     name, principal = path_name("schedule", parameters[0]), _token_holder(request)
-    body: ScheduleBody = decode_json(_decode, request.body)
+    body = decode_struct(ScheduleBody, request.body)
     principal.require("produce", check_name("topic", body.topic))
     definition = _definition(context, body)
     request.is_repeatable = True

@@ -14,7 +14,7 @@ from ayder.broker.time_slices import TimeSlice
 from ayder.http.context import Context, linearizable
 from ayder.http.handlers.lookups import path_name
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.errors import Undecodable
@@ -32,13 +32,10 @@ class DecodeBody(msgspec.Struct, forbid_unknown_fields=True):
     values_b64: Annotated[list[bytes], msgspec.Meta(max_length=_MAX_VALUES)]
 
 
-_decode_body = msgspec.json.Decoder(DecodeBody).decode
-
-
 def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/topics/{topic}/decode``: decode values as an export would."""
     name = path_name("topic", parameters[0])
-    body: DecodeBody = decode_json(_decode_body, request.body)
+    body = decode_struct(DecodeBody, request.body)
 
     async def run() -> Response:
         decoder, time_slice = TopicValues(context.schemas, context.broker.topic(name).schema), TimeSlice()

@@ -16,7 +16,7 @@ from ayder.http.context import Context, linearizable, require_ready, wants_local
 from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.compatibility import Compatibility
@@ -34,12 +34,9 @@ class SchemaBody(msgspec.Struct, forbid_unknown_fields=True):
     compatibility: Compatibility | None = None
 
 
-_decode_schema = msgspec.json.Decoder(SchemaBody).decode
-
-
 def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /schemas/{name}``."""
-    name, body = path_name("name", parameters[0]), decode_json(_decode_schema, request.body)
+    name, body = path_name("name", parameters[0]), decode_struct(SchemaBody, request.body)
     require_ready(context)
 
     async def run() -> Response:
@@ -53,7 +50,7 @@ def register_schema(context: Context, request: Request, parameters: tuple[bytes,
 
 def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /schemas/{name}/check``: report whether the schema could be registered, without registering it."""
-    name, body = path_name("name", parameters[0]), decode_json(_decode_schema, request.body)
+    name, body = path_name("name", parameters[0]), decode_struct(SchemaBody, request.body)
 
     async def run() -> Response:
         content = await context.schemas.content_of(body.type, body.schema, body.message)

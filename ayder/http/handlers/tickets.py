@@ -13,7 +13,7 @@ from ayder.http.context import Context, require_ready
 from ayder.http.handlers.consume import partition, topic
 from ayder.http.handlers.kv import routes as kv
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.runtime import clocks
@@ -30,12 +30,9 @@ class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 300_000
 
 
-_decode_body = msgspec.json.Decoder(TicketBody).decode
-
-
 def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /tickets``."""
-    body = decode_json(_decode_body, request.body)
+    body = decode_struct(TicketBody, request.body)
     path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")
     require_scope(request.principal, _stream_at(path, Query(query)))
     digest = next((digest for digest, owner in context.authenticator.digests if owner is request.principal), None)

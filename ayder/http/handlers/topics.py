@@ -28,7 +28,7 @@ from ayder.http.handlers.lookups import live_partition, path_name
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import (
     CreateCheckedTopic,
@@ -115,18 +115,11 @@ class DeleteBeforeBody(msgspec.Struct, forbid_unknown_fields=True):
     before_offset: Count
 
 
-_decode_create = msgspec.json.Decoder(CreateTopicBody).decode
-_decode_change = msgspec.json.Decoder(ChangeTopicBody).decode
-_decode_schema = msgspec.json.Decoder(TopicSchemaBody).decode
-_decode_retention = msgspec.json.Decoder(RetentionBody).decode
-_decode_delete_before = msgspec.json.Decoder(DeleteBeforeBody).decode
-
-
 # -- topics -------------------------------------------------------------------------------------------------------
 def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/topics``."""
     require_ready(context)
-    command = _create_command(context, decode_json(_decode_create, request.body))
+    command = _create_command(context, decode_struct(CreateTopicBody, request.body))
 
     async def run() -> Response:
         result, _ = await context.proposer.execute(command)
@@ -211,7 +204,7 @@ def _schema_fields(schema: TopicSchema) -> dict[str, object]:
 def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /broker/topics/{topic}/schema``."""
     require_ready(context)
-    schema = decode_json(_decode_schema, request.body).checked()
+    schema = decode_struct(TopicSchemaBody, request.body).checked()
     context.schema_check.require_registered(schema)
     return _schema_change(context, path_name("topic", parameters[0]), schema)
 
@@ -265,7 +258,7 @@ def _effective_retention(context: Context, topic: Topic, number: int) -> dict[st
 def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
     require_ready(context)
-    partitions = decode_json(_decode_change, request.body).partitions
+    partitions = decode_struct(ChangeTopicBody, request.body).partitions
     topic, max_partitions = context.broker.topic(path_name("topic", parameters[0])), context.config.topics.max_partitions
     if partitions > max(len(topic.partitions), max_partitions):  # the limit may have been lowered since the topic was created
         raise invalid("partitions", f"must be from 1 to {max_partitions}")
@@ -296,7 +289,7 @@ def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/retention``."""
     require_ready(context)
-    body: RetentionBody = decode_json(_decode_retention, request.body)
+    body = decode_struct(RetentionBody, request.body)
     Query(request.query).refuse(
         "topic", "must be in the body, not in the query string; a body without it sets the limits for all topics"
     )
@@ -326,7 +319,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
 def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /broker/delete-before``."""
     require_ready(context)
-    body: DeleteBeforeBody = decode_json(_decode_delete_before, request.body)
+    body = decode_struct(DeleteBeforeBody, request.body)
     topic = context.broker.topic(check_name("topic", body.topic))
     partition = live_partition(context, topic, body.partition)
     if body.before_offset > partition.next_offset:

@@ -12,7 +12,8 @@ from __future__ import annotations
 import re
 from binascii import a2b_qp
 from collections.abc import Callable, Mapping
-from typing import Any, get_args
+from functools import cache
+from typing import Any, TypeVar, get_args
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -43,6 +44,9 @@ _READ_ELSEWHERE = frozenset((b"forward", b"redirect"))
 _CACHE_ENTRIES = 1024
 _CACHED_BYTES = 96
 _cached_queries: BoundedCache[bytes, dict[bytes, bytes]] = BoundedCache(_CACHE_ENTRIES)
+
+_decoder: Callable[[type], Any] = cache(msgspec.json.Decoder)
+_S = TypeVar("_S", bound=msgspec.Struct)
 
 
 def invalid(parameter: str, message: str) -> AyderError:
@@ -215,6 +219,12 @@ def _weights(accept: bytes) -> dict[bytes, float]:
         weight = next(filter(None, map(_WEIGHT.fullmatch, parameters)), None)
         weights[kind.strip().lower()] = 1.0 if weight is None else float(weight[1])
     return weights
+
+
+def decode_struct(kind: type[_S], body: bytes) -> _S:
+    """Decode a JSON body as a struct of this type. Raises ``AyderError`` as ``decode_json`` does."""
+    struct: _S = decode_json(_decoder(kind).decode, body)
+    return struct
 
 
 def decode_json(decode: Callable[[bytes], Any], body: bytes, in_steps: Callable[[bytes], Any] | None = None) -> Any:

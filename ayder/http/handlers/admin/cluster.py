@@ -13,7 +13,7 @@ import trio
 
 from ayder.http.context import Context
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
@@ -28,9 +28,6 @@ class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
     """Body of ``POST /ha/transfer``. Without ``node_id``, the voter with the longest log becomes the leader."""
 
     node_id: str | msgspec.UnsetType = msgspec.UNSET
-
-
-_decode_transfer = msgspec.json.Decoder(TransferBody).decode
 
 
 # -- describe -----------------------------------------------------------------------------------------------------
@@ -156,7 +153,7 @@ def require_leader(context: Context) -> None:
 # -- leadership ---------------------------------------------------------------------------------------------------
 def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /ha/transfer``. The response is sent once the new leader is known."""
-    body: TransferBody = decode_json(_decode_transfer, request.body or b"{}")
+    body = decode_struct(TransferBody, request.body or b"{}")
     consensus = context.broker.driver.consensus
     require_leader(context)
     requested = None if body.node_id is msgspec.UNSET else body.node_id

@@ -26,7 +26,7 @@ from ayder.config.settings import MemberConfig, is_loopback
 from ayder.http.context import Context
 from ayder.http.handlers.admin.cluster import DEFAULT_PRIORITY, format_address, known_nodes, require_leader
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import decode_json, invalid
+from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
@@ -66,7 +66,6 @@ class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
     this_node: ThisNode | None = None
 
 
-_decode_member = msgspec.json.Decoder(MemberBody).decode
 _Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[dict[str, Any]]]
 
 
@@ -75,7 +74,7 @@ def change_membership(context: Context, request: Request, parameters: tuple[byte
     change = _CHANGES.get(parameters[0])
     if change is None:
         raise AyderError(ErrorCode.ROUTE_NOT_FOUND, "unknown membership change; use add, promote or remove")
-    body: MemberBody = decode_json(_decode_member, request.body)
+    body = decode_struct(MemberBody, request.body)
     names = _names(body)
     if change is _add and body.node_ids is not None:
         raise invalid("node_ids", "applies only to promote and remove; add one node at a time with node_id")

@@ -22,7 +22,7 @@ from ayder.broker.state.topics import Topic
 from ayder.http.context import Context, require_ready
 from ayder.http.messages import Answer, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
-from ayder.http.parsing.params import decode_json
+from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
 from ayder.node.metrics import CONTENT_TYPE, MAX_LABELS, OTHER, PeerSample, QueueSample, Sample, TopicTraffic
 from ayder.node.traffic_history import INTERVAL_S
@@ -47,9 +47,6 @@ class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
 
     max_age_ms: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
     max_bytes: Annotated[int, msgspec.Meta(ge=0, le=INT64_MAX)] | None = None
-
-
-_decode_collect = msgspec.json.Decoder(CollectBody).decode
 
 
 # -- health -------------------------------------------------------------------------------------------------------
@@ -316,7 +313,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
 
 def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /admin/sealed/gc``."""
-    body: CollectBody = decode_json(_decode_collect, request.body or b"{}")
+    body = decode_struct(CollectBody, request.body or b"{}")
 
     async def run() -> Response:
         freed = await context.cleaner.compact()

@@ -28,7 +28,7 @@ from ayder.http.handlers.lookups import consumer_groups, live_partition, path_na
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json
+from ayder.http.parsing.params import Query, decode_struct
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets
 from ayder.model.errors import AyderError, ErrorCode
@@ -46,9 +46,6 @@ class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
     topic: str
     to: str
     partition: Annotated[int, msgspec.Meta(ge=NO_PARTITION, le=_MAX_PARTITION)] | None = None
-
-
-_decode_reset = msgspec.json.Decoder(ResetBody).decode
 
 
 def list_groups(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
@@ -189,7 +186,7 @@ def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...
     """Handle ``POST /broker/groups/{group}/reset``: move the group's position in one or all partitions of a topic."""
     require_ready(context)
     group = path_name("group", parameters[0])
-    body: ResetBody = decode_json(_decode_reset, request.body)
+    body = decode_struct(ResetBody, request.body)
     require_group(context, request.principal, check_name("topic", body.topic), group)
     topic = context.broker.topic(body.topic)
     numbers = range(len(topic.partitions)) if body.partition in (None, NO_PARTITION) else [body.partition]

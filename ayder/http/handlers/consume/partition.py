@@ -8,7 +8,7 @@ when the client disconnects. See guarantees C-1 to C-5.
 from __future__ import annotations
 
 import re
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import TypeVar
 
 import attrs
@@ -317,12 +317,13 @@ def _parse_time(text: str) -> int:
         ) from None
 
 
-def require_retained(partition: Partition, offset: int) -> None:
-    """Raise ``AyderError`` (offset_out_of_range) if the record at ``offset`` has been deleted."""
+def require_retained(partition: Partition, offset: int, details: Mapping[str, object] | None = None) -> None:
+    """Raise ``AyderError`` (offset_out_of_range), with any further ``details``, if the record at ``offset`` has been deleted."""
     if offset < partition.log_start_offset:
         raise AyderError(
             ErrorCode.OFFSET_OUT_OF_RANGE,
             f"offset {offset} is before the log start offset {partition.log_start_offset}; those records have been deleted",
+            **(details or {}),
             offset=offset,
             log_start_offset=partition.log_start_offset,
             high_watermark=partition.next_offset,

@@ -23,7 +23,7 @@ from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.job_refusals import explain_refusal
@@ -63,9 +63,6 @@ class _NoFields(msgspec.Struct, forbid_unknown_fields=True):
     pass
 
 
-_decode_jobs = msgspec.json.Decoder(JobsBody).decode
-_decode_dead_letter = msgspec.json.Decoder(DeadLetterBody).decode
-_decode_no_fields = msgspec.json.Decoder(_NoFields).decode
 _decode_cursor = msgspec.msgpack.Decoder(tuple[int, JobId]).decode
 
 
@@ -107,7 +104,7 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     if request.body:
-        decode_json(_decode_no_fields, request.body)
+        decode_struct(_NoFields, request.body)
 
     async def run() -> Response:
         await context.queues.set_paused(queue, topic, is_paused=is_paused)
@@ -131,7 +128,7 @@ def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 def _change(context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str) -> Answer:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    positions = positions_of(decode_json(_decode_jobs, request.body).jobs)
+    positions = positions_of(decode_struct(JobsBody, request.body).jobs)
 
     async def run() -> Response:
         refused = rejected_jobs(await context.queues.change_records(queue, topic, kind, positions), len(positions))
@@ -144,7 +141,7 @@ def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...
     """Handle ``POST /broker/queue/{topic}/{group}/dead-letter``."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    body: DeadLetterBody = decode_json(_decode_dead_letter, request.body)
+    body = decode_struct(DeadLetterBody, request.body)
     if (body.receipts is None) == (body.jobs is None):
         raise invalid("receipts", "give either receipts or jobs")
     if not can_dead_letter(queue, context.broker.state.catalogue, context.config.topics):

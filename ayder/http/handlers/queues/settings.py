@@ -35,7 +35,7 @@ from ayder.http.handlers.queues.jobs import JobIds, positions_of, queue_in_path,
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, existing, target
 from ayder.http.handlers.streams.spec_body import spec_errors
 from ayder.http.messages import Answer, Request, Response, Work, json_response
-from ayder.http.parsing.params import Query, decode_json, invalid
+from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets, QueueSettings
 from ayder.model.errors import AyderError
@@ -91,11 +91,7 @@ class DiscardBody(RedriveBody, forbid_unknown_fields=True):
     all: bool = False
 
 
-_decode_queue = msgspec.json.Decoder(QueueBody).decode
-_decode_changes = msgspec.json.Decoder(QueueChanges).decode
 _decode_cursor = msgspec.msgpack.Decoder(RedriveCursor).decode
-_decode_redrive = msgspec.json.Decoder(RedriveBody).decode
-_decode_discard = msgspec.json.Decoder(DiscardBody).decode
 
 
 # -- settings -----------------------------------------------------------------------------------------------------
@@ -103,7 +99,7 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
     """Handle ``PUT /broker/queue/{topic}/{group}``: create the queue or replace its settings."""
     require_ready(context)
     topic, group = target(context, parameters)
-    body: QueueBody = decode_json(_decode_queue, request.body)
+    body = decode_struct(QueueBody, request.body)
     return _configure(context, request, topic, group, QueueChanges(**msgspec.structs.asdict(body)))
 
 
@@ -111,7 +107,7 @@ def patch_queue(context: Context, request: Request, parameters: tuple[bytes, ...
     """Handle ``PATCH /broker/queue/{topic}/{group}``: change the given settings, creating the queue if needed."""
     require_ready(context)
     topic, group = target(context, parameters)
-    return _configure(context, request, topic, group, decode_json(_decode_changes, request.body))
+    return _configure(context, request, topic, group, decode_struct(QueueChanges, request.body))
 
 
 def _configure(context: Context, request: Request, topic: Topic, group: str, changes: QueueChanges) -> Work:
@@ -278,7 +274,7 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     """Handle ``POST /broker/queue/{topic}/{group}/redrive``: return dead letters to the topic, for this queue only."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    body: RedriveBody = decode_json(_decode_redrive, request.body) if request.body else RedriveBody()
+    body = decode_struct(RedriveBody, request.body) if request.body else RedriveBody()
     return _handle_dead_letters(context, request, topic, queue, body)
 
 
@@ -286,7 +282,7 @@ def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     """Handle ``POST /broker/queue/{topic}/{group}/discard``: give up dead letters, so that no redrive returns them."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
-    body: DiscardBody = decode_json(_decode_discard, request.body or b"{}")
+    body = decode_struct(DiscardBody, request.body or b"{}")
     if body.all == bool(body.jobs or body.filter):
         raise invalid("jobs", 'choose the dead letters with jobs or filter, or discard all of them with only "all":true')
     return _handle_dead_letters(context, request, topic, queue, body)
@@ -331,7 +327,7 @@ async def _locate(
     if (dead := index.topic_of(queue)) is not None:
         located = await index.locate(queue, topic, dead, wanted, include_acknowledged=options.include_acknowledged)
     refused = rejected_jobs(dict.fromkeys(wanted - set(located.values()), "not_dead"), len(wanted))
-    assert dead is not None, "without a dead-letter topic, every job is refused"
+    assert dead is not None, "without a dead-letter topic, every job is rejected"
     ranges = [(0, 0)] * len(dead.partitions)  # in each partition, from the first of these dead letters to after the last
     for partition, offset in sorted(located):
         start, end = ranges[partition]

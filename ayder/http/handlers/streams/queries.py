@@ -1,32 +1,36 @@
 """Handlers for one-off queries and joins over stored records.
 
-This module resolves each source's start offsets and builds the response; ``ayder.streams`` does the computation. Reads are
-linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed.
+A query is either a JSON request or a line of text, which is translated into such a request. Its *sources* are the topics or
+partitions that it reads. This module resolves their start offsets and builds the response; ``ayder.streams`` does the
+computation. Reads are linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Final
 
 import attrs
 import trio
+from msgspec import structs
 
 from ayder.broker.rocket_topics import ROCKET
 from ayder.broker.state.groups import ConsumerGroups
 from ayder.broker.state.partition import Partition
 from ayder.http.context import Context, read_with_consistency, wants_local
 from ayder.http.handlers.consume.group_reads import note_group_read
+from ayder.http.handlers.consume.partition import require_retained
 from ayder.http.handlers.lookups import consumer_groups, live_partition
-from ayder.http.handlers.streams.one_line import OneLineQuery
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
 from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.schemas.decoding import Codec, Decode, ReadOptions
+from ayder.schemas.errors import SpecRefused, Violation
 from ayder.schemas.registry import SchemaRegistry
 from ayder.streams.completeness import completeness, join_shortfall, query_shortfall
 from ayder.streams.join_machine import JoinMachine
@@ -34,6 +38,9 @@ from ayder.streams.join_scan import JoinScan, UnfinishedJoin
 from ayder.streams.json_rows import encode
 from ayder.streams.machine import MEMORY_BYTES, SCAN_MEMORY_BYTES
 from ayder.streams.merge import Budget, Cursor, Merge
+from ayder.streams.one_line.join import is_join, parse_join
+from ayder.streams.one_line.query import OPERATOR, Word, parse_with_words
+from ayder.streams.one_line.words import WordResolver
 from ayder.streams.partition_reader import PartitionReader, merge_of
 from ayder.streams.query_machine import QueryMachine
 from ayder.streams.query_warnings import join_warnings, query_warnings
@@ -41,7 +48,9 @@ from ayder.streams.read_options import read_options
 from ayder.streams.scheduler import CLEANUP_S, QueryScheduler, drain, execute, node_scheduler
 from ayder.streams.spec import (
     DEFAULT_DECODE,
+    MAX_PAGE_MS,
     MAX_RECORDS,
+    MAX_ROWS,
     MAX_SCAN_MS,
     EndOffsets,
     JoinRequest,
@@ -133,6 +142,69 @@ def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> 
 
 def _as_of(context: Context, request: Request) -> dict[str, Any]:
     return {"as_of_index": context.broker.applied_index} if wants_local(Query(request.query)) else {}
+
+
+# -- the one-line form --------------------------------------------------------------------------------------------
+@contextmanager
+def _syntax_errors() -> Iterator[None]:
+    with spec_errors():
+        try:
+            yield
+        except ValueError as error:
+            raise SpecRefused([Violation("query", str(error))]) from None
+
+
+@attrs.define(eq=False)
+class OneLineQuery:
+    """A parsed one-line query or join. All methods raise ``AyderError`` (invalid_request) if it is invalid."""
+
+    request: TextRequest
+    body: dict[str, Any]
+    """The equivalent JSON request, without the limits on its execution."""
+    limit: int | None
+    """The number in the ``limit`` clause."""
+    words: list[Word]
+    """The unquoted words that could be either a field name or a string. ``resolve_words`` decides."""
+    warnings: list[str] = attrs.Factory(list)
+
+    @classmethod
+    def parse(cls, request: TextRequest) -> OneLineQuery:
+        """Parse the request's text."""
+        with _syntax_errors():
+            if is_join(request.query):
+                parsed_join = parse_join(request.query)
+                return cls(request, parsed_join.sorted_body(), parsed_join.limit, [])
+            parsed, words = parse_with_words(request.query)
+        return cls(request, parsed.sorted_body(), parsed.limit, words)
+
+    def sample_options(self) -> ReadOptions:
+        """Return the decoding options for ``resolve_words``, under which any word may be the name of a Protobuf field."""
+        options = read_options(self.spec())
+        names = {name for word in self.words for path in (word.text, *OPERATOR.split(word.text)) for name in path.split(".")}
+        return attrs.evolve(options, names=options.names | names)
+
+    async def resolve_words(self, sample: Iterable[Cursor], codec: Codec) -> None:
+        """Decide what the unquoted words mean from a sample of the topic, and update ``body`` and ``warnings``."""
+        resolver = WordResolver(self.words, codec)
+        scheduler, deadline = node_scheduler(), trio.current_time() + min(self.request.max_ms, MAX_PAGE_MS) / 1000
+        async with scheduler.admitted(deadline):
+            await execute(resolver, Merge(sample), scheduler, deadline, [codec])
+        with _syntax_errors():
+            self.warnings = resolver.resolve()
+
+    def spec(self) -> QueryRequest | JoinRequest:
+        """Return the validated request, with the limits on its execution."""
+        request = self.request
+        body = {**self.body, "max_bytes": request.max_bytes, "max_ms": request.max_ms, "explain": request.explain}
+        rows = MAX_ROWS if self.limit is None else min(self.limit, MAX_ROWS)
+        with spec_errors():
+            if "left" in body:
+                sources = {side: {"topic": body[side]["topic"]} for side in ("left", "right")}
+                return read_join({**body, **sources, "emit": {**body["emit"], "max_rows": rows}})
+            if "aggregate" in body:
+                return read_query(body)
+            body["transform"] = {**body.get("transform", {}), "emit_rows": rows}
+            return structs.replace(read_query({**body, "max_ms": MAX_PAGE_MS}), max_ms=request.max_ms)
 
 
 # -- sources ------------------------------------------------------------------------------------------------------
@@ -244,13 +316,7 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
     if requested is not None:
         if requested < 0:
             return log_start
-        if requested < log_start:
-            raise AyderError(
-                ErrorCode.OFFSET_OUT_OF_RANGE,
-                f"offset {requested} is before the log start offset {log_start}; those records have been deleted",
-                topic=source.topic, partition=number, offset=requested, log_start_offset=log_start,
-                high_watermark=partition.next_offset,
-            )  # fmt: skip
+        require_retained(partition, requested, {"topic": source.topic, "partition": number})
         return requested
     committed = None if source.group is None else groups.get(source.group, partition.uid)
     if committed is None:
