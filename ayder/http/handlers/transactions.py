@@ -134,7 +134,8 @@ def _respond(context: Context, request: Request, plan: Plan) -> Answer:
     use = _idempotency_use(context, request, plan)
     evictions = group_evictions(context, plan.commits)
     has_schema = any(produced.topic.schema is not None for produced in plan.values.values())
-    if has_schema or evictions or plan.reasons or plan.has_offset_gap or context.broker.state.level < TRANSACTIONS_LEVEL:
+    must_write_first = evictions or context.broker.state.level < TRANSACTIONS_LEVEL
+    if has_schema or must_write_first or plan.reasons or plan.has_offset_gap:
         return Work(partial(_prepare, context, request, plan, use))
     return _submit(context, request, plan, use)
 

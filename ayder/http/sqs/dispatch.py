@@ -128,7 +128,8 @@ def handle(context: Context, request: Request, queue_name: str) -> Answer:
     """
     target = request.headers.get(b"x-amz-target")
     is_query = target is None
-    if request.method == "HEAD" or (is_query and b"Action=" not in request.body and b"Action=" not in request.query):
+    names_operation = not is_query or b"Action=" in request.body or b"Action=" in request.query
+    if request.method == "HEAD" or not names_operation:
         return _not_an_operation(context, request, queue_name)
     is_first_call = not request.principal.has_token  # ``_admit`` sets the principal
     if is_query and is_first_call:
@@ -148,7 +149,8 @@ def handle(context: Context, request: Request, queue_name: str) -> Answer:
         _admit(context, request, principal, name, now_s)
     if name in _PERMISSIONS:
         raise SqsError("UnsupportedOperation", f"{name} is not supported. Access is controlled by the scopes in sqs.credentials.")
-    if name not in OPERATIONS or (is_query and queue_name and name in _ONLY_AT_ROOT):
+    is_at_wrong_url = is_query and queue_name and name in _ONLY_AT_ROOT
+    if name not in OPERATIONS or is_at_wrong_url:
         raise SqsError("InvalidAction", f"The action {name} is not valid for this endpoint.")
     _check_size(name, request.body)
     body_type, operation = OPERATIONS[name]

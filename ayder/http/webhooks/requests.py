@@ -61,7 +61,8 @@ def request_headers(hook: OutboundHook, event: Event, now_s: int) -> list[tuple[
     headers = {b"user-agent": b"ayder"}
     for name, value in event.record.headers:
         lower = name.lower()
-        if lower.startswith("ce-") and lower != "ce-datacontenttype" and _is_field_name(name) and _is_utf8(value):
+        is_event_attribute = lower.startswith("ce-") and lower != "ce-datacontenttype"
+        if is_event_attribute and _is_field_name(name) and _is_utf8(value):
             # An inbound hook stores these headers as they arrived, and they must not be encoded twice.
             is_encoded = _is_percent_encoded(value) and _is_utf8(unquote_to_bytes(value))
             headers.setdefault(lower.encode(), value if is_encoded else _percent_encoded(value))

@@ -113,7 +113,8 @@ def _stripe(keys: Sequence[bytes], message: Message) -> bytes:
 
 def _standard(keys: Sequence[bytes], message: Message) -> bytes:
     # Senders that use Svix, where the standard originated, give the same headers another prefix.
-    prefix = b"svix-" if b"svix-signature" in message.headers and b"webhook-signature" not in message.headers else b"webhook-"
+    is_svix = b"svix-signature" in message.headers and b"webhook-signature" not in message.headers
+    prefix = b"svix-" if is_svix else b"webhook-"
     given = _header(message, prefix + b"signature").replace(b", ", b" ").split()
     message_id, timestamp = _header(message, prefix + b"id"), _header(message, prefix + b"timestamp")
     _require_match((_standard_signature(key, message_id, timestamp, message.body) for key in keys), given)

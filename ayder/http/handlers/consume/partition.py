@@ -185,8 +185,10 @@ def _read_here(
     start = _start_in_memory(reader)
     if start is not None:
         page = context.fetcher.from_memory(partition, start, options.limit, options.max_bytes)
-        if page is not None and (page.slices or not options.wait_ms) and not hides_records([page], reader.group):
-            return _response(reader, start, page)
+        if page is not None:
+            must_wait = options.wait_ms and not page.slices
+            if not must_wait and not hides_records([page], reader.group):
+                return _response(reader, start, page)
     return Work(lambda: _fetch(reader))
 
 

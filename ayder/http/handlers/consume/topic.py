@@ -114,8 +114,10 @@ def _respond(reader: _Reader) -> Response | Work:
         return Work(lambda: _tail(reader))
     if start is not None and not options.key:
         page = TopicRead(reader.cursors.partitions, start, ends, options.limit, options.max_bytes).from_memory(context.fetcher)
-        if page is not None and not (page.is_empty and options.wait_ms) and not hides_records(page.parts, reader.group):
-            return _page(reader, page)
+        if page is not None:
+            must_wait = options.wait_ms and page.is_empty
+            if not must_wait and not hides_records(page.parts, reader.group):
+                return _page(reader, page)
     return Work(lambda: _fetch(reader))
 
 

@@ -284,7 +284,9 @@ def idempotency_key_of(context: Context, given: bytes, headers: dict[bytes, byte
 
 def producer_section(idempotency_key: bytes, body: bytes) -> bytes:
     """Return the bytes stored with a batch of records to recognise retries: a digest of the body, then the idempotency key."""
-    return hashlib.blake2b(body, digest_size=DIGEST_BYTES).digest() + idempotency_key if idempotency_key else b""
+    if not idempotency_key:
+        return b""
+    return hashlib.blake2b(body, digest_size=DIGEST_BYTES).digest() + idempotency_key
 
 
 def most_extreme_partition(requested: list[int | None]) -> int | None:

@@ -45,7 +45,9 @@ def choose_partition(
             broker.partition(topic, requested)  # raises
         return requested
     if not idempotency_key:
-        return broker.choose_partition(topic, key) if key or rocket is None else rocket.next_partition()
+        if rocket is not None and not key:
+            return rocket.next_partition()
+        return broker.choose_partition(topic, key)
     if count is None:
         count = partition_count(broker, topic, None, key, idempotency_key, rocket) if topic.growths else len(topic.partitions)
     return partition_for_key(key or idempotency_key, count, repeats=bool(key))

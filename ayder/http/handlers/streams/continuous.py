@@ -477,8 +477,10 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
     assert isinstance(result, StreamChanged)
     context.streams.poke()
     body: dict[str, Any] = {"ok": True, "stream": command.name}
-    body |= {"deleted": True} if isinstance(command, DeleteStream) else {"state": command.state, "changed": result.changed}
-    is_plain_resume = isinstance(command, SetStreamState) and command.state == RUNNING and command.reason != SKIP_LOST
+    if isinstance(command, DeleteStream):
+        return Response(200, _encode(body | {"deleted": True}))
+    body |= {"state": command.state, "changed": result.changed}
+    is_plain_resume = command.state == RUNNING and command.reason != SKIP_LOST
     if is_plain_resume and (lost := _lost_records(context, command.name)):
         body["warnings"] = [f"the query will fail, because {lost:,} of its unread records were deleted; {SKIP_LOST_ADVICE}"]
     return Response(200, _encode(body))
@@ -487,7 +489,9 @@ async def _execute(context: Context, command: SetStreamState | DeleteStream) -> 
 def _lost_records(context: Context, name: str) -> int:
     """Return the number of records that retention deleted before a query read them, unless the query may skip them."""
     stream = context.broker.state.streams.by_name.get(name)
-    return 0 if stream is None or stream.reason == SKIP_LOST else count_lost(context.broker.state, stream)
+    if stream is None or stream.reason == SKIP_LOST:
+        return 0
+    return count_lost(context.broker.state, stream)
 
 
 _SCOPE: Final = Scope("consume")

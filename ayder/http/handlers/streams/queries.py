@@ -95,7 +95,8 @@ def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
 
 
 def _read_either_form(body: Any) -> Any:
-    return typed(body, TextRequest) if isinstance(body, dict) and "query" in body else read_query(body)
+    is_one_line = isinstance(body, dict) and "query" in body
+    return typed(body, TextRequest) if is_one_line else read_query(body)
 
 
 def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> Answer:
