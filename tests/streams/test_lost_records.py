@@ -119,7 +119,9 @@ async def test_a_query_that_has_recovered_no_longer_reports_its_interruption(mon
     async with running() as client:
         await produce(client, "t", EVENT)
         await put(client, "s", FILTER)
-        assert (await until_read(client, "s"))["waits_for"] is None
+        # The step is visible a moment before the query's task learns that it was applied.
+        status = await until_read(client, "s", lambda status: status["waits_for"] is None)
+        assert status["state"] == "running"
 
 
 async def test_queries_run_again_after_their_supervising_task_has_failed(monkeypatch):
