@@ -160,9 +160,8 @@ MOVED_NAMES: Final = {
     ),
     ("ayder.http.console", "ayder.http.handlers.admin.console"): "FILES ROUTES greets_browser=browser_redirect",
     ("ayder.http.content_codings", "ayder.http.parsing.content_codings"): "unpack=decompress unpack_small=decompress_small",
-    ("ayder.http.context", "ayder.http.context"): (
-        "NodeFacts=NodeServices demand_ready=require_ready read_as_asked=read_with_consistency"
-    ),
+    ("ayder.http.context", "ayder.node.node"): "NodeFacts=Node",
+    ("ayder.http.context", "ayder.http.context"): ("demand_ready=require_ready read_as_asked=read_with_consistency"),
     ("ayder.http.fan_out", "ayder.http.fan_out.records"): "FanOut Hub",
     ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): (
         "LendingSender=GroupSender OffloadingSender=GroupSender Portion=FeedChunk"

@@ -6,8 +6,8 @@ A deposed leader may not yet know that it was replaced. It can only be sure afte
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 import attrs
 
@@ -24,10 +24,7 @@ from ayder.http.threads import LoopBudget
 from ayder.streams.join_scan import UnfinishedJoins
 
 if TYPE_CHECKING:
-    from ayder.archive.writer import ArchiveWriter
     from ayder.broker.broker import Broker
-    from ayder.broker.erasure import Eraser
-    from ayder.broker.feature_levels import FeatureLevels
     from ayder.broker.group_lag import GroupLag
     from ayder.broker.log_cleaner import LogCleaner
     from ayder.broker.proposer import Proposer
@@ -46,67 +43,12 @@ if TYPE_CHECKING:
     from ayder.http.webhooks.registry import Webhooks
     from ayder.kv.api import KvApi
     from ayder.node.backup import Backups
-    from ayder.node.conversion import ClusterConversion
-    from ayder.node.level_raiser import LevelRaiser
     from ayder.node.metrics import Metrics
-    from ayder.node.traffic_history import TrafficHistory
-    from ayder.raft.peers.network import PeerStatus
+    from ayder.node.node import Node
     from ayder.schedules.registry import Schedules
     from ayder.schemas.registry import SchemaRegistry
     from ayder.schemas.value_check import SchemaCheck
     from ayder.streams.continuous.supervisor import StreamSupervisor
-
-
-class NodeServices(Protocol):
-    """The node-level state and services that handlers use."""
-
-    @property
-    def starting_reasons(self) -> list[str]:
-        """The reasons why the node is not ready; empty when it is ready."""
-
-    @property
-    def warnings(self) -> list[str]:
-        """Problems that need an operator's attention but do not stop the node from serving requests."""
-
-    @property
-    def levels(self) -> FeatureLevels:
-        """The object that decides whether all cluster members support a log command, based on the feature level."""
-
-    @property
-    def level_raiser(self) -> LevelRaiser:
-        """Raises the feature level when the delay after an upgrade has passed."""
-
-    @property
-    def eraser(self) -> Eraser:
-        """Erases records and tracks each member's progress."""
-
-    @property
-    def archive(self) -> ArchiveWriter | None:
-        """The archive writer, or ``None`` if no archive is configured."""
-
-    @property
-    def growth(self) -> ClusterConversion:
-        """Converts a standalone node into the first member of a cluster."""
-
-    @property
-    def busiest_loop_share(self) -> float:
-        """The highest share of one CPU that the event loop has spent serving requests in the last hour."""
-
-    @property
-    def traffic_history(self) -> TrafficHistory:
-        """This node's traffic statistics for the last hour."""
-
-    def confirm_clock(self) -> int:
-        """Add unconfirmed downtime to log time, and return the number of milliseconds added.
-
-        Raises ``AyderError``.
-        """
-
-    def leader_host(self) -> str:
-        """Return the host of the leader's peer address as it is written in a URL, or ``""`` if it is unknown."""
-
-    def peer_status(self) -> Mapping[str, PeerStatus]:
-        """Return the status of each peer connection by node id; empty on a standalone node."""
 
 
 @attrs.frozen(slots=True, eq=False)
@@ -138,7 +80,7 @@ class Context:
     fan_out: FanOut
     watchers: Watchers
     stream_limiter: StreamLimiter
-    node: NodeServices
+    node: Node
     webhooks: Webhooks
     follower_reads: FollowerReads
     leader_probe: LeaderProbe

@@ -69,11 +69,11 @@ class ServedNode:
         self._servers: list[ServerState] = []
         self.reloader = CredentialReloader(node.metrics, node.supervisor)
         self.webhooks = Webhooks(node, read_hooks(node.config.webhooks))
-        self._follower_reads = FollowerReads(node.config, broker.state, node.driver, broker.group_activity, node.directory)
+        self._follower_reads = FollowerReads(node.config, broker.state, node.driver, broker.group_activity, node.members)
         self._leader_probe = LeaderProbe(self._followed_leader)
         self.application = self._make_application()
         node.warning_sources.append(self.reloader.warnings)
-        self.reloader.add(PeerCertificate(lambda: node.directory.network, node.config.raft.node_id, node.metrics))
+        self.reloader.add(PeerCertificate(lambda: node.members.network, node.config.raft.node_id, node.metrics))
         self.poller = node.driver.poller
         node.role_listeners += [self._write_node_headers, self._leader_changed, self.application.leader_wait.leader_changed]
         node.driver.answerable_listeners.append(self.application.leader_wait.leader_changed)
@@ -136,13 +136,13 @@ class ServedNode:
 
     def _leader_changed(self) -> None:
         leader_id = self._node.driver.consensus.leader_id
-        self.application.forwarder.leader_changed(self._node.directory.client_urls.get(leader_id or ""))
+        self.application.forwarder.leader_changed(self._node.members.client_urls.get(leader_id or ""))
         self.application.isolation.leader_changed()
 
     def _followed_leader(self) -> Leader | None:
         consensus = self._node.driver.consensus
         leader_id = consensus.leader_id or ""
-        url = self._node.directory.client_urls.get(leader_id)
+        url = self._node.members.client_urls.get(leader_id)
         is_following = leader_id != consensus.node_id and consensus.hears_leader
         return Leader(leader_id, url) if is_following and url else None
 

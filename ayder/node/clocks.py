@@ -157,7 +157,7 @@ class NodeClocks:
         except AyderError as error:  # the next check retries
             self._refusal = error.message
 
-    def count(self) -> int:
+    def count_downtime(self) -> int:
         """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time.
 
         Raises ``AyderError`` if the correction cannot be proposed.

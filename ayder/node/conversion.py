@@ -53,7 +53,7 @@ class ClusterConversion:
         config: Config,
         driver: Driver,
         store: LogStore,
-        directory: MemberDirectory,
+        members: MemberDirectory,
         snapshots: NodeSnapshots | None,
         kept: MemberFile | None,
         connected: Sequence[Callable[[PeerNetwork], None]],
@@ -63,11 +63,11 @@ class ClusterConversion:
         self._config = config
         self._driver = driver
         self._store = store
-        self._directory = directory
+        self._members = members
         self._snapshots = snapshots
         self._kept = kept
         self._connected = connected
-        self._data_directory = config.storage.data_dir
+        self._data_dir = config.storage.data_dir
         self._nursery: trio.Nursery | None = None
         self._files = ExitStack()
         self._begins = trio.Lock()
@@ -77,7 +77,7 @@ class ClusterConversion:
     @property
     def endpoint(self) -> PeerEndpoint | None:
         """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
-        return self._directory.endpoint
+        return self._members.endpoint
 
     @property
     def address(self) -> MemberAddress | None:
@@ -91,10 +91,10 @@ class ClusterConversion:
         ``nursery`` and ``files`` are kept for a later conversion. Raises ``OSError`` if the peer address cannot be bound.
         """
         self._nursery, self._files = nursery, files
-        if self._directory.network is not None:
-            learner = ClusterIdLearner(self._config, self._driver, self._store, self._directory)
+        if self._members.network is not None:
+            learner = ClusterIdLearner(self._config, self._driver, self._store, self._members)
             self._supervisor.start_soon(nursery, Task("cluster_id", Policy.FATAL, learner.run))
-            await self._supervisor.start(nursery, Task("peer_network", Policy.FATAL, self._directory.network.run))
+            await self._supervisor.start(nursery, Task("peer_network", Policy.FATAL, self._members.network.run))
             self._start_tasks(nursery)
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:
@@ -102,7 +102,7 @@ class ClusterConversion:
         assert serves_member(log), log
         self._supervisor.start_soon(
             nursery,
-            Task("member_directory", Policy.RESTART, self._directory.run),
+            Task("member_directory", Policy.RESTART, self._members.run),
             Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, log)),
         )
         if self._kept is not None:
@@ -117,12 +117,12 @@ class ClusterConversion:
         storage_full), in which case the node remains standalone.
         """
         async with self._begins:
-            if self._directory.network is not None:
+            if self._members.network is not None:
                 return
             self._require_convertible()
             network = await self._listen(endpoint)
             try:
-                incoming = await trio.to_thread.run_sync(IncomingSet, self._data_directory)
+                incoming = await trio.to_thread.run_sync(IncomingSet, self._data_dir)
                 record, starts = await self._prepare(endpoint, address)
             except BaseException:
                 network.stop()
@@ -149,7 +149,7 @@ class ClusterConversion:
             if endpoint.tls is not None:
                 files = PeerTls(**attrs.asdict(endpoint.tls))
                 await trio.to_thread.run_sync(files.verified_contexts, self._config.raft.node_id)
-            network = self._directory.new_network(endpoint)
+            network = self._members.new_network(endpoint)
         except (OSError, ProtocolError) as error:
             raise AyderError(ErrorCode.INVALID_REQUEST, f"this node's certificate files cannot be used: {error}") from error
         try:
@@ -172,10 +172,10 @@ class ClusterConversion:
             tls_key=tls.key if tls else "",
         )
         run_id = int.from_bytes(os.urandom(8), "little")
-        begin = partial(begin_start, self._data_directory, incarnation=store.incarnation, run_id=run_id)
+        begin = partial(begin_start, self._data_dir, incarnation=store.incarnation, run_id=run_id)
         try:
             await self._driver.between_writes(partial(store.record_founders, self._config.raft.node_id))
-            await trio.to_thread.run_sync(save_member, self._data_directory, kept)
+            await trio.to_thread.run_sync(save_member, self._data_dir, kept)
             record, starts = await trio.to_thread.run_sync(begin)
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
@@ -184,7 +184,7 @@ class ClusterConversion:
                 raise
             raise AyderError(
                 ErrorCode.STORAGE_FULL,
-                f"cannot write to {self._data_directory}: {error.strerror}; free some space before adding nodes",
+                f"cannot write to {self._data_dir}: {error.strerror}; free some space before adding nodes",
             ) from error
         self._kept = kept
         return record, starts
@@ -200,7 +200,7 @@ class ClusterConversion:
         driver.consensus.begin_reports(record)
         driver.connect(network, has_polled_peers=network.is_polled, starts=starts)
         self._supervisor.start_soon(nursery, Task("snapshots", Policy.FATAL, self._snapshots.exchange(network, incoming).run))
-        self._directory.connected(endpoint, network)
+        self._members.connected(endpoint, network)
         for callback in self._connected:
             callback(network)
         self._start_tasks(nursery)
@@ -233,7 +233,7 @@ class ClusterConversion:
             if kept == self._kept or not consensus.membership.members:
                 continue
             try:
-                await trio.to_thread.run_sync(save_member, self._data_directory, kept)
+                await trio.to_thread.run_sync(save_member, self._data_dir, kept)
             except OSError as error:
                 logger.warning("cannot write the member file; retrying", extra={"reason": str(error)})
                 await trio.sleep(_RETRY_S)

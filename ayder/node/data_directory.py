@@ -49,14 +49,14 @@ class DataDirectory:
 
     log: LogStore
     checkpoints: CheckpointStore
-    keys: KvStateMachine
+    kv: KvStateMachine
     """The KV store. Its applied index may be lower or higher than that of the newest checkpoint."""
     exports: KvExports | None
     """The KV export files (full copies of the KV store), or ``None`` for an in-memory node."""
     start: StartRecord | None = None
     """The number of this start and what the node has seen of its peers, or ``None`` for a standalone node."""
     start_file: StartFile | None = None
-    kept: MemberFile | None = None
+    member_file: MemberFile | None = None
     """The contents of the ``member`` file, if it exists."""
 
 
@@ -82,12 +82,12 @@ def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
     Raises ``DirectoryInUse``, ``ConfigError`` (the log store is unsuitable for this node), ``CorruptLog``, ``StorageFull`` or
     ``OSError``.
     """
-    log, checkpoints, kept = _open_log(config, files)
-    keys, exports = _open_keys(config, log, files)
+    log, checkpoints, member_file = _open_log(config, files)
+    kv, exports = _open_kv(config, log, files)
     start, start_file = (
-        _begin_start(config, log, keys.applied_index, files) if kept or members.is_member(config) else (None, None)
+        _begin_start(config, log, kv.applied_index, files) if member_file or members.is_member(config) else (None, None)
     )
-    return DataDirectory(log, checkpoints, keys, exports, start, start_file, kept)
+    return DataDirectory(log, checkpoints, kv, exports, start, start_file, member_file)
 
 
 def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> StartingPoint:
@@ -98,21 +98,21 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     """
     log, checkpoints = data.log, data.checkpoints
     checkpoint_index = load_checkpoint(state, log, checkpoints)
-    catch_up(data.keys, log, checkpoint_index, state.log_time_ms)
-    require_matching_kv(data.keys, log, checkpoints, checkpoint_index)
+    catch_up(data.kv, log, checkpoint_index, state.log_time_ms)
+    require_matching_kv(data.kv, log, checkpoints, checkpoint_index)
     memberships = logged_memberships(config, log, checkpoint_index)
-    is_member = members.check_identity(config, log, state.membership, memberships, data.kept)
-    if data.kept is not None and not is_member:
+    is_member = members.check_identity(config, log, state.membership, memberships, data.member_file)
+    if data.member_file is not None and not is_member:
         remove_member(config.storage.data_dir)
-    endpoint = members.peer_endpoint(config, data.kept) if is_member else None
-    lost = is_member and data.kept is not None and members.newest_membership(state.membership, memberships) is None
+    endpoint = members.peer_endpoint(config, data.member_file) if is_member else None
+    lost = is_member and data.member_file is not None and members.newest_membership(state.membership, memberships) is None
     founders = () if lost else members.founders(config)
     return StartingPoint(checkpoint_index, older_checkpoint(checkpoints, checkpoint_index), memberships, endpoint, founders)
 
 
 # -- the log ----------------------------------------------------------------------------------------------------------
 def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointStore, MemberFile | None]:
-    storage, is_member, kept = config.storage, members.is_member(config), None
+    storage, is_member, member_file = config.storage, members.is_member(config), None
     try:
         backend = log_store_backend(storage.log)
     except LookupError as unknown:
@@ -120,15 +120,15 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
     directory = Path(storage.data_dir)
     if storage.log != "memory":
         files.enter_context(DirectoryLock(directory))
-        kept = load_member(storage.data_dir)
-        is_member = is_member or (kept is not None and kept.others_vote)
+        member_file = load_member(storage.data_dir)
+        is_member = is_member or (member_file is not None and member_file.others_vote)
     open_log = partial(
         backend.store.open,
         directory / "log",
         backend.make_options(attrs.asdict(storage)),
         monotonic_ns=time.monotonic_ns,
         node_id=config.raft.node_id,
-        cluster_id=_cluster_id(config, kept),
+        cluster_id=_cluster_id(config, member_file),
         # Greater than any earlier incarnation, unless the clock was set back.
         incarnation=time.time_ns() // 1000 if is_member else 0,
     )
@@ -156,13 +156,13 @@ def _open_log(config: Config, files: ExitStack) -> tuple[LogStore, CheckpointSto
     reserve = reserve_of(log)
     if reserve is not None:
         checkpoints = FileCheckpointStore(directory / "checkpoints", reserve.for_metadata)
-    return log, checkpoints, kept
+    return log, checkpoints, member_file
 
 
-def _cluster_id(config: Config, kept: MemberFile | None) -> str:
+def _cluster_id(config: Config, member_file: MemberFile | None) -> str:
     """Return the cluster id to give to a new log. A member's existing log must have the same id."""
-    if kept is not None:
-        return kept.cluster_id
+    if member_file is not None:
+        return member_file.cluster_id
     return (members.cluster_id(config) if config.cluster.nodes else os.urandom(16)).hex()
 
 
@@ -235,18 +235,18 @@ def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
 
 
 # -- the state ----------------------------------------------------------------------------------------------------------
-def _open_keys(config: Config, log: LogStore, files: ExitStack) -> tuple[KvStateMachine, KvExports | None]:
+def _open_kv(config: Config, log: LogStore, files: ExitStack) -> tuple[KvStateMachine, KvExports | None]:
     if not log.survives_restart:
         return open_memory_kv(config.kv), None
     reserve = reserve_of(log)
     exports = KvExports(f"{config.storage.data_dir}/checkpoints", REAL_FILES if reserve is None else reserve.for_copies)
-    keys = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
+    kv = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
 
     def close() -> None:
-        keys.backend.close()  # looked up late, because installing a snapshot replaces the backend
+        kv.backend.close()  # looked up late, because installing a snapshot replaces the backend
 
     files.callback(close)
-    return keys, exports
+    return kv, exports
 
 
 def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointStore) -> LogIndex:

@@ -25,18 +25,18 @@ logger = logging.getLogger("ayder.node")
 class ClusterIdLearner:
     """Adopts and stores the cluster id on a new node."""
 
-    def __init__(self, config: Config, driver: Driver, store: LogStore, directory: MemberDirectory) -> None:
+    def __init__(self, config: Config, driver: Driver, store: LogStore, members: MemberDirectory) -> None:
         self._driver = driver
         self._store = store
-        self._directory = directory
+        self._members = members
         self._learnt = b""
         self._called = trio.Event()
         if config.cluster.name == ClusterConfig().name:  # an explicit name determines the cluster id
-            directory.foreign_cluster = self._called_by
+            members.foreign_cluster = self._called_by
 
     def _called_by(self, peer: NodeId, cluster_id: bytes) -> None:
         """Handle a peer from ``cluster.nodes`` that addressed this node correctly but has a different cluster id."""
-        consensus, network = self._driver.consensus, self._directory.network
+        consensus, network = self._driver.consensus, self._members.network
         if self._learnt or not consensus.is_blank or network is None or not can_join_cluster(self._store):
             return
         if any(one.connected or one.connected_to_us for one in network.status().peers.values()):

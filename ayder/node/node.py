@@ -38,7 +38,6 @@ from ayder.model.clocks import ClockReading, LogClock
 from ayder.model.commands import IDEMPOTENCY_LEVEL
 from ayder.model.erasure import SALT_BYTES
 from ayder.model.errors import AyderError
-from ayder.node import members
 from ayder.node.archiving import node_archive
 from ayder.node.backup import Backups
 from ayder.node.clocks import NodeClocks, start_log_clock
@@ -48,10 +47,10 @@ from ayder.node.directory_watch import watch_directory
 from ayder.node.level_raiser import LevelRaiser
 from ayder.node.machine import memory_limit
 from ayder.node.member_directory import MemberDirectory
+from ayder.node.members import damage_reasons, membership_at, saved_addresses
 from ayder.node.metrics import Metrics
 from ayder.node.peer_releases import PeerReleases, versions_at_start
 from ayder.node.snapshots import NodeSnapshots, stream_snapshots
-from ayder.node.traffic_history import TrafficHistory
 from ayder.node.traffic_recorder import TrafficRecorder
 from ayder.raft.consensus import Consensus, Role
 from ayder.raft.driver import Driver
@@ -90,8 +89,8 @@ class Node:
     schedules: Schedules
     metrics: Metrics
     traffic: TrafficRecorder
-    directory: MemberDirectory
-    growth: ClusterConversion
+    members: MemberDirectory
+    conversion: ClusterConversion
     eraser: Eraser
     clocks: NodeClocks
     releases: PeerReleases
@@ -140,13 +139,13 @@ class Node:
     @property
     def warnings(self) -> list[str]:
         """Problems that need an operator's attention but do not stop the node from serving requests."""
-        found = []
+        warnings = []
         if self.driver.refuse_until_ns:
-            found.append("the disk is full: writes are rejected until space is freed; reads and deletions still work")
+            warnings.append("the disk is full: writes are rejected until space is freed; reads and deletions still work")
         for source in self.warning_sources:
             with self.supervisor.contain("warnings", ""):  # a failing /ready would take every node out of the load balancer
-                found += source()
-        return [*found, *self.supervisor.warnings()]
+                warnings += source()
+        return [*warnings, *self.supervisor.warnings()]
 
     @property
     def starting_reasons(self) -> list[str]:
@@ -156,13 +155,13 @@ class Node:
             reasons.append("the node is stopping")
         consensus = self.driver.consensus
         if not self.driver.alone and not consensus.hears_leader:
-            reasons += ["no leader is known", *self.directory.reasons()]
+            reasons += ["no leader is known", *self.members.reasons()]
         elif not self.driver.alone and consensus.leader_id != consensus.node_id:
             if self.broker.applied_index + consensus.limits.catch_up_entries < consensus.commit_index:
                 reasons.append("this follower is catching up")
             if consensus.node_id not in consensus.membership.members:
                 reasons.append("this node is not a member of the cluster")
-            if self.directory.needs_snapshot:
+            if self.members.needs_snapshot:
                 reasons.append(
                     "this node needs a snapshot from the leader to catch up, but its log store cannot install snapshots"
                 )
@@ -170,7 +169,7 @@ class Node:
             reasons.append("this node is replaying its log")
         if self.driver.snapshots is not None and self.driver.snapshots.receiver.installing:
             reasons.append("this follower is installing a snapshot")
-        return reasons + members.damage_reasons(consensus)
+        return reasons + damage_reasons(consensus)
 
     def supply_gauges(self) -> None:
         """Register the gauges that are read from the components at each scrape."""
@@ -194,33 +193,19 @@ class Node:
 
     def leader_host(self) -> str:
         """Return the host of the leader's peer address as it is written in a URL, or ``""`` if it is unknown."""
-        network = self.directory.network
+        network = self.members.network
         host = "" if network is None else network.host_of(self.driver.consensus.leader_id or "")
         return f"[{host}]" if ":" in host else host
 
     def member_addresses(self) -> list[str]:
         """Return the IP address from which each of the other members is connected."""
-        network = self.directory.network
+        network = self.members.network
         return [] if network is None else network.source_addresses()
 
     def peer_status(self) -> Mapping[str, PeerStatus]:
         """Return the status of each peer connection by node id. Empty for a standalone node."""
-        network = self.directory.network
+        network = self.members.network
         return {} if network is None else network.status().peers
-
-    @property
-    def busiest_loop_share(self) -> float:
-        """The highest share of one CPU that the event loop has spent serving requests in the last hour."""
-        return self.traffic.busiest_loop_share
-
-    @property
-    def traffic_history(self) -> TrafficHistory:
-        """This node's traffic statistics for the last hour."""
-        return self.traffic.history
-
-    def confirm_clock(self) -> int:
-        """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time."""
-        return self.clocks.count()
 
     def begin_stop(self) -> None:
         """Reject new work from now on, and close event streams and long polls."""
@@ -275,7 +260,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
     with ExitStack() as files:
         data = await trio.to_thread.run_sync(open_data_directory, config, files)
         supervisor = Supervisor()
-        broker = Broker(config=config, store=data.log, kv=data.keys, callbacks=supervisor.callbacks)
+        broker = Broker(config=config, store=data.log, kv=data.kv, callbacks=supervisor.callbacks)
         versions = await trio.to_thread.run_sync(versions_at_start, config, data)
         start = await trio.to_thread.run_sync(restore_state, config, data, broker.state)
         directory = config.storage.data_dir if data.log.survives_restart else ""
@@ -300,7 +285,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
             )
         async with trio.open_nursery() as raft_nursery:
             await node.supervisor.start(raft_nursery, Task("raft", Policy.FATAL, node.driver.run))
-            await node.growth.start(raft_nursery, files)
+            await node.conversion.start(raft_nursery, files)
             await node.eraser.load()
             async with node.kv_flusher.writing(), trio.open_nursery() as background_nursery:
                 node.supervisor.start_soon(background_nursery, *node.tasks())
@@ -326,8 +311,8 @@ def _assemble(
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
     driver = _driver(broker, data, consensus, clock, metrics, supervisor)
     broker.attach(driver)
-    directory = MemberDirectory(config, state, driver, store, broker.erased, start.endpoint, members.saved_addresses(data.kept))
-    network = directory.network
+    members = MemberDirectory(config, state, driver, store, broker.erased, start.endpoint, saved_addresses(data.member_file))
+    network = members.network
     if network is not None:
         driver.connect(network, has_polled_peers=network.is_polled)
     data_dir = config.storage.data_dir if store.survives_restart else ""
@@ -341,7 +326,7 @@ def _assemble(
     schemas = SchemaRegistry(config, state, driver, proposer, kv, new_token=partial(secrets.token_bytes, 12))
     rocket = _rocket_topics(broker, clock, supervisor)
     idempotency = IdempotencyKeeper(config, state, driver, proposer, levels, clock.now_ms)
-    member_file, on_conversion = data.kept if start.endpoint else None, (clocks.connected, releases.connected)
+    member_file, on_conversion = data.member_file if start.endpoint else None, (clocks.connected, releases.connected)
     activity, schema_check = broker.group_activity, SchemaCheck(schemas)
     return Node(
         config=config,
@@ -354,9 +339,9 @@ def _assemble(
         rocket=rocket,
         metrics=metrics,
         traffic=TrafficRecorder(state, store, broker.produced, metrics),
-        directory=directory,
-        growth=ClusterConversion(config, driver, store, directory, snapshots, member_file, on_conversion, supervisor),
-        eraser=_eraser(broker, cleaner, levels, directory, data_dir),
+        members=members,
+        conversion=ClusterConversion(config, driver, store, members, snapshots, member_file, on_conversion, supervisor),
+        eraser=_eraser(broker, cleaner, levels, members, data_dir),
         clocks=clocks,
         releases=releases,
         levels=levels,
@@ -440,7 +425,7 @@ def _continuous_queries(
     )
 
 
-def _eraser(broker: Broker, cleaner: LogCleaner, levels: FeatureLevels, directory: MemberDirectory, data_dir: str) -> Eraser:
+def _eraser(broker: Broker, cleaner: LogCleaner, levels: FeatureLevels, members: MemberDirectory, data_dir: str) -> Eraser:
     return Eraser(
         broker.state,
         broker.driver,
@@ -449,7 +434,7 @@ def _eraser(broker: Broker, cleaner: LogCleaner, levels: FeatureLevels, director
         broker.erased,
         cleaner,
         levels,
-        directory.erased_by_peers,
+        members.erased_by_peers,
         new_salt=_new_salt,
         directory=data_dir,
     )
@@ -462,7 +447,7 @@ def _new_salt() -> bytes:
 def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     """Register the listeners and callbacks that connect the node's components."""
     broker, driver, cleaner, flusher = node.broker, node.driver, node.cleaner, node.kv_flusher
-    broker.proposer.members = node.directory
+    broker.proposer.members = node.members
     broker.level_listener = node.releases.level_raised
     broker.before_idempotent_write = node.idempotency.propose_policy
     broker.erased.holders.append(node.queues.forget_records)
@@ -473,7 +458,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
 
     driver.entry_received = node.clocks.entry_received
     driver.role_listeners += [node.role_changed, node.releases.save_soon]
-    driver.membership_listeners += [node.directory.renew, node.releases.save_soon]
+    driver.membership_listeners += [node.members.renew, node.releases.save_soon]
     driver.answerable_listeners += [
         broker.group_activity.became_leader,
         node.queues.move_tasks.wake,
@@ -523,7 +508,7 @@ def _consensus(broker: Broker, data: DataDirectory, start: StartingPoint) -> Con
     config = broker.config
     election_ticks, heartbeat_ticks = _ticks(config)
     state, voters, log = broker.state, start.founders, data.log
-    membership = members.membership_at(state.membership, voters)
+    membership = membership_at(state.membership, voters)
     consensus = Consensus(
         node_id=config.raft.node_id,
         voters=voters,

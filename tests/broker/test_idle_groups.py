@@ -154,7 +154,7 @@ async def test_downtime_does_not_count(clocks, tmp_path):
         await finish_a_job(client)
     clocks.reboot(10 * IDLE_MS)
     async with running(**settings) as client:
-        client.node.confirm_clock()
+        client.node.clocks.count_downtime()
         clocks.pass_ms(IDLE_MS)
         assert await swept(client) == ["g"]
         clocks.pass_ms(1)

@@ -135,7 +135,7 @@ async def test_the_members_authenticate_each_other(tmp_path: Path) -> None:
         await cluster.settle()
         await cluster.start(FIRST)
         await cluster.settle()
-        assert cluster.clients[FIRST].node.growth.endpoint.tls.key == cluster.files[FIRST]["tls_key"]
+        assert cluster.clients[FIRST].node.conversion.endpoint.tls.key == cluster.files[FIRST]["tls_key"]
 
 
 async def test_the_others_repair_the_first_node_when_its_log_is_lost(tmp_path: Path) -> None:
@@ -278,7 +278,7 @@ async def test_a_crash_before_the_log_names_another_node_leaves_the_node_standal
             from ayder.node.members import PeerEndpoint, parse_address
             from ayder.raft.membership import MemberAddress
 
-            await first.node.growth.begin(
+            await first.node.conversion.begin(
                 PeerEndpoint(parse_address(place), None), MemberAddress(FIRST, place, "http://127.0.0.1:1")
             )
         assert not first.node.driver.alone

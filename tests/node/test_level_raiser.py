@@ -52,7 +52,7 @@ async def test_a_new_node_has_level_3_and_the_idempotency_policy_before_its_firs
 async def test_a_new_cluster_reaches_level_3_and_then_refuses_release_0_3_0():
     async with three_nodes() as cluster:
         await until(lambda: all(level_of(client) == 3 for client in cluster.clients.values()))
-        assert {client.node.directory.network.oldest_version for client in cluster.clients.values()} == {5}
+        assert {client.node.members.network.oldest_version for client in cluster.clients.values()} == {5}
 
 
 async def test_the_delay_continues_across_restarts(tmp_path, clocks):

@@ -75,7 +75,7 @@ def complete_node(monkeypatch):
             await nursery.start(serve.run_node, load_config(flags, {}, ""))
             node = served[-1]._node
             await node.driver.wait_ready()
-            await node.growth.begin(PeerEndpoint(("127.0.0.1", port), None), MemberAddress("n", f"127.0.0.1:{port}", ""))
+            await node.conversion.begin(PeerEndpoint(("127.0.0.1", port), None), MemberAddress("n", f"127.0.0.1:{port}", ""))
             yield Client(node, served[-1].application)
             nursery.cancel_scope.cancel()
 

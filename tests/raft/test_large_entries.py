@@ -146,7 +146,7 @@ async def test_a_follower_keeps_reading_while_it_writes_an_entry_that_is_sent_ag
         store, may_write = follower.node.broker.store, threading.Event()
         append_now = store.append
         monkeypatch.setattr(store, "append", lambda *args, **options: may_write.wait(60) and append_now(*args, **options))
-        counters = follower.node.directory.network._counters[name_of(leader)]
+        counters = follower.node.members.network._counters[name_of(leader)]
         try:
             await leader.post("/broker/topics/t/produce", bytes(MIB))
             if limit > MIB:
@@ -174,7 +174,7 @@ async def test_a_cluster_stops_while_a_write_to_a_peer_is_blocked(monkeypatch: p
     async with three_nodes() as cluster:
         await cluster.leader.produce("t", b"x")
         for follower in cluster.followers:
-            follower.node.directory.network._inbound._receive = lambda _peer, _message: trio.sleep_forever
+            follower.node.members.network._inbound._receive = lambda _peer, _message: trio.sleep_forever
         cluster.nursery.start_soon(cluster.leader.call, "POST", "/broker/topics/t/produce", bytes(7 * MIB))
         cluster.leader.node.driver.consensus.leadership.begin_round()
         cluster.leader.node.driver.advance()

@@ -245,7 +245,7 @@ def opened(config: Config, truth: list[Truth] | None = None) -> Iterator[Opened]
     with ExitStack() as files:
         files.enter_context(patch.object(data_directory, "log_store_backend", _backend))
         data = data_directory.open_data_directory(config, files)
-        store, checkpoints, keys = data.log, data.checkpoints, data.keys
+        store, checkpoints, keys = data.log, data.checkpoints, data.kv
         lmdb_index = keys.backend.stats.applied_index
         if truth is not None:
             check_keys(keys, truth[lmdb_index].keys)

@@ -112,7 +112,7 @@ async def until(condition: Callable[[], object]) -> None:
 
 def withhold_copies(node: Node) -> None:
     """Drop this follower's append replies, so that the leader never counts its copies."""
-    network = node.directory.network
+    network = node.members.network
     assert network is not None
     send = network.send
 

@@ -127,7 +127,7 @@ async def test_a_record_replaced_by_a_new_leader_is_never_read() -> None:
         for client in cluster.clients.values():
             for encoding in ("text", "b64") * 3:
                 await read(client, encoding)
-        network = old.node.directory.network  # no message from the old leader will arrive
+        network = old.node.members.network  # no message from the old leader will arrive
         assert network is not None
 
         network.send = network.wake = lambda *_: None  # type: ignore[method-assign]

@@ -30,7 +30,7 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
         config = context.config  # the tokens may have been reloaded since start-up
         config = attrs.evolve(config, auth=attrs.evolve(config.auth, tokens=context.authenticator.tokens))
         machine = await trio.to_thread.run_sync(machine_info, config)
-        machine["cpu"]["busiest_share"] = context.node.busiest_loop_share
+        machine["cpu"]["busiest_share"] = context.node.traffic.busiest_loop_share
         members = [_member(name, peer) for name, peer in sorted(context.node.peer_status().items())]
         identity = {"ok": True, "node_id": config.raft.node_id, "release": __version__}
         access = {"anonymous_scopes": context.authenticator.anonymous_scopes, "prefix_warnings": context.prefix_warnings}

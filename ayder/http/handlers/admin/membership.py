@@ -103,24 +103,24 @@ async def _run_with_timeout(context: Context, change: _Change, body: MemberBody,
 
 # -- add ----------------------------------------------------------------------------------------------------------
 async def _add(context: Context, body: MemberBody, names: tuple[NodeId, ...]) -> dict[str, Any]:
-    driver, growth = context.broker.driver, context.node.growth
+    driver, conversion = context.broker.driver, context.node.conversion
     (name,), consensus = names, driver.consensus
     member = context.config.cluster.member(name)
     if member is not None:
         _require_same_address(body, member)
-    if growth.endpoint is not None and body.this_node is not None:
-        _require_same_endpoint(body.this_node, growth.endpoint)
+    if conversion.endpoint is not None and body.this_node is not None:
+        _require_same_endpoint(body.this_node, conversion.endpoint)
     if name in consensus.membership.members:
         await confirm(driver)
     if name not in consensus.membership.members:  # checked again, because an uncommitted membership may have been discarded
-        endpoint, own_address = growth.endpoint, None
+        endpoint, own_address = conversion.endpoint, None
         if endpoint is None:  # this is a standalone node
             endpoint, own_address = _this_node(context, body)
         addresses = [] if member is not None else [_address(context, body, name, endpoint)]
         if own_address is not None:
-            await growth.begin(endpoint, own_address)
-        if growth.address is not None:
-            addresses.append(growth.address)
+            await conversion.begin(endpoint, own_address)
+        if conversion.address is not None:
+            addresses.append(conversion.address)
         await settle(driver, lambda: consensus.add_learner(name, _NO_TIME_MS, addresses))
     role = "voter" if consensus.membership.is_voter(name) else "learner"
     return {"index": known_nodes(context).index(name), "role": role}

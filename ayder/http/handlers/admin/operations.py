@@ -125,7 +125,7 @@ def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ..
 def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``GET /metrics/history``: return this node's traffic over the last hour, in ten-second intervals."""
     now_ms = wall_clock_ms()
-    figures = context.node.traffic_history.columns(trio.current_time(), now_ms)
+    figures = context.node.traffic.history.columns(trio.current_time(), now_ms)
     body = {"ok": True, "now_ms": now_ms, "interval_ms": round(INTERVAL_S * 1000), "figures": figures}
     return json_response(body, headers=_NO_STORE)
 
@@ -356,7 +356,7 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
 def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
     """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
     require_ready(context)
-    return json_response({"ok": True, "counted_ms": context.node.confirm_clock()}, headers=_NO_STORE)
+    return json_response({"ok": True, "counted_ms": context.node.clocks.count_downtime()}, headers=_NO_STORE)
 
 
 def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:

@@ -339,7 +339,7 @@ async def test_a_removed_node_discovers_and_reports_its_removal() -> None:
 async def test_invalid_or_insecure_peer_addresses_are_never_dialled() -> None:
     """Addresses learned from a peer cause connections, so they must be well-formed and, without TLS, on loopback."""
     async with three_nodes() as cluster:
-        directory, peers = cluster.leader.node.directory, {"n1", "n2", "n3"} - {name_of(cluster.leader)}
+        directory, peers = cluster.leader.node.members, {"n1", "n2", "n3"} - {name_of(cluster.leader)}
         assert directory.network is not None and set(directory.network.peers) == peers
         for place in ("10.0.0.9:7000", "127.0.0.1", "127.0.0.1:99999"):
             told = Membership(voters=("n9",), addresses=[MemberAddress("n9", place, "http://127.0.0.1:1")])
