@@ -340,7 +340,6 @@ class KvApi:
         return self._watches.join(self._prefix(namespace) + prefix, is_key=one_key)
 
     def unwatch(self, watch: Watch) -> None:
-        """Release a watch returned by ``watch``."""
         self._watches.leave(watch)
 
     def begin_stop(self) -> None:

@@ -267,7 +267,6 @@ class ExportReader:
             raise
 
     def close(self) -> None:
-        """Close the file."""
         self._files.close(self._fd)
 
     def _read_head(self) -> KvStats:

@@ -146,7 +146,6 @@ def item_metadata(item: bytes) -> tuple[int, int]:
 
 
 def item_value(item: bytes) -> bytes:
-    """Return an item's value."""
     return item[ITEM_HEADER_BYTES:]
 
 

@@ -104,7 +104,6 @@ _EACH_KINDS: Final = (QueueOpKind.LEASE, QueueOpKind.ACK)
 
 
 def encode_op(op: QueueOp) -> bytes:
-    """Encode an operation for a command's body."""
     kind, partition, first, count, lease, ms, keys, is_each, data = op
     if data:
         return _OP.pack(kind, _HAS_DATA, partition, count, first, lease, ms) + _LENGTH.pack(len(data)) + data

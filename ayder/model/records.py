@@ -32,7 +32,6 @@ _PATTERNS: Final = dict.fromkeys(("topic", "group"), re.compile(TOPIC_NAME))
 
 
 def partition_uid(topic_id: int, partition: int) -> PartitionUid:
-    """Return the uid of a topic's partition."""
     return PartitionUid(topic_id << 16 | partition)
 
 

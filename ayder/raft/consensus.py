@@ -7,8 +7,9 @@ A node has one of three roles:
 * A *candidate* has started a new term. It becomes the leader with a majority of the votes, and otherwise a follower again.
 * A *leader* (``leader.py``) steps down when it sees a later term, loses contact with a majority, or is removed.
 
-``Consensus`` is the last of four classes, each of which extends the previous one: ``NodeState`` has the state, ``ReportingNode``
-detects stale data directories, and ``BootstrapNode`` starts a new cluster.
+``Consensus`` has a chain of three base classes: ``NodeState`` has the state, ``ReportingNode`` detects that the node was started
+on an old copy of its data, and ``BootstrapNode`` starts a new cluster. A node that has lost synced data is *damaged*: it does not
+vote until its log has reached a *barrier*, an entry that the leader proposes for that purpose (``repair.py``).
 
 This module decides what each message and tick changes, and which write must be synced before which message is sent. Time is a
 tick count, the wall clock and the timeout jitter are arguments, and the driver reports a finished write by calling

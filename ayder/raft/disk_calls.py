@@ -109,7 +109,6 @@ class WriteCalls:
             return result
 
     def space_recovered(self) -> None:
-        """Record that the disk has free space again."""
         self._taken_bytes, self.using_reserve = 0, False
 
 

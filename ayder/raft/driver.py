@@ -421,7 +421,6 @@ class Driver:
 
     # -- writing: see ``batch_writer.BatchSource`` ---------------------------------------------------------------------
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
-        """Return a function that writes the batch."""
         cannot_wait = not self.alone and self.refuse_until_ns > 0 and not self._probing_for_space
         return partial(self._write_calls.append, batch, self.snapshots, self._may_use_reserve(batch), cannot_wait=cannot_wait)
 

@@ -202,7 +202,6 @@ class Leader:
 
     # -- replies from followers -----------------------------------------------------------------------------------
     def on_append_reply(self, message: AppendReply) -> None:
-        """Handle a follower's reply to an append or a snapshot."""
         progress = self.progress.get(message.sender)
         if progress is None or not progress.heard(self.now, message.incarnation, message.damaged, self._log.last_index):
             return
@@ -222,7 +221,6 @@ class Leader:
         progress.probe(min(index + 1, message.index))
 
     def on_heartbeat_reply(self, message: HeartbeatReply) -> None:
-        """Handle a follower's reply to a heartbeat."""
         progress = self.progress.get(message.sender)
         if progress is None or not progress.heard(self.now, message.incarnation, message.damaged, self._log.last_index):
             return
@@ -461,7 +459,6 @@ class Leader:
         return taken
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` if an invariant is violated."""
         for progress in self.progress.values():
             progress.check_invariants(self._log.last_index)
         rounds = [round for round, _, _ in self._reads_by_round]

@@ -193,7 +193,6 @@ class NodeState:
 
     @property
     def voters(self) -> tuple[NodeId, ...]:
-        """The voters of the current configuration."""
         return self.membership.voters
 
     @property
@@ -203,7 +202,6 @@ class NodeState:
 
     @property
     def last_term(self) -> Term:
-        """The term of the newest entry."""
         return self.log.last_term
 
     @property
@@ -365,7 +363,6 @@ class NodeState:
         return self.memory.take(self.membership.members, self.repair.incarnation, confirmed, self.log.term_at(confirmed) or 0)
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` if an invariant is violated."""
         self.log.check_invariants()
         self.repair.check_invariants()
         leads = self.role is Role.LEADER

@@ -95,7 +95,7 @@ class Progress:
     sent_commit_index: LogIndex = 0
     """The commit index that the follower has learned from an append."""
     last_activity: int = 0
-    """The last tick at which an append was sent or answered. A long silence after it means that a message was lost."""
+    """The last tick at which an append was sent or got a reply. A long silence after it means that a message was lost."""
     waiting: bool = False
     """Whether a probe or a snapshot is in flight."""
     inflight: deque[tuple[LogIndex, int]] = attrs.field(factory=deque)
@@ -178,7 +178,6 @@ class Progress:
             self.waiting = True
 
     def check_invariants(self, leader_last: LogIndex) -> None:
-        """Raise ``AssertionError`` if an invariant is violated."""
         assert self.match_index < self.next_index <= leader_last + 1, (self, leader_last)
         assert self.inflight_bytes == sum(size for _, size in self.inflight), self
         assert self.state is ProgressState.REPLICATE or not self.inflight, self

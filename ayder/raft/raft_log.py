@@ -271,7 +271,6 @@ class RaftLog:
             self._recent_first += 1
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` if an invariant is violated."""
         assert self.persisted_index <= self._taken_index <= self.last_index, self
         assert self.commit_index <= self.last_index, self
         assert self._recent_first <= self._taken_index + 1, self

@@ -100,5 +100,4 @@ class Repair:
         self._barrier = None
 
     def check_invariants(self) -> None:
-        """Raise ``AssertionError`` if an invariant is violated."""
         assert self.damaged or self._barrier is None, self._barrier

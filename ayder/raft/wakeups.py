@@ -132,7 +132,6 @@ class MaintenanceTimer:
         self._written_at = now
 
     def hurry(self) -> None:
-        """Make maintenance due now."""
         self._is_due = True
 
     def is_settled(self, now: float) -> bool:

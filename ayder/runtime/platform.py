@@ -114,7 +114,6 @@ class Wakeup:
             self.clear = functools.partial(os.read, self.descriptor, 1)
 
     def close(self) -> None:
-        """Close the descriptors."""
         for descriptor in {self.descriptor, self._write_end}:
             os.close(descriptor)
 
@@ -178,7 +177,6 @@ class _SelectorPollSet:
 
 
 def open_poll_set() -> PollSet:
-    """Return a new, empty ``PollSet``."""
     return select.epoll() if hasattr(select, "epoll") else _SelectorPollSet()
 
 

@@ -251,7 +251,6 @@ class TlsStream(trio.abc.Stream):
         self._is_send_incomplete = False
 
     async def wait_send_all_might_not_block(self) -> None:
-        """Wait until the socket is writable."""
         await trio.lowlevel.wait_writable(self._open_socket())
 
     async def aclose(self) -> None:

@@ -7,23 +7,19 @@ A snapshot is started on the event loop, between two entries, and encoded by a w
 applied. The event loop therefore only *shares* each part of the state: the snapshot gets a table that is immutable or
 copy-on-write. Partitions use ``captures.py`` for this, and committed offsets use ``ConsumerGroups.share``.
 
-To add a new part to the state, make it a named *section*, which needs feature level 3:
-
-1. In ``StateMachine.snapshot``, add a ``Section`` to ``sections`` if the part is not empty. It must encode data that no
-   longer changes, in chunks if it may be large. A part with up to a few thousand small rows can simply be copied.
-2. Rebuild the part in ``StateMachine.restore`` with ``section_of``, and adopt it in ``StateMachine.become``.
-3. Add its commands to ``tests/broker/test_captures.py``, which compares a delayed encoding with an immediate one.
+A new part of the state needs a new feature level and image version. Share it in ``Snapshot``, rebuild it in
+``StateMachine.restore`` and adopt it in ``StateMachine.become``. Add its commands to ``tests/broker/test_captures.py``, which
+compares a delayed encoding with an immediate one.
 
 Invariant: equal states produce equal bytes. Tables are written in insertion order, and every node fills them in log order.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator
 from copy import copy
-from functools import partial
 from itertools import islice
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 
@@ -116,12 +112,8 @@ class StateImage(msgspec.Struct, array_like=True, frozen=True):
     erasures: tuple[Erasure, ...] = ()
     idempotency: SetIdempotencyPolicy | None = None
     sections: dict[str, msgspec.Raw] = {}
-    """The parts of the state that feature level 3 adds, by name. Read one with ``section_of``."""
+    """Reserved for further parts of the state, by name. This release writes none."""
 
-
-Section = Callable[[], Iterable[bytes]]
-"""Returns the MessagePack encoding of one section, in pieces. It is called in a worker thread, possibly more than once."""
-_T = TypeVar("_T")
 
 _encoder = msgspec.msgpack.Encoder()
 _decoder = msgspec.msgpack.Decoder(StateImage)
@@ -153,7 +145,6 @@ class Snapshot:
         timestamps: TimestampsImage | None = None,
         queues: QueueTable | None = None,
         erasures: tuple[Erasure, ...] = (),
-        sections: Mapping[str, Section] | None = None,
     ) -> None:
         self._leading_fields = (index, term, log_time_ms, state_hash, catalogue.next_topic_id, catalogue.default_retention)
         self._topics = [
@@ -172,7 +163,6 @@ class Snapshot:
         self._queues = (queues or QueueTable()).share()
         self._erasures = erasures
         self._idempotency = catalogue.key_limits.policy
-        self._sections = sections or {}
 
     def collect(self, pause: Callable[[], None] = lambda: None) -> list[list[PartitionState]]:
         """Return the state of every partition, by topic. Runs in a worker thread.
@@ -245,7 +235,6 @@ class Snapshot:
         """Return the oldest image version for the fields after the topics, and the last field that must be written."""
         if self._level >= LEVEL_3:
             return IMAGE_VERSION, "sections"
-        assert not self._sections, "an older release would ignore them"
         if self._level > 1:
             return _LEVEL_2, "idempotency"
         version = _LEVEL_1 if self._level else _WITH_SCHEMAS
@@ -270,13 +259,7 @@ class Snapshot:
         yield self._queues.pieces()
         yield [ARRAY.head(len(self._erasures)), *map(_encoder.encode, self._erasures)]
         yield [_encoder.encode(self._idempotency)]
-        yield self._section_pieces()
-
-    def _section_pieces(self) -> Iterator[bytes]:
-        yield MAP.head(len(self._sections))
-        for name, section in self._sections.items():
-            yield _encoder.encode(name)
-            yield from section()
+        yield [MAP.head(0)]  # sections
 
 
 def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, bytes]]:
@@ -351,19 +334,8 @@ def without_membership(data: bytes) -> bytes:
         timestamps=image.timestamps,
         queues=QueueTable.from_image(image.queues),
         erasures=image.erasures,
-        sections={name: partial(list, (bytes(raw),)) for name, raw in image.sections.items()},
     )
     return snapshot.encode()
-
-
-def section_of(image: StateImage, name: str, kind: type[_T]) -> _T | None:
-    """Decode a section as ``kind``, or return ``None`` if the image lacks it. Raises ``CorruptLog``."""
-    if name not in image.sections:
-        return None
-    try:
-        return msgspec.msgpack.decode(image.sections[name], type=kind)
-    except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise CorruptLog(f"cannot decode the checkpoint's section {name!r}: {error}") from error
 
 
 def catalogue_of(image: StateImage) -> TopicCatalogue:
@@ -424,5 +396,4 @@ def groups_of(image: StateImage) -> ConsumerGroups:
 
 
 def streams_of(image: StateImage) -> StreamTable:
-    """Rebuild the continuous queries from an image."""
     return StreamTable({stream.name: stream for stream in image.streams})

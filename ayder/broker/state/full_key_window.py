@@ -108,7 +108,6 @@ class IdempotencyWindow:
         return self._oldest[self._oldest_keys[-1]]
 
     def forget_oldest(self) -> None:
-        """Forget the oldest key."""
         if not self._oldest_keys:
             self._begin_generation()
         del self._oldest[self._oldest_keys.pop()]

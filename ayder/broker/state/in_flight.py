@@ -566,7 +566,6 @@ class InFlightRecords:
 
     @classmethod
     def of(cls, image: InFlightImage, *, keyed: bool) -> InFlightRecords:
-        """Rebuild the records from a checkpoint image."""
         records = cls(image.frontier, keyed=keyed)
         records.leased, records.owner = image.leased, image.owner
         records.cancelled, records.expedited = set(image.cancelled), set(image.expedited)

@@ -310,7 +310,6 @@ class QueueTable:
 
     @classmethod
     def from_image(cls, image: QueuesImage) -> QueueTable:
-        """Restore the queues from a checkpoint image."""
         table = cls(next_id=image.next_id, last_lease=image.last_lease)
         for saved in image.queues:
             queue = Queue(saved.queue_id, saved.topic_id, saved.group, saved.settings, saved.dead, saved.removed)

@@ -47,12 +47,10 @@ class DataFile:
         """The file has no holes before this position."""
 
     def close(self) -> None:
-        """Close the file."""
         os.close(self.fd)
 
     @property
     def length(self) -> int:
-        """The length of the file in bytes."""
         return os.fstat(self.fd).st_size
 
     def reserve(self, end: int) -> OSError | None:

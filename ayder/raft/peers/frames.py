@@ -169,11 +169,9 @@ class Body:
         self._at = 0
 
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
-        """Read the fields described by ``layout``."""
         return layout.unpack(self.take(layout.size))
 
     def take(self, count: int) -> memoryview:
-        """Read ``count`` bytes."""
         start, self._at = self._at, self._at + count
         if self._at > len(self._view):
             raise ProtocolError("a frame is shorter than its contents require")

@@ -72,7 +72,6 @@ class Refusal:
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """Encode a hello as a frame."""
     head = _HELLO.pack(_MAGIC, hello.oldest, hello.newest, 0, hello.cluster_id)
     return b"".join(frame(FrameType.HELLO, head + encode_text(hello.sender) + encode_text(hello.receiver)))
 

@@ -224,7 +224,6 @@ class PeerNetwork:
         return [origin.rpartition(":")[0] for origin in self._inbound.origins()]
 
     def is_connected_to_us(self, peer: NodeId) -> bool:
-        """Return whether a peer has a connection to this node."""
         return self._inbound.is_connected(peer)
 
     @property
@@ -269,7 +268,6 @@ class PeerNetwork:
         return None if message is None else self._stamped(message)
 
     def status(self) -> NetworkStatus:
-        """Return a snapshot of the state of all connections."""
         peers = {peer: self._peer_status(outbound) for peer, outbound in self._outbound.items()}
         return NetworkStatus(peers, self._inbound.refused, self._unroutable)
 

@@ -121,7 +121,6 @@ class OutboundPeer:
     # -- non-blocking interface
     @property
     def queued_messages(self) -> int:
-        """The number of messages waiting to be sent."""
         return len(self._queue)
 
     def send(self, message: Message) -> None:
