@@ -139,7 +139,7 @@ async def test_delayed_records_are_read_once_and_within_a_budget(monkeypatch):
 
 async def test_queues_beyond_the_label_limit_are_measured_in_turn(monkeypatch):
     monkeypatch.setattr(operations, "MAX_LABELS", 1)
-    monkeypatch.setattr(sampling, "_REST", 1)
+    monkeypatch.setattr(sampling, "_OTHERS_PER_SCRAPE", 1)
     async with one_partition() as client:
         node = Node(client)
         for topic in ("shown", "paused", "stopped"):

@@ -208,14 +208,14 @@ async def test_an_exception_in_the_state_machine_stops_the_node(monkeypatch):
 
 
 async def test_the_monitor_examines_the_other_queues(monkeypatch):
-    def problems_of(_config, _state, queue, _now_ms):
+    def problems_of(_monitor, queue):
         return raise_injected() if queue.group == "bad" else [health.Problem(health.STUCK, "")]
 
     async with running() as client:
         await client.produce("t", b"x")
         for group in ("a", "bad", "c"):
             await client.post(f"/broker/queue/t/{group}/receive")
-        monkeypatch.setattr(health, "problems_of", problems_of)
+        monkeypatch.setattr(health.QueueMonitor, "problems", problems_of)
         assert any("2 work queues are stuck" in one for one in (await client.get("/ready"))["warnings"])
         assert client.node.supervisor.failing() == {"queue_monitor": "Injected"}
 

@@ -5,6 +5,13 @@ partitions (``SharedPartition``, or ``ExclusivePartition`` when the queue is ord
 ``LeasedBatch``. ``OpBatcher`` combines the leases, acknowledgements and nacks of many workers into one log command. Other
 modules prefetch records, move them to and from dead-letter topics, and report statistics.
 
+Terms used throughout the package:
+
+* A partition's *frontier* is the first offset that the queue has not read, and its *floor* is the first that is not finished.
+* The *in-flight* records are those before the frontier that are not finished. They are stored in *chunks* of columns.
+* A record is *due* once its delay, backoff or lease has expired. Times are log times, in milliseconds.
+* A *dead letter* is the copy of a failed record in the dead-letter topic. Variables call that topic ``dead``.
+
 Nothing here is authoritative. The replicated state (``broker/state/queues.py``) validates every operation, and a new leader
 rebuilds the dispatch state from it (ADR 0034).
 """

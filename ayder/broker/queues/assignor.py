@@ -46,30 +46,34 @@ class PartitionAssignor:
     def claims(self, worker: str, owners: Mapping[int, str], now_ms: int, busy: Callable[[int], bool]) -> list[int]:
         """Return the partitions to assign to ``worker`` now.
 
-        ``owners`` maps every partition to its owner, or to "" if it has none.
+        ``owners`` maps every partition to its owner, or to "" if it has none. ``busy`` returns whether a partition's owner
+        holds a lease on it. Partitions without an active owner are taken first, then those of the worker that has the most.
         """
-        self._active_until = {name: at for name, at in self._active_until.items() if at > now_ms or name == worker}
+        self._active_until = {name: until for name, until in self._active_until.items() if until > now_ms or name == worker}
         self._moving = {number: to for number, to in self._moving.items() if to in self._active_until and owners[number] != to}
         unassigned: list[int] = []
         held: dict[str, list[int]] = {name: [] for name in (*self._active_until, worker)}
         for number, owner in owners.items():
             held.get(owner, unassigned).append(number)
+
         fair_share, remainder = divmod(len(owners), len(held))
-        own = len(held[worker])
+        max_share = fair_share + 1 if remainder else fair_share
+        share = len(held[worker])
         free = [number for number in unassigned if number not in self._moving and not busy(number)]
-        claimed = free[: max(0, fair_share + (remainder > 0) - own)]
-        own += len(claimed) + sum(to == worker for to in self._moving.values())
-        while own < fair_share:
-            donor = max(held, key=lambda name: len(self._kept(held[name])))
-            kept = self._kept(held[donor])
-            if donor == worker or len(kept) < own + 2:
+        claimed = free[: max(0, max_share - share)]
+        share += len(claimed) + sum(to == worker for to in self._moving.values())
+        while share < fair_share:
+            donor = max(held, key=lambda name: len(self._not_moving(held[name])))
+            kept = self._not_moving(held[donor])
+            if donor == worker or len(kept) < share + 2:  # a move would not improve the balance
                 break
             self._moving[kept[-1]] = worker
-            own += 1
+            share += 1
+
         ready = [number for number, to in self._moving.items() if to == worker and not busy(number)]
         for number in ready:
             del self._moving[number]
         return claimed + ready
 
-    def _kept(self, numbers: list[int]) -> list[int]:
+    def _not_moving(self, numbers: list[int]) -> list[int]:
         return [number for number in numbers if number not in self._moving]

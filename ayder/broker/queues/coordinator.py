@@ -1,5 +1,12 @@
 """Serve the requests of queue workers: create queues, wait for records, and acknowledge, nack or extend leases.
 
+A receive repeats these steps until it has records or its deadline passes:
+
+1. Do the work that blocks the queue's ``Dispatcher``: read a missing page, end the delays of erased records, and dead-letter
+   the records that have no attempts left.
+2. Let the dispatcher select records and propose their leases. If there are none, sleep until there may be some.
+3. Wait until the leases have been applied. If a concurrent change took all the records, start again.
+
 Requests are served only on the leader, and every wait has a deadline. All state here is discarded when leadership changes;
 the next leader rebuilds it from the replicated state.
 """
@@ -22,13 +29,7 @@ from ayder.broker.queues.dead_letters import DeadLetterWriter
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.failure_reasons import failure_notes
 from ayder.broker.queues.health import QueueMonitor
-from ayder.broker.queues.last_attempts import (
-    LastAttempts,
-    NackPlan,
-    NackResult,
-    Range,
-    submit_and_wait,
-)
+from ayder.broker.queues.last_attempts import LastAttempts, NackPlan, NackResult, Range, submit_and_wait
 from ayder.broker.queues.leased_batch import Incomplete, LeasedBatch, ReceiveOptions, Settlement, empty_batch
 from ayder.broker.queues.move_tasks import MOVE_TASK, MoveTasks
 from ayder.broker.queues.op_batcher import IGNORE_OUTCOME, OpBatcher, OpWaiter, Outcome
@@ -58,6 +59,7 @@ _RELEASE_S: Final = 1.0
 _ACTIVE_QUEUES: Final = 64
 """Number of recently used queues that may keep a batch of records in memory outside the caches."""
 _FEW_RECORDS: Final = 100
+"""Maximum number of records in a small receive."""
 _SHORT_READ_BYTES: Final = 256 << 10
 """Byte limit of the first disk read for a small receive. Reading ``max_bytes`` would evict other cached partitions."""
 
@@ -78,14 +80,14 @@ class QueueCoordinator:
         levels: FeatureLevels,
         supervisor: Supervisor,
     ) -> None:
-        self.monitor = QueueMonitor(config, state, driver, supervisor)
+        self.monitor = QueueMonitor(config.topics, state, driver, supervisor)
         self.writer = DeadLetterWriter(config.topics, state, store, proposer)
-        self._last_attempts = LastAttempts(config.topics, state, proposer, fetcher, self.writer)
+        self._last_attempts = LastAttempts(state, proposer, fetcher, self.writer)
         self.dead_letters = DeadLetterIndex(state, fetcher)
         self.visibility = VisibilityCounter(state, fetcher, proposer.now_ms)
         self.move_tasks = MoveTasks(state, proposer, self, self.writer, supervisor)
         self._supervisor = supervisor
-        self._config = config
+        self._settings = config.topics
         self._state = state
         self._driver = driver
         self._proposer = proposer
@@ -98,6 +100,7 @@ class QueueCoordinator:
         self._prune_at = 0
         """The number of dispatchers at which those of deleted queues are next removed."""
         self._active: dict[Dispatcher, None] = {}
+        """The dispatchers that may keep records in memory, oldest first."""
         self._opening = trio.Lock()
         self._groups_expire = config.topics.group_idle_ms > 0
 
@@ -109,7 +112,6 @@ class QueueCoordinator:
             dispatcher.forget_records()
 
     def tasks(self) -> list[Task]:
-        """Return the background tasks."""
         return [
             Task("queue_monitor", Policy.RESTART, self.monitor.run),
             Task(PREFETCH_TASK, Policy.RESTART, self._prefetcher.run),
@@ -146,7 +148,7 @@ class QueueCoordinator:
             return await self._put(topic, group, change(DEFAULT_QUEUE_SETTINGS if queue is None else queue.settings))
 
     async def _put(self, topic: Topic, group: str, settings: QueueSettings | None) -> Queue:
-        limit = self._config.topics.max_groups
+        limit = self._settings.max_groups
         if settings is None and len(self._state.queues.by_id) >= limit:
             raise AyderError(
                 ErrorCode.INVALID_REQUEST,
@@ -163,32 +165,31 @@ class QueueCoordinator:
         return queue
 
     def dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
-        """Return the queue's dispatcher, creating it on first use. Every request of a worker comes here."""
+        """Return the queue's dispatcher, creating it on first use, and mark the queue as in use."""
         if self._groups_expire:
             self._group_activity.queue_used(queue.group)
         dispatcher = self._dispatchers.get(queue.queue_id)
         if dispatcher is None or dispatcher.queue is not queue:
-            if len(self._dispatchers) >= self._prune_at:
-                known = self._state.queues.by_id
-                self._dispatchers = {number: one for number, one in self._dispatchers.items() if known.get(number) is one.queue}
-                self._prune_at = 2 * len(self._dispatchers)
-            dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
-                self._config,
-                self._state,
-                self._driver,
-                self._proposer,
-                OpBatcher(self._proposals, self._proposer, queue.queue_id),
-                self._fetcher,
-                self._prefetcher,
-                queue,
-                topic,
-            )
+            dispatcher = self._add_dispatcher(queue, topic)
         if dispatcher not in self._active:
             self._active[dispatcher] = None
             if len(self._active) > _ACTIVE_QUEUES:
                 oldest = next(iter(self._active))
                 del self._active[oldest]
                 oldest.pages.forget()
+        return dispatcher
+
+    def _add_dispatcher(self, queue: Queue, topic: Topic) -> Dispatcher:
+        if len(self._dispatchers) >= self._prune_at:
+            queues = self._state.queues.by_id
+            self._dispatchers = {
+                queue_id: old for queue_id, old in self._dispatchers.items() if queues.get(queue_id) is old.queue
+            }
+            self._prune_at = 2 * len(self._dispatchers)
+        batcher = OpBatcher(self._proposals, self._proposer, queue.queue_id)
+        dispatcher = self._dispatchers[queue.queue_id] = Dispatcher(
+            self._settings, self._state, self._driver, self._proposer, batcher, self._fetcher, self._prefetcher, queue, topic
+        )
         return dispatcher
 
     # -- receiving ------------------------------------------------------------------------------------------------
@@ -241,7 +242,7 @@ class QueueCoordinator:
             if self._must_end_delays(dispatcher):
                 await dispatcher.erased_delays.search_page(partial(self._end_delays, dispatcher))
             if dispatcher.exhausted:
-                with trio.CancelScope(shield=True):  # or the records would stay leased to no worker; each write has a timeout
+                with trio.CancelScope(shield=True):  # an interruption would leave the records leased; each write has a timeout
                     await self._last_attempts.dead_letter_exhausted(dispatcher)
             batch = await self._poll_in_turn(dispatcher, options, deadline, scan_until)
             if batch is not None:
@@ -257,11 +258,10 @@ class QueueCoordinator:
 
     def _is_deleted(self, queue: Queue) -> bool:
         """Return whether the queue has been deleted but its topic has not, so that the worker's next receive starts a new one."""
-        state = self._state
-        return queue.queue_id not in state.queues.by_id and queue.topic_id in state.catalogue.by_id
+        return queue.queue_id not in self._state.queues.by_id and queue.topic_id in self._state.catalogue.by_id
 
     def _must_end_delays(self, dispatcher: Dispatcher) -> bool:
-        """Return whether to search for erased records with a delay. The search waits until every member supports its result."""
+        """Return whether to search for erased records that have a delay. Every member must support ``END_DELAY`` first."""
         return dispatcher.erased_delays.is_pending() and not self._levels.members_below(RELEASE_LEVEL)
 
     async def _end_delays(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> None:
@@ -332,22 +332,22 @@ class QueueCoordinator:
 
         The caller holds the dispatcher's ``read_lock``.
         """
-        cache_miss = dispatcher.cache_miss
-        if cache_miss is None:
+        miss = dispatcher.cache_miss
+        if miss is None:
             return
         try:
-            if self._fetcher.from_memory(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes) is None:
+            if self._fetcher.from_memory(miss.partition, miss.offset, miss.count, miss.max_bytes) is None:
                 with trio.CancelScope(shield=True):
-                    dispatcher.pages.loaded = await self._read(cache_miss)
+                    dispatcher.pages.loaded = await self._read(miss)
         finally:
             dispatcher.cache_miss = None  # Cleared last, because workers that arrive during the read report the same page.
 
-    async def _read(self, cache_miss: CacheMiss) -> Page:
-        if cache_miss.count <= _FEW_RECORDS and cache_miss.max_bytes > _SHORT_READ_BYTES:
-            page = await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, _SHORT_READ_BYTES)
-            if page.count == cache_miss.count or not page.truncated:
+    async def _read(self, miss: CacheMiss) -> Page:
+        if miss.count <= _FEW_RECORDS and miss.max_bytes > _SHORT_READ_BYTES:
+            page = await self._fetcher.fetch(miss.partition, miss.offset, miss.count, _SHORT_READ_BYTES)
+            if page.count == miss.count or not page.truncated:
                 return page
-        return await self._fetcher.fetch(cache_miss.partition, cache_miss.offset, cache_miss.count, cache_miss.max_bytes)
+        return await self._fetcher.fetch(miss.partition, miss.offset, miss.count, miss.max_bytes)
 
     async def _wait_applied(self, dispatcher: Dispatcher, batch: LeasedBatch) -> None:
         """Wait until the batch's leases have been applied, and release them if cancelled. Raises ``AyderError``."""
@@ -379,16 +379,13 @@ class QueueCoordinator:
 
         With ``worker``, also give up that worker's partitions, each as soon as the worker holds no lease on it.
         """
-        dispatcher, found = self.dispatcher(queue, topic), NackResult()
+        dispatcher, result = self.dispatcher(queue, topic), NackResult()
         if ranges:
             ops = self._release_ops(ranges)
-            for op, refused in zip(ops, await submit_and_wait(dispatcher, ops), strict=True):
-                assert isinstance(refused, tuple), refused
-                found.waiting += op.count - len(refused)
-                found.refused += [(op.partition, op.lease, one) for one in refused]
+            result.add_outcomes(ops, await submit_and_wait(dispatcher, ops))
         if worker and queue.settings.order == BY_PARTITION:
             await dispatcher.ownership.resign(worker)
-        return found
+        return result
 
     async def take_back(self, queue: Queue, topic: Topic, last_lease: int) -> None:
         """Release all leases numbered up to ``last_lease``, whose workers are known to be gone. Raises ``AyderError``."""
@@ -426,7 +423,7 @@ class QueueCoordinator:
 
     def has_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> bool:
         """Return whether any of the records is on its last attempt. Such records must go through ``nack``, not ``settle``."""
-        return any(spent for *_, spent in self._last_attempts.split_by_last_attempt(queue, ranges))
+        return any(is_last for _, is_last in self._last_attempts.split_by_last_attempt(queue, ranges))
 
     async def nack(self, queue: Queue, topic: Topic, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
         """Nack records, moving those on their last attempt to the dead-letter topic. Raises ``AyderError``."""
@@ -440,7 +437,7 @@ class QueueCoordinator:
         return plan
 
     async def note_failures(self, queue: Queue, topic: Topic, ranges: Sequence[Range], reason: str) -> None:
-        """Propose the reason for records that the caller nacks next. Any failure is left for that nack to report."""
+        """Store ``reason`` with the records that the caller is about to nack. Errors are ignored: the nack reports them."""
         retried = [held for held, is_last in self._last_attempts.split_by_last_attempt(queue, ranges) if not is_last]
         if notes := await self._failure_notes(queue, topic, retried, reason):
             with suppress(AyderError):
@@ -469,16 +466,14 @@ class QueueCoordinator:
     async def change_records(
         self, queue: Queue, topic: Topic, kind: QueueOpKind, positions: Sequence[Position]
     ) -> dict[Position, str]:
-        """Apply ``CANCEL`` or ``RUN_NOW`` to records, and return the reason for each refused one. Raises ``AyderError``."""
+        """Apply ``CANCEL`` or ``RUN_NOW`` to records, and return the reason for each rejected one. Raises ``AyderError``."""
         ops = [QueueOp(kind, partition, offset, 1, 0, 0) for partition, offset in sorted(positions)]
-        refusals = {}
-        for op, refused in zip(ops, await self._control(self.dispatcher(queue, topic), ops), strict=True):
-            assert isinstance(refused, tuple), refused
-            refusals.update({Position(op.partition, offset): reason for offset, reason in refused})
-        return refusals
+        result = NackResult()
+        result.add_outcomes(ops, await self._control(self.dispatcher(queue, topic), ops))
+        return {Position(rejection.partition, rejection.offset): rejection.reason for rejection in result.rejected}
 
     def require_control(self) -> None:
-        """Raise the feature level for pausing, cancelling and running records now. Raises ``AyderError``."""
+        """Propose the feature level that ``PAUSE``, ``CANCEL`` and ``RUN_NOW`` need. Raises ``AyderError``."""
         self._levels.propose(LEVEL_3)
 
     async def _control(self, dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Sequence[Outcome]:

@@ -13,6 +13,8 @@ from bisect import bisect_left
 from collections.abc import Collection, Iterator, Sequence
 from typing import Final, NamedTuple
 
+import attrs
+
 from ayder.broker.queues.dead_letters import GROUP, OFFSET, PARTITION, TOPIC, consuming_queues, leased_records, redrive_group
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.machine import StateMachine
@@ -37,18 +39,16 @@ class Position(NamedTuple):
     offset: int
 
 
+@attrs.define(eq=False)
 class _Letters:
     """One queue's dead letters in one partition of the dead-letter topic, in columns."""
 
-    __slots__ = ("offsets", "original_offsets", "original_partitions")
-
-    def __init__(self) -> None:
-        self.offsets = array("Q")
-        self.original_partitions = array("I")
-        self.original_offsets = array("Q")
+    offsets: array[int] = attrs.Factory(lambda: array("Q"))
+    original_partitions: array[int] = attrs.Factory(lambda: array("I"))
+    original_offsets: array[int] = attrs.Factory(lambda: array("Q"))
 
     def copies_of(self, originals: Collection[Position]) -> Iterator[tuple[int, Position]]:
-        """Yield the offset of each dead letter of one of these records, with the record's position."""
+        """Yield (offset of the dead letter, position of its original) for each dead letter made from one of ``originals``."""
         for original_offset in {original.offset for original in originals}.intersection(self.original_offsets):
             at = -1
             for _ in range(self.original_offsets.count(original_offset)):
@@ -57,14 +57,13 @@ class _Letters:
                     yield self.offsets[at], original
 
 
+@attrs.define(eq=False)
 class _PartitionIndex:
     """The dead letters of one partition before the offset ``read_to``, by original topic and group."""
 
-    __slots__ = ("by_queue", "log_start", "read_to")
-
-    def __init__(self) -> None:
-        self.by_queue: dict[tuple[str, str], _Letters] = {}
-        self.log_start = self.read_to = 0
+    by_queue: dict[tuple[str, str], _Letters] = attrs.Factory(dict)
+    log_start: int = 0
+    read_to: int = 0
 
     def add(self, page: Page) -> None:
         for letter in leased_records(page, 0):
@@ -90,7 +89,7 @@ class _PartitionIndex:
 
 
 class DeadLetterIndex:
-    """Answers questions about the pending dead letters of any queue."""
+    """Counts, lists and locates the pending dead letters of any queue."""
 
     def __init__(self, state: StateMachine, fetcher: Fetcher) -> None:
         self._state = state
@@ -104,7 +103,6 @@ class DeadLetterIndex:
             self._partitions.pop(uid, None)
 
     def clear(self) -> None:
-        """Free the whole index."""
         self._partitions.clear()
 
     def topic_of(self, queue: Queue) -> Topic | None:
@@ -133,7 +131,8 @@ class DeadLetterIndex:
     async def page(self, queue: Queue, topic: Topic, dead: Topic, start: Position, limit: int) -> list[Position]:
         """Return the positions in ``dead`` of up to ``limit`` pending dead letters, from ``start`` on. Raises ``AyderError``."""
         positions, time_slice = list[Position](), TimeSlice()
-        for number, index in list(enumerate(await self._read(dead) or ()))[start.partition :]:
+        indexes = await self._read(dead) or []
+        for number, index in enumerate(indexes[start.partition :], start.partition):
             letters = index.by_queue.get((topic.name, queue.group))
             first = start.offset if number == start.partition else 0
             for offsets in self._pending(queue, dead, dead.partitions[number], letters, first):
@@ -147,23 +146,24 @@ class DeadLetterIndex:
     async def locate(
         self, queue: Queue, topic: Topic, dead: Topic, originals: Collection[Position], *, include_acknowledged: bool
     ) -> dict[Position, Position]:
-        """Find the pending dead letters of these records, and map their positions in ``dead`` to those of the records.
+        """Find the pending dead letters that were made from the records at ``originals``. Raises ``AyderError``.
 
-        Raises ``AyderError``.
+        The result maps each dead letter's position in ``dead`` to the position of its original in ``topic``.
         """
         located, time_slice = {}, TimeSlice()
         for number, index in enumerate(await self._read(dead) or ()):
             letters, uid = index.by_queue.get((topic.name, queue.group)), dead.partitions[number].uid
-            readers = self._readers(queue, dead, include_acknowledged=include_acknowledged)
-            for offset, original in list(letters.copies_of(originals)) if letters else ():
-                if all(reader.in_flight[uid].unfinished_among([offset]) for reader in readers):
-                    located[Position(number, offset)] = original
+            if letters is not None:
+                readers = self._readers(queue, dead, include_acknowledged=include_acknowledged)
+                for offset, original in letters.copies_of(originals):
+                    if all(reader.in_flight[uid].unfinished_among([offset]) for reader in readers):
+                        located[Position(number, offset)] = original
             if time_slice.is_over:
                 await time_slice.next()
         return located
 
     def _readers(self, queue: Queue, dead: Topic, *, include_acknowledged: bool = False) -> list[Queue]:
-        """Return the queues on the dead-letter topic of which none has finished a pending dead letter."""
+        """Return the queues that read the dead-letter topic. A dead letter is pending until any of them finishes it."""
         readers = [] if include_acknowledged else consuming_queues(self._state.queues, dead)
         progress = self._state.queues.by_name.get((dead.topic_id, redrive_group(queue.group)))
         return readers if progress is None else [progress, *readers]
@@ -171,7 +171,7 @@ class DeadLetterIndex:
     def _pending(
         self, queue: Queue, dead: Topic, partition: Partition, letters: _Letters | None, start: int
     ) -> Iterator[Sequence[int]]:
-        """Yield the offsets of the pending dead letters from ``start`` on, a few at a time. The caller may yield in between."""
+        """Yield the offsets of the pending dead letters from ``start`` on, in batches. The caller may await between batches."""
         while letters is not None:
             readers = [reader.in_flight[partition.uid] for reader in self._readers(queue, dead)]
             at = bisect_left(letters.offsets, max([start, partition.log_start_offset, *(records.floor for records in readers)]))
@@ -186,7 +186,7 @@ class DeadLetterIndex:
     async def _read(self, dead: Topic, budget: float = float("inf")) -> list[_PartitionIndex] | None:
         """Index the topic's new records, and return the index of each partition, or ``None`` after ``budget`` records."""
         indexes, time_slice = [], TimeSlice()
-        if dead.partitions[0].uid not in self._partitions:  # a new topic is the occasion to free the deleted ones
+        if dead.partitions[0].uid not in self._partitions:  # when a topic is first indexed, drop the deleted ones
             self.forget([uid for uid in self._partitions if self._state.catalogue.partition(uid) is None])
         for partition in list(dead.partitions):
             index, end = self._partitions.setdefault(partition.uid, _PartitionIndex()), partition.next_offset

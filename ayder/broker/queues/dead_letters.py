@@ -59,6 +59,9 @@ _REDRIVE_SUFFIX: Final = ".redrive"
 _MAX_GROUP_CHARACTERS: Final = 128 - len(_REDRIVE_SUFFIX)
 EXPIRED_REASON: Final = "the lease ended without an answer"
 
+_Addressed = Sequence[tuple[int, Record]]
+"""Records to append, each with its partition number."""
+
 
 class FirstPosition(NamedTuple):
     """Where and when a message was stored before it first became a dead letter. Its SQS message id is derived from this."""
@@ -162,25 +165,29 @@ def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> i
 
 
 def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]:
-    """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges."""
-    begin = 0
-    for at in range(1, len(held) + 1):
-        before = held[at - 1]
-        if at == len(held) or (held[at].partition, held[at].offset, held[at].lease) != (
-            before.partition, before.offset + 1, before.lease,
-        ):  # fmt: skip
-            yield held[begin].partition, held[begin].offset, at - begin, held[begin].lease
-            begin = at
+    """Merge consecutive records of the same lease into (partition, first offset, count, lease) ranges, keeping their order."""
+    if not held:
+        return
+    first, count = held[0], 0
+    for record in held:
+        if (record.partition, record.offset, record.lease) != (first.partition, first.offset + count, first.lease):
+            yield first.partition, first.offset, count, first.lease
+            first, count = record, 0
+        count += 1
+    yield first.partition, first.offset, count, first.lease
 
 
+@attrs.define(eq=False)
 class DeadLetterWriter:
     """Moves leased records between a queue's topic and its dead-letter topic."""
 
-    def __init__(self, settings: TopicsConfig, state: StateMachine, store: LogStore, proposer: Proposer) -> None:
-        self._settings = settings
-        self._state = state
-        self._store = store
-        self._proposer = proposer
+    _settings: TopicsConfig
+    _state: StateMachine
+    _store: LogStore
+    _proposer: Proposer
+
+    def can_dead_letter(self, queue: Queue) -> bool:
+        return can_dead_letter(queue, self._state.catalogue, self._settings)
 
     async def dead_letter_topic(self, name: str, origin: Topic) -> Topic:
         """Return a dead-letter topic of ``origin``, creating it if it is missing and that is allowed. Raises ``AyderError``."""
@@ -217,9 +224,8 @@ class DeadLetterWriter:
                 origin_headers[FIRST_POSITION] = " ".join(map(str, letter.first_position or own))
             headers = [(name, value) for name, value in letter.headers if name not in _NOT_COPIED]
             headers += [(name, str(value).encode()) for name, value in origin_headers.items()]
-            number = (
-                partition_for_key(letter.key, len(target.partitions)) if letter.key else letter.partition % len(target.partitions)
-            )
+            count = len(target.partitions)
+            number = partition_for_key(letter.key, count) if letter.key else letter.partition % count
             records.append((number, Record(letter.value, letter.key, encode_headers(headers), letter.timestamp_ms)))
             if time_slice.is_over:  # hashing a long key takes half a millisecond
                 await time_slice.next()
@@ -237,29 +243,23 @@ class DeadLetterWriter:
         dead = self._state.catalogue.by_id.get(queue.topic_id)
         may_be_recreated = by_key and dead is not None and dead.created_index < target.created_index
         for letter in chosen:
-            own = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
-            is_return = letter.origin.get(TOPIC) == target.name
-            record = Record(
-                letter.value, letter.key, (*own, (ONLY_FOR, group.encode())) if is_return else own, letter.timestamp_ms
-            )
-            if not is_return:
-                number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
-            elif may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
-                number = partition_for_key(letter.key, len(target.partitions))  # its partition was one of the deleted topic
+            headers = tuple((name, value) for name, value in letter.headers if name not in _NOT_COPIED)
+            if letter.origin.get(TOPIC) == target.name:
+                headers += ((ONLY_FOR, group.encode()),)
+                if may_be_recreated and letter.key and letter.number(TOPIC_CREATED) != target.created_index:
+                    # It came from a deleted topic with the same name, so its original partition means nothing.
+                    number = partition_for_key(letter.key, len(target.partitions))
+                else:
+                    number = _redrive_partition(letter, target, by_key=by_key)
             else:
-                number = _redrive_partition(letter, target, by_key=by_key)
-            records.append((number, record))
+                number = partition_for_key(letter.key, len(target.partitions)) if letter.key else 0
+            records.append((number, Record(letter.value, letter.key, headers, letter.timestamp_ms)))
             if time_slice.is_over:
                 await time_slice.next()
         return await self._move(queue, chosen, QueueOpKind.ACK, target, records)
 
     async def _move(
-        self,
-        queue: Queue,
-        held: Sequence[LeasedRecord],
-        kind: QueueOpKind,
-        target: Topic,
-        records: Sequence[tuple[int, Record]],
+        self, queue: Queue, held: Sequence[LeasedRecord], kind: QueueOpKind, target: Topic, records: _Addressed
     ) -> int:
         """Move records in order, in as many log entries as they need, and return how many were moved.
 
@@ -281,12 +281,7 @@ class DeadLetterWriter:
         return moved + await self._move(queue, held[half:], kind, target, records[half:])
 
     async def _move_atomically(
-        self,
-        queue: Queue,
-        held: Sequence[LeasedRecord],
-        kind: QueueOpKind,
-        target: Topic,
-        records: Sequence[tuple[int, Record]],
+        self, queue: Queue, held: Sequence[LeasedRecord], kind: QueueOpKind, target: Topic, records: _Addressed
     ) -> bool:
         """Remove records from a queue and append ``records`` to ``target`` in one entry. Return ``False`` if a lease was lost."""
         ranges = tuple(_ranges(held))
@@ -297,16 +292,15 @@ class DeadLetterWriter:
             place = len(by_partition.setdefault(number, []))
             by_partition[number].append(record)
             copies.setdefault(number, []).append(Copy(place, partition_uid(queue.topic_id, original.partition), original.offset))
-        runs = [(RUN, encode_records(target.topic_id, number, of_one)) for number, of_one in by_partition.items()]
+        runs = [(RUN, encode_records(target.topic_id, number, run)) for number, run in by_partition.items()]
         conditions: tuple[Condition, ...] = (
             LeasesHeld(queue.queue_id, ranges),
             *(EndsAt(target.partitions[number].uid) for number in by_partition),
         )
         body = QUEUE_HEAD.pack(queue.queue_id) + b"".join(map(encode_op, ops))
         commands = [(QUEUE_OPS, body), *runs]
-        verdict = await self._proposer.execute_guarded(
-            Guard(conditions, len(commands)), commands, copies=dict(enumerate(copies.values(), 1))
-        )
-        if verdict.failed:
+        copies_by_command = dict(enumerate(copies.values(), 1))
+        verdict = await self._proposer.execute_guarded(Guard(conditions, len(commands)), commands, copies=copies_by_command)
+        if verdict.failed:  # the index of the failed condition: 0 is a lost lease, and any other is a missing partition
             raise AyderError(ErrorCode.TOPIC_NOT_FOUND, f"topic {target.name!r} was deleted", topic=target.name)
         return verdict.failed is None

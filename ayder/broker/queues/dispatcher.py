@@ -32,6 +32,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import chain
+from typing import NamedTuple
 
 import trio
 
@@ -39,7 +40,6 @@ from ayder.broker.proposer import Proposer
 from ayder.broker.queues.dead_letters import can_dead_letter
 from ayder.broker.queues.erased_delays import ErasedDelays
 from ayder.broker.queues.exclusive_partition import ExclusivePartition
-from ayder.broker.queues.growth import KeysAcrossGrowth
 from ayder.broker.queues.leased_batch import (
     AckAndReceiveWaiter,
     Incomplete,
@@ -59,7 +59,7 @@ from ayder.broker.queues.ownership import Ownership
 from ayder.broker.queues.page_source import CacheMiss, PageSource
 from ayder.broker.queues.prefetcher import Prefetcher
 from ayder.broker.queues.recent_workers import RecentWorkers
-from ayder.broker.queues.shared_partition import SharedPartition
+from ayder.broker.queues.shared_partition import CrossPartitionOrder, SharedPartition
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.run_cache import CachedRun
 from ayder.broker.state.in_flight import InFlightRecords
@@ -67,7 +67,7 @@ from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.topic_reader import SHARES
-from ayder.config.settings import Config
+from ayder.config.settings import TopicsConfig
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 from ayder.model.records import partition_of
@@ -77,18 +77,24 @@ from ayder.raft.driver import Driver
 _MAX_SKIPPED = 4_000
 """Maximum number of delayed or ineligible records that one call skips before it yields to the event loop."""
 _MAX_MISSES = 4
-"""Number of uncached partitions at which one call stops searching a wide topic."""
+"""Number of uncached partitions at which one call stops searching a wide topic, which has more than ``SHARES`` partitions."""
+
+
+class Exhausted(NamedTuple):
+    """Consecutive records that are due but must not be delivered, because they are erased or have no attempts left."""
+
+    partition: int
+    first: int
+    length: int
+    is_erased: bool
 
 
 class Dispatcher:
-    """Selects records from a queue's partitions and leases them to workers.
-
-    Exists only on the leader and is discarded when leadership changes.
-    """
+    """Selects records from a queue's partitions, which take turns, and leases them to workers."""
 
     def __init__(
         self,
-        config: Config,
+        settings: TopicsConfig,
         state: StateMachine,
         driver: Driver,
         proposer: Proposer,
@@ -108,12 +114,11 @@ class Dispatcher:
         self.pages = PageSource(fetcher, prefetcher)
         self.cache_miss: CacheMiss | None = None
         """The page to read from disk next. After an ``acquire`` that leased nothing, it is the page that call needed, if any."""
-        self.exhausted: list[tuple[int, int, int, bool]] = []
-        """Records that are erased or have no attempts left, as (partition, first offset, count, whether they are erased)."""
+        self.exhausted: list[Exhausted] = []
         self.workers = RecentWorkers()
         self.pending_pauses = 0
         """Number of pauses that have been proposed but not applied."""
-        self._config = config
+        self._settings = settings
         self._state = state
         self._driver = driver
         self._proposer = proposer
@@ -121,8 +126,8 @@ class Dispatcher:
         self._shared: dict[int, SharedPartition] = {}
         self._exclusive: dict[int, ExclusivePartition] = {}
         self.erased_delays = ErasedDelays(state, driver, fetcher, queue, self._shared)
-        self._growth = KeysAcrossGrowth(queue, self._shared)
-        self._capacity = Capacity(queue, config.topics.max_in_flight)
+        self._key_order = CrossPartitionOrder(queue, self._shared)
+        self._capacity = Capacity(queue, settings.max_in_flight)
         self._ownership: Ownership | None = None
         self._sleepers: set[trio.CancelScope] = set()
         self._skipped = 0
@@ -130,6 +135,7 @@ class Dispatcher:
         self._pending_leases = 0
         self._stale = False
         self._next = 0
+        """The partition whose turn it is."""
         self.closed = False
         """Whether leadership has changed since this dispatcher was created."""
 
@@ -190,7 +196,7 @@ class Dispatcher:
         """Drop cached records after an erasure, so that they are read again before delivery."""
         self.pages.forget()
         for exclusive in self._exclusive.values():
-            exclusive.delayed = (-1, 0)
+            exclusive.delayed_offset = None
         self.wake()
 
     def close(self) -> None:
@@ -208,11 +214,10 @@ class Dispatcher:
         """
         is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # see ``prefetchable``
         batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
-        earlier, self.cache_miss = self.cache_miss, None
+        earlier_miss, self.cache_miss = self.cache_miss, None
         if not self._prepare(batch):
             return batch
-        count, in_order = len(self.topic.partitions), self.queue.settings.order == BY_PARTITION
-        select = self._from_exclusive if in_order else self._from_shared
+        select = self._from_exclusive if self.queue.settings.order == BY_PARTITION else self._from_shared
         bytes_left, being_read, misses = options.max_bytes, None, list[int]()
         for number in self._in_turn(batch, misses):
             if batch.count >= batch.limit or bytes_left <= 0 or self._skipped >= _MAX_SKIPPED:
@@ -224,15 +229,19 @@ class Dispatcher:
                 bytes_left = cache_miss.max_bytes  # the partition may have added records before it reached this page
                 if self.pages.is_being_read(cache_miss):
                     being_read = cache_miss
-                else:
-                    self.cache_miss = self.cache_miss or cache_miss
-        self.cache_miss = (earlier or self.cache_miss) if batch.count else (self.cache_miss or being_read)
+                elif self.cache_miss is None:
+                    self.cache_miss = cache_miss
+        if batch.count:
+            self.cache_miss = earlier_miss or self.cache_miss  # the page that was missed first is read first
+        elif self.cache_miss is None:
+            self.cache_miss = being_read
         if self.cache_miss is not None or self.exhausted or self._skipped >= _MAX_SKIPPED:
             batch.stopped_early(Incomplete.SCAN)
         # Rotate once per command: concurrent workers then share a partition, which is faster.
         is_new_command = not batch.ops or self._submit(batch, settlement if batch.count else None)
-        if is_new_command and not (count > SHARES and self._keeps_turn(batch, misses)):
-            self._next = (self._next + 1) % count
+        partition_count = len(self.topic.partitions)
+        if is_new_command and not (partition_count > SHARES and self._keeps_turn(batch, misses)):
+            self._next = (self._next + 1) % partition_count
         if self._capacity.error is not None and not batch.count and batch.incomplete < Incomplete.COMMIT:
             raise self._capacity.error
         return batch
@@ -251,7 +260,10 @@ class Dispatcher:
             yield number
 
     def _keeps_turn(self, batch: LeasedBatch, misses: list[int]) -> bool:
-        """Return whether the next partition is about to be read from disk, or has begun a run that would be evicted."""
+        """Return whether the partition whose turn it is must also have the next turn, to save a disk read in a wide topic.
+
+        It must if its page is about to be read, or if the batch ends inside a run that is too large to stay cached.
+        """
         if not batch.ops or batch.ops[0].partition != self._next:
             return self._next in misses
         if not batch.count or batch.may_redeliver:
@@ -273,11 +285,12 @@ class Dispatcher:
         in_order = self.queue.settings.order == BY_PARTITION
         if not in_order:
             self._ownership = None
-        if self._stale or (self._shared if in_order else self._exclusive):  # or the order has been changed
+        order_has_changed = self._shared if in_order else self._exclusive
+        if self._stale or order_has_changed:
             self.reset()
             self._stale = False
         self._capacity.measure()
-        if self.queue.growths and self.queue.settings.order == BY_KEY:
+        if self.queue.growths and self.queue.settings.order == BY_KEY:  # ``CrossPartitionOrder`` needs every partition's keys
             return all(self._scan(batch, self._shared_partition(number)) for number in range(len(self.topic.partitions)))
         return True
 
@@ -292,16 +305,13 @@ class Dispatcher:
         if self.closed or self._stale or self.exhausted or self._capacity.leases_left < 1 or shared is None:
             return None
         partition, records, offset = self.topic.partitions[number], shared.records, shared.next_unread
-        if (
-            self.queue.in_flight[partition.uid] is not records
-            or self.queue.is_paused
-            or self.pending_pauses
-            or offset in records.cancelled
-            or records.keyed
-            or not shared.is_complete
-            or shared.may_have_available(now_ms)
-            or not records.frontier <= offset < partition.next_offset
-        ):
+        if self.queue.in_flight[partition.uid] is not records or self.queue.is_paused or self.pending_pauses:
+            return None
+        if offset in records.cancelled or records.keyed:
+            return None  # the record may have to be skipped or parked
+        if not shared.is_complete or shared.may_have_available(now_ms):
+            return None  # redeliveries come first
+        if not records.frontier <= offset < partition.next_offset:
             return None
         cached = self.pages.run_at(partition, offset)
         if cached is None or cached.run.flags & HEADERS:
@@ -322,11 +332,11 @@ class Dispatcher:
         self._capacity.leases_left -= 1
         self._capacity.proposed += 1
         self._pending_leases += 1
-        partitions = self.topic.partitions
-        if started_command and not (
-            len(partitions) > SHARES and self.pages.is_within_oversized(partitions[number], offset, offset + 1)
-        ):
-            self._next = (number + 1) % len(partitions)
+        if started_command:
+            partitions = self.topic.partitions
+            keeps_turn = len(partitions) > SHARES and self.pages.is_within_oversized(partitions[number], offset, offset + 1)
+            if not keeps_turn:
+                self._next = (number + 1) % len(partitions)
 
     def lease_resolved(self, *, granted: bool, count: int = 1) -> None:
         """Record whether a proposed lease of ``count`` records was granted."""
@@ -349,35 +359,38 @@ class Dispatcher:
 
     def _batch_resolved(self, batch: LeasedBatch, all_succeeded: bool) -> None:
         """Update the dispatch state after the batch's operations were applied or rejected."""
-        for leased in batch.leased if batch.may_redeliver else ():
-            first, count = leased.page.start_offset, leased.page.count
-            leased.attempts = self.queue.in_flight[leased.page.uid].attempts_of(first, count)
-        for op in batch.ops if self._exclusive else ():
-            if op.partition in self._exclusive:
-                self._exclusive[op.partition].leasing = False
-                self.wake()
+        if batch.may_redeliver:
+            for leased in batch.leased:
+                page = leased.page
+                leased.attempts = self.queue.in_flight[page.uid].attempts_of(page.start_offset, page.count)
+        if self._exclusive:
+            for op in batch.ops:
+                if op.partition in self._exclusive:
+                    self._exclusive[op.partition].leasing = False
+                    self.wake()
         self.lease_resolved(granted=all_succeeded, count=batch.count)
 
     def _redeliver(
-        self, batch: LeasedBatch, number: int, available: tuple[int, int], options: ReceiveOptions, bytes_left: int
+        self, batch: LeasedBatch, number: int, first: int, count: int, options: ReceiveOptions, bytes_left: int
     ) -> tuple[int, int]:
-        """Lease the leading records of an available range, or list them in ``exhausted``. Raises ``CacheMiss``.
+        """Lease the leading records of a range that is due, or list them in ``exhausted``. Raises ``CacheMiss``.
 
         Return how many records were taken, which is 0 if the first one needs a batch of its own, and the remaining byte budget.
         """
         partition, settings = self.topic.partitions[number], self.queue.settings
-        records, (first, count) = self.queue.in_flight[partition.uid], available
+        records = self.queue.in_flight[partition.uid]
         count, is_exhausted = self.exhausted_prefix(number, first, count)
         if is_exhausted:
-            # With partition ordering, the later records were waiting for the first one and get their attempt back.
-            return self._remove(records, (number, first, 1 if settings.order == BY_PARTITION else count, False)), bytes_left
+            if settings.order == BY_PARTITION:
+                count = 1  # the later records were only waiting for the first one, and get their attempt back
+            return self._add_exhausted(records, Exhausted(number, first, count, is_erased=False)), bytes_left
         shareable = prefetchable(records, first, count, settings) if options.prefetch else count
         if not shareable and batch.count:
             return 0, bytes_left
         page = self.pages.page(partition, first, shareable or 1, bytes_left)
         count, is_erased = erased_prefix(page)
         if is_erased:
-            return self._remove(records, (number, first, count, True)), bytes_left
+            return self._add_exhausted(records, Exhausted(number, first, count, is_erased=True)), bytes_left
         page = slice_page(page, first, count)
         batch.add(QueueOp(QueueOpKind.LEASE, number, first, count, 0, options.lease_ms), page)
         batch.may_redeliver = True
@@ -386,26 +399,28 @@ class Dispatcher:
         return count, bytes_left - page_bytes(page)
 
     def exhausted_prefix(self, number: int, first: int, count: int) -> tuple[int, bool]:
-        """Return how many leading records of a range must all, or must all not, be dead-lettered, and which is the case."""
-        settings = self.queue.settings
-        if not can_dead_letter(self.queue, self._state.catalogue, self._config.topics):
+        """Split a range where its records change between having attempts left and having none.
+
+        Return the length of the first part, and whether its records have none left and so must be dead-lettered.
+        """
+        if not can_dead_letter(self.queue, self._state.catalogue, self._settings):
             return count, False
         attempts = self.queue.in_flight[self.topic.partitions[number].uid].attempts_of(first, count)
-        return uniform_prefix([used >= settings.max_attempts for used in attempts])
+        return uniform_prefix([used >= self.queue.settings.max_attempts for used in attempts])
 
-    def _remove(self, records: InFlightRecords, exhausted: tuple[int, int, int, bool]) -> int:
-        _, first, count, _ = exhausted
-        if self.queue.settings.order == BY_PARTITION and first > records.floor:
+    def _add_exhausted(self, records: InFlightRecords, exhausted: Exhausted) -> int:
+        """List records for the coordinator to remove, and return how many were listed."""
+        if self.queue.settings.order == BY_PARTITION and exhausted.first > records.floor:
             return 0  # records must be finished in order
         self.exhausted.append(exhausted)
-        self._skipped += count
-        return count
+        self._skipped += exhausted.length
+        return exhausted.length
 
     # -- shared partitions ----------------------------------------------------------------------------------------
     def _shared_partition(self, number: int) -> SharedPartition:
         records, shared = self.queue.in_flight[self.topic.partitions[number].uid], self._shared.get(number)
         if shared is None or shared.records is not records:
-            shared = self._shared[number] = SharedPartition(records, number, self.wake, self._growth)
+            shared = self._shared[number] = SharedPartition(records, number, self.wake, self._key_order)
         return shared
 
     def _scan(self, batch: LeasedBatch, shared: SharedPartition) -> bool:
@@ -427,22 +442,24 @@ class Dispatcher:
             self._skipped += shared.examined - examined
             if available is None:
                 continue
+            first, count = available
             try:
-                taken, bytes_left = self._redeliver(batch, number, available, options, bytes_left)
+                taken, bytes_left = self._redeliver(batch, number, first, count, options, bytes_left)
             finally:
-                if taken < available[1]:
-                    shared.put_back(available[0] + taken, available[1] - taken)
+                if taken < count:
+                    shared.put_back(first + taken, count - taken)
             if not taken:
                 break
-        end = self._growth.read_limit(number, partition.next_offset) if shared.records.keyed else partition.next_offset
+        end = partition.next_offset
+        if shared.records.keyed:
+            end = self._key_order.read_limit(number, end)
         while shared.first_unread() < end and self._wants_more(batch, bytes_left):
             limit = self._capacity.allowance(shared.records, batch.limit - batch.count)
             if not limit:
                 break
             # The page grows with the number of skipped records, so that a small limit does not make the scan slow.
-            page = self.pages.page(
-                partition, shared.next_unread, min(limit + self._skipped, end - shared.next_unread), bytes_left
-            )
+            count = min(limit + self._skipped, end - shared.next_unread)
+            page = self.pages.page(partition, shared.next_unread, count, bytes_left)
             self.pages.prefetch_after(page.slices[-1].cached, shared, partition)
             before = batch.count
             if shared.records.keyed or has_constraints(page, shared.records):
@@ -461,7 +478,7 @@ class Dispatcher:
         return batch.count < batch.limit and bytes_left > 0 and self._skipped < _MAX_SKIPPED
 
     def _offer(self, batch: LeasedBatch, shared: SharedPartition, page: Page, limit: int, lease_ms: int, now_ms: int) -> int:
-        """Lease, park (hold back) or skip unread records until ``limit`` are leased, and return the total bytes of those."""
+        """Lease, park or skip the unread records in ``page`` until ``limit`` are leased. Return the bytes that were leased."""
         size = 0
         keys = [key for piece in page.slices for key in piece.cached.run.keys(piece.first, piece.last)]
         constraints = list(deliveries(page, self._state.timestamps.correction_ms, shared.records))
@@ -496,7 +513,8 @@ class Dispatcher:
             return bytes_left
         before = len(batch.ops)
         if (available := exclusive.available_range(now_ms, batch.limit - batch.count)) is not None:
-            _, bytes_left = self._redeliver(batch, number, available, options, bytes_left)
+            first, count = available
+            _, bytes_left = self._redeliver(batch, number, first, count, options, bytes_left)
         elif limit := self._capacity.allowance(exclusive.records, batch.limit - batch.count):
             page = self.pages.page(partition, exclusive.records.frontier, limit + exclusive.lookahead, bytes_left)
             page = self._until_delayed(batch, exclusive, number, page, limit, now_ms)
@@ -516,22 +534,22 @@ class Dispatcher:
 
         Ineligible records (erased, cancelled, or meant for another group) at the start of the page are skipped.
         """
-        begin = offset = page.start_offset
-        records, correction_ms = exclusive.records, self._state.timestamps.correction_ms
-        for until_ms, only_for in deliveries(page, correction_ms, records) if has_constraints(page, records) else ():
-            if only_for and only_for != self.queue.group:
-                if offset > begin:
+        begin, end = page.start_offset, page.next_offset
+        if has_constraints(page, exclusive.records):
+            constraints = deliveries(page, self._state.timestamps.correction_ms, exclusive.records)
+            for offset, (until_ms, only_for) in enumerate(constraints, page.start_offset):
+                if only_for and only_for != self.queue.group:
+                    if offset > begin:
+                        end = offset
+                        break
+                    begin += 1
+                elif until_ms > now_ms:
+                    exclusive.delayed_offset, exclusive.delayed_until_ms = offset, until_ms
+                    end = offset
                     break
-                begin += 1
-            elif until_ms > now_ms:
-                exclusive.delayed = offset, until_ms
-                break
-            offset += 1
-        else:
-            offset = page.next_offset
         skipped = begin - page.start_offset
         exclusive.lookahead = min(2 * skipped, _MAX_SKIPPED)
         if skipped:
             batch.add(QueueOp(QueueOpKind.SKIP, number, page.start_offset, skipped, 0, 0), None)
             self._skipped += skipped
-        return slice_page(page, begin, min(limit, offset - begin))
+        return slice_page(page, begin, min(limit, end - begin))

@@ -45,25 +45,26 @@ class ErasedDelays:
         """Erased records that a worker holds and may still nack with a delay, as (partition uid, offset)."""
 
     def is_pending(self) -> bool:
-        """Return whether ``search_page`` has work to do."""
+        """Take note of new erasures and ended leases, and return whether ``search_page`` has work to do."""
         if self._queue.settings.order == "none":
             return False
         known, in_flight = self._state.erasures.known, self._queue.in_flight
         if known and known[-1].index > self._erasure_index:
-            erasures = [one for one in known if one.index > self._erasure_index]
+            erasures = [erasure for erasure in known if erasure.index > self._erasure_index]
             self._erasure_index = known[-1].index
             for uid, records in in_flight.items():
                 shared = self._shared.get(partition_of(uid))  # it may have read records whose operations are not applied yet
                 read_to = max(records.frontier, 0 if shared is None else shared.next_unread)
                 if records.floor < read_to:
-                    self._add(uid, records.floor, min(read_to, max(one.ends.get(uid, 0) for one in erasures)))
+                    erased_to = max(erasure.ends.get(uid, 0) for erasure in erasures)
+                    self._add(uid, records.floor, min(read_to, erased_to))
         for uid, offset in [(uid, offset) for uid, offset in self._leased if not in_flight[uid].lease_of(offset)]:
             self._leased.remove((uid, offset))
             self._add(uid, offset, offset + 1)
         return self._next_uid() is not None
 
     def _next_uid(self) -> int | None:
-        """Return a partition to search. It must wait until the operations on the records that were read have been applied."""
+        """Return a partition whose unsearched records are all before its frontier, which means that they can be searched."""
         in_flight = self._queue.in_flight
         return next((uid for uid, offsets in self._unsearched.items() if offsets.stop <= in_flight[uid].frontier), None)
 
@@ -73,7 +74,7 @@ class ErasedDelays:
             self._unsearched[uid] = range(min(start, earlier.start), max(stop, earlier.stop))
 
     async def search_page(self, submit: Callable[[list[QueueOp]], Awaitable[None]]) -> None:
-        """Continue the search, and ``submit`` the operations that make the records it finds due. Raises ``AyderError``."""
+        """Search one page, and pass an ``END_DELAY`` for each delayed erased record to ``submit``. Raises ``AyderError``."""
         async with self._lock:
             if (uid := self._next_uid()) is None:
                 return

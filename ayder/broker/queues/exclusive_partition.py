@@ -24,8 +24,9 @@ class ExclusivePartition:
         self.records = records
         self.leasing = False
         """Whether an operation has been proposed but not applied. The next record is unknown until it is."""
-        self.delayed = (-1, 0)
-        """The offset of an unread record that is known to be delayed, and the log time at which it is due."""
+        self.delayed_offset: int | None = None
+        """An unread record that is known to be delayed until the log time ``delayed_until_ms``."""
+        self.delayed_until_ms = 0
         self.lookahead = 0
         """Number of additional records to read next time, so that a long series of skipped records takes few operations."""
         self._leased_to = 0
@@ -62,10 +63,12 @@ class ExclusivePartition:
         """Return the log time before which the record after the leased ones is not due, or 0 if no delay is known."""
         unleased = self._first_unleased(now_ms)
         if unleased is not None:
-            return unleased[1]
-        offset, due_ms = self.delayed
-        is_marked = offset in self.records.cancelled or offset in self.records.expedited
-        return due_ms if offset == self.records.frontier and not is_marked else 0
+            _, until_ms = unleased
+            return until_ms
+        offset = self.records.frontier
+        if offset != self.delayed_offset or offset in self.records.cancelled or offset in self.records.expedited:
+            return 0
+        return self.delayed_until_ms
 
     def is_busy(self, now_ms: int) -> bool:
         """Return whether the owner holds, or is about to get, an unexpired lease on the first unfinished record."""
@@ -91,11 +94,12 @@ class ExclusivePartition:
         unleased = self._first_unleased(now_ms)
         if unleased is None:
             return None
-        first, count = unleased[0], 0
+        (first, _), count = unleased, 0
         for number, begin, end in self.records.pieces(first, limit):
             chunk = self.records.chunks[number]
             for at in range(begin, end):
-                if chunk.offsets[at] != first + count or (chunk.until[at] > now_ms and not chunk.leases[at]):
+                is_delayed = chunk.until[at] > now_ms and not chunk.leases[at]
+                if is_delayed or chunk.offsets[at] != first + count:
                     return first, count
                 count += 1
         return first, count

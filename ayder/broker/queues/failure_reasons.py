@@ -1,4 +1,4 @@
-"""Keep the reason of a failed attempt with its record, in a form that is useless without that record.
+"""Store why an attempt failed, encrypted so that the reason cannot be read once its record is erased.
 
 A reason is often an exception's message, and may quote personal data. It is replicated, so it is copied to the log, checkpoints,
 backups and the archive, where an erasure could not find it by its record's key. It is therefore encrypted with a key that is
@@ -28,7 +28,7 @@ from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 
 _MAX_REASON_BYTES: Final = 1024
 _MAX_REQUEST_BYTES: Final = 128 << 10
-"""Total size of the reasons of one nack. Each record has its own copy, so that of a large batch is shortened."""
+"""Total size of the reasons of one nack. Each record stores its own copy, so the reason for a large batch is shortened."""
 _HASHED_VALUE_BYTES: Final = 4096
 _NONCE: Final = struct.Struct("<QQ")
 
@@ -36,9 +36,9 @@ _NONCE: Final = struct.Struct("<QQ")
 async def failure_notes(
     fetcher: Fetcher, queue: Queue, topic: Topic, ranges: Sequence[tuple[int, int, int, int]], reason: str
 ) -> list[QueueOp]:
-    """Return the operations that keep ``reason`` for leased records, given as (partition, first offset, count, lease).
+    """Return a ``NOTE_FAILURE`` operation with ``reason`` for each record in the (partition, first, count, lease) ranges.
 
-    A record that is erased or cannot be read gets none, because that must not prevent its nack.
+    Records that are erased or unreadable are left out without an error, so that they can still be nacked.
     """
     total = sum(count for _, _, count, _ in ranges)
     size = min(_MAX_REASON_BYTES, _MAX_REQUEST_BYTES // max(1, total))

@@ -1,7 +1,7 @@
 """Detect queues that are full, stuck or misconfigured.
 
-``problems_of`` examines one queue. ``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so
-that the cost of ``/ready`` and of the metrics does not depend on the number of queues.
+``QueueMonitor`` examines a fixed number of queues at a time and remembers the results, so that the cost of ``/ready`` and of
+the metrics does not depend on the number of queues.
 """
 
 from __future__ import annotations
@@ -16,9 +16,9 @@ from ayder.broker.queues.dead_letters import can_dead_letter, is_redrive_queue
 from ayder.broker.state.in_flight import Chunk
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import Queue
-from ayder.broker.state.topics import Topic
+from ayder.broker.state.topics import Topic, TopicCatalogue
 from ayder.broker.time_slices import TimeSlice
-from ayder.config.settings import Config
+from ayder.config.settings import TopicsConfig
 from ayder.model.records import partition_of
 from ayder.raft.driver import Driver
 from ayder.supervision import Supervisor
@@ -33,7 +33,7 @@ _STUCK_ATTEMPTS: Final = 10
 _INTERVAL_S: Final = 5.0
 _QUEUES_PER_INTERVAL: Final = 2_000
 _PARTITIONS_PER_REQUEST: Final = 64
-"""Work that one ``/ready`` request does itself, so that with few queues it reports a change at once."""
+"""Number of partitions that a ``/ready`` request examines itself, so that with few queues it reports a change at once."""
 
 
 class Problem(NamedTuple):
@@ -43,28 +43,16 @@ class Problem(NamedTuple):
     message: str
 
 
-def problems_of(config: Config, state: StateMachine, queue: Queue, now_ms: int) -> list[Problem]:
-    """Return a queue's problems. Only the oldest and newest unfinished records of each partition are examined."""
-    topic = state.catalogue.by_id.get(queue.topic_id)
-    if topic is None or is_redrive_queue(queue):
-        return []
-    if not any(records.size for records in queue.in_flight.values()):  # most queues of a node with thousands
-        return list(_misconfigured(config, state, queue, topic, now_ms)) if queue.settings.dead_letter else []
-    return [*_full(config, queue), *_stuck(config, state, queue), *_misconfigured(config, state, queue, topic, now_ms)]
-
-
-def _full(config: Config, queue: Queue) -> Iterator[Problem]:
+def _full(queue: Queue, max_in_flight: int) -> Iterator[Problem]:
     leased = sum(records.leased for records in queue.in_flight.values())
     waiting = sum(records.size for records in queue.in_flight.values()) - leased
-    if leased >= config.topics.max_in_flight:
+    if leased >= max_in_flight:
         yield Problem(FULL, f"{leased} records are in flight, the limit (topics.max_in_flight); no new ones are delivered")
     if waiting >= limits.MAX_WAITING:
         yield Problem(FULL, f"{waiting} records are delayed, the limit; new records may not be delivered until some are finished")
 
 
-def _stuck(config: Config, state: StateMachine, queue: Queue) -> Iterator[Problem]:
-    if can_dead_letter(queue, state.catalogue, config.topics):
-        return
+def _stuck(queue: Queue) -> Iterator[Problem]:
     for uid, records in queue.in_flight.items():
         if records.chunks and (attempts := max(records.chunks[0].attempts)) >= _STUCK_ATTEMPTS:
             offset = records.chunks[0].offsets[records.chunks[0].attempts.index(attempts)]
@@ -76,15 +64,19 @@ def _stuck(config: Config, state: StateMachine, queue: Queue) -> Iterator[Proble
             return
 
 
-def _misconfigured(config: Config, state: StateMachine, queue: Queue, topic: Topic, now_ms: int) -> Iterator[Problem]:
-    if queue.settings.dead_letter and not can_dead_letter(queue, state.catalogue, config.topics):
+def _misconfigured(
+    queue: Queue, topic: Topic, catalogue: TopicCatalogue, settings: TopicsConfig, now_ms: int
+) -> Iterator[Problem]:
+    if queue.settings.dead_letter and not can_dead_letter(queue, catalogue, settings):
         yield Problem(
             MISCONFIGURED,
             f"max_attempts has no effect, because the dead-letter topic {queue.settings.dead_letter!r} is a rocket topic, or was "
             "deleted and cannot be created automatically; create it as a sealed topic",
         )
     for uid, records in queue.in_flight.items():
-        ttl_ms = state.catalogue.effective_retention(topic, partition_of(uid)).ttl_ms if records.chunks else None
+        if not records.chunks:
+            continue
+        ttl_ms = catalogue.effective_retention(topic, partition_of(uid)).ttl_ms
         if ttl_ms and any(_is_delayed_beyond(chunk, now_ms + ttl_ms) for chunk in (records.chunks[0], records.chunks[-1])):
             yield Problem(
                 MISCONFIGURED,
@@ -103,9 +95,9 @@ def _is_delayed_beyond(chunk: Chunk, time_ms: int) -> bool:
 class QueueMonitor:
     """Examines all queues in rotation, and counts those that have problems. It runs on every node."""
 
-    def __init__(self, config: Config, state: StateMachine, driver: Driver, supervisor: Supervisor) -> None:
+    def __init__(self, settings: TopicsConfig, state: StateMachine, driver: Driver, supervisor: Supervisor) -> None:
         self._supervisor = supervisor
-        self._config = config
+        self._settings = settings
         self._state = state
         self._driver = driver
         self._affected: dict[str, set[int]] = {kind: set() for kind in KINDS}
@@ -124,8 +116,19 @@ class QueueMonitor:
                     await time_slice.next()
 
     def problems(self, queue: Queue) -> list[Problem]:
-        """Examine a queue now."""
-        return problems_of(self._config, self._state, queue, self._driver.clock_ms())
+        """Return a queue's problems. Only the oldest and newest unfinished records of each partition are examined."""
+        catalogue, problems = self._state.catalogue, list[Problem]()
+        topic = catalogue.by_id.get(queue.topic_id)
+        if topic is None or is_redrive_queue(queue):
+            return problems
+        has_records = any(records.size for records in queue.in_flight.values())  # on a node with thousands, few queues have
+        if has_records:
+            problems += _full(queue, self._settings.max_in_flight)
+            if not can_dead_letter(queue, catalogue, self._settings):
+                problems += _stuck(queue)
+        if has_records or queue.settings.dead_letter:
+            problems += _misconfigured(queue, topic, catalogue, self._settings, self._driver.clock_ms())
+        return problems
 
     def count(self, kind: str) -> int:
         """Return the number of queues that had this kind of problem when they were last examined."""

@@ -70,7 +70,7 @@ class ListedJob:
 
 
 JobPage = tuple[list[ListedJob], Position | None]
-"""Jobs, and the position at which the list continues, if it may."""
+"""Jobs, and the position of the next page, or ``None`` at the end of the list."""
 
 
 def state_name(state: RecordState, now_ms: int) -> str:
@@ -82,18 +82,19 @@ def state_name(state: RecordState, now_ms: int) -> str:
     return DELAYED if state.until_ms > now_ms else WAITING
 
 
+@attrs.define(eq=False)
 class UnfinishedJobs:
-    """One request for the jobs in the state ``wanted``, or for all unfinished jobs if that is empty."""
+    """One request for a page of the jobs that are still in the queue."""
 
-    def __init__(self, fetcher: Fetcher, queue: Queue, topic: Topic, wanted: str, now_ms: int, correction_ms: int) -> None:
-        self._fetcher = fetcher
-        self._queue = queue
-        self._topic = topic
-        self._wanted = wanted
-        self._now_ms = now_ms
-        self._correction_ms = correction_ms
-        self._budget = _MAX_EXAMINED
-        self._time_slice = TimeSlice()
+    _fetcher: Fetcher
+    _queue: Queue
+    _topic: Topic
+    _wanted: str
+    """The state to list, or an empty string for all states."""
+    _now_ms: int
+    _correction_ms: int
+    _budget: int = attrs.field(init=False, factory=lambda: _MAX_EXAMINED)
+    _time_slice: TimeSlice = attrs.field(init=False, factory=TimeSlice)
 
     async def page(self, start: Position, limit: int) -> JobPage:
         """Return up to ``limit`` jobs from ``start`` on. Raises ``AyderError``."""
@@ -102,9 +103,8 @@ class UnfinishedJobs:
             if partition.uid not in self._queue.in_flight:  # the queue was deleted before this partition was added
                 break
             matches = dict[int, RecordState]()
-            stopped_at = await self._search(
-                partition, start.offset if number == start.partition else 0, limit - len(jobs), matches
-            )
+            first = start.offset if number == start.partition else 0
+            stopped_at = await self._search(partition, first, limit - len(jobs), matches)
             jobs += (await look_up(self._fetcher, partition, list(matches), partial(self._job, partition, matches))).values()
             if stopped_at is not None:
                 return jobs, Position(number, stopped_at)
@@ -216,7 +216,7 @@ def _dead_job(letter: LeasedRecord, timestamp_ms: int) -> ListedJob:
 async def failure_reasons(
     fetcher: Fetcher, queue: Queue, topic: Topic, positions: Sequence[Position], now_ms: int
 ) -> dict[Position, str]:
-    """Return the known reasons of those of the sorted ``positions`` that await a retry. Raises ``AyderError``."""
+    """Return why each job at the sorted ``positions`` last failed, if it awaits a retry. Raises ``AyderError``."""
     reasons = {}
     for number, same in groupby(positions, key=lambda position: position.partition):
         partition = topic.partitions[number]

@@ -51,7 +51,7 @@ class QueueAges(NamedTuple):
 
 
 class _UnreadScan(NamedTuple):
-    """What is known about a partition's unread records from ``start`` up to ``end``."""
+    """The result of reading the headers of a partition's unread records from ``start`` up to ``end``."""
 
     start: int
     end: int
@@ -60,10 +60,12 @@ class _UnreadScan(NamedTuple):
     due_ms: int | None = None
     """The log time at which the first of the records becomes due."""
     due_offset: int = 0
+    """The offset of that record."""
     is_final: bool = False
     """Whether no later record can become due before ``due_ms``."""
 
     def is_valid(self, records: InFlightRecords) -> bool:
+        """Return whether the result still holds, because the queue has not read past it and no record has been marked since."""
         last_valid = self.end if self.due_ms is None else self.due_offset
         return self.start <= records.frontier <= last_valid and self.marks == _marks(records)
 
@@ -79,13 +81,13 @@ class _PartitionLag:
     queue: Queue
     uid: int
     records: InFlightRecords
-    """A worker thread may test its marks for membership, and must not use anything else."""
+    """The worker thread may only test whether an offset is in ``cancelled`` or ``expedited``."""
     next_offset: int
     floor: int
     due_ms: int | None = None
     """The earliest time at which a record that has been read became due."""
     untimed: int | None = None
-    """The first due record whose due time is not stored, so that its append time stands in for it."""
+    """The offset of the first due record that has no stored due time. Its append time is used instead."""
     scan: _UnreadScan | None = None
     """``None`` if no unread record can be delivered."""
 
@@ -94,6 +96,9 @@ class _PartitionLag:
             self.due_ms = until_ms if self.due_ms is None else min(self.due_ms, until_ms)
         elif self.untimed is None:
             self.untimed = offset
+
+    def needs_scan(self) -> bool:
+        return self.scan is not None and not self.scan.is_final and self.scan.end < self.next_offset
 
     def places(self) -> Iterator[Place]:
         """Yield the due records for which the append time is needed."""
@@ -127,7 +132,7 @@ class QueueLag:
             parts += await self._unfinished_partitions(queue, time_slice)
             if time_slice.is_over:
                 await time_slice.next()
-        if unscanned := [part for part in parts if _needs_scan(part)]:
+        if unscanned := [part for part in parts if part.needs_scan()]:
             await trio.to_thread.run_sync(_Scanner(self._store, self._state.timestamps.correction_ms).scan_all, unscanned)
         places = {place for part in parts for place in (Place(part.uid, part.floor), *part.places())}
         appended = await append_times(self._store.find_run, places)
@@ -136,7 +141,8 @@ class QueueLag:
             oldest_ms, lag_ms = ages[part.queue]
             if (floor_ms := appended.get(Place(part.uid, part.floor))) is not None:
                 oldest_ms = max(oldest_ms or 0, now_ms - floor_ms)
-            ages[part.queue] = QueueAges(oldest_ms, max(lag_ms, now_ms - min(part.due_times(appended), default=now_ms)))
+            first_due_ms = min(part.due_times(appended), default=now_ms)
+            ages[part.queue] = QueueAges(oldest_ms, max(lag_ms, now_ms - first_due_ms))
             if part.scan is not None:
                 self._scans.setdefault(part.queue.queue_id, {})[part.uid] = part.scan
             if time_slice.is_over:
@@ -157,24 +163,20 @@ class QueueLag:
                 continue
             now_ms = self._driver.clock_ms()
             if queue.settings.order == BY_PARTITION and records.chunks:
-                _note_head(part, records.chunks[0], now_ms)
+                head = records.chunks[0]  # every other record waits for the first one
+                if head.until[0] <= now_ms:
+                    part.note_due(head.offsets[0], head.until[0])
                 continue
             await _note_due_records(part, now_ms, time_slice)
             if records.unread(part.next_offset):
-                known = scans.get(uid)
-                is_known = known is not None and known.is_valid(records)
-                part.scan = known if is_known else _UnreadScan(records.frontier, records.frontier, _marks(records))
+                part.scan = scans.get(uid)
+                if part.scan is None or not part.scan.is_valid(records):
+                    part.scan = _UnreadScan(records.frontier, records.frontier, _marks(records))
         return parts
 
 
-def _note_head(part: _PartitionLag, chunk: Chunk, now_ms: int) -> None:
-    """Examine a partition that is delivered in order, where every other record waits for the first."""
-    if chunk.until[0] <= now_ms:
-        part.note_due(chunk.offsets[0], chunk.until[0])
-
-
 async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSlice) -> None:
-    """Examine the records that have been read. Chunks in which nothing has expired cost next to nothing."""
+    """Note the in-flight records that are due and do not wait for an earlier record with their key."""
     keys, passed_over, due_chunks = set[int](), list[Chunk](), 0
     for chunk in list(part.records.chunks):
         if chunk.has_expired(now_ms):
@@ -197,10 +199,6 @@ async def _note_due_records(part: _PartitionLag, now_ms: int, time_slice: TimeSl
             await time_slice.next()
 
 
-def _needs_scan(part: _PartitionLag) -> bool:
-    return part.scan is not None and not part.scan.is_final and part.scan.end < part.next_offset
-
-
 class _Scanner:
     """Reads the headers of unread records for one measurement. Runs in a worker thread."""
 
@@ -218,7 +216,7 @@ class _Scanner:
                 if self._budget <= 0:
                     return
                 with suppress(CorruptLog, OSError):  # reading the record reports the damage
-                    if self._advance(part, max_records) and _needs_scan(part):
+                    if self._advance(part, max_records) and part.needs_scan():
                         unfinished.append(part)
             parts, max_records = unfinished, _PAGE_RECORDS
 

@@ -6,34 +6,29 @@ A worker can also have a record dead-lettered at once, after a permanent failure
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 import trio
 
 from ayder.broker.entry_size import EntryTooLarge
 from ayder.broker.proposer import Proposer
-from ayder.broker.queues.dead_letters import (
-    DeadLetterWriter,
-    can_dead_letter,
-    leased_records,
-)
+from ayder.broker.queues.dead_letters import DeadLetterWriter, leased_records
 from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.leased_batch import erased_flags, erased_prefix, page_bytes, slice_page
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.record_reader import Fetcher
-from ayder.broker.state.in_flight import TOO_EARLY, Refused
+from ayder.broker.state.in_flight import TOO_EARLY
 from ayder.broker.state.machine import StateMachine
 from ayder.broker.state.queues import BY_PARTITION, Queue
 from ayder.broker.state.topics import Topic
-from ayder.config.settings import TopicsConfig
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 from ayder.model.records import Record, partition_uid
 
 _NO_REASON: Final = "the worker gave no reason"
 NOT_MOVED: Final = "not_moved"
-"""The refusal for a record that is still leased, because its dead letter or an earlier one of the request was too large."""
+"""The reason for rejecting a record whose dead letter, or an earlier one of the request, was too large. It stays leased."""
 
 Range = tuple[int, int, int, int]
 """Consecutive records of one lease: partition, first offset, count, lease."""
@@ -43,14 +38,29 @@ _HOLD_MS = 30_000
 """Duration of the lease that protects records while they are dead-lettered, after their last worker's lease has expired."""
 
 
+class Rejection(NamedTuple):
+    """A record on which an operation was rejected, and why."""
+
+    partition: int
+    lease: int
+    offset: int
+    reason: str
+
+
 @attrs.define(slots=True)
 class NackResult:
     """The result of a nack: how many records await redelivery, how many were dead-lettered, and which were rejected."""
 
     waiting: int = 0
     dead: int = 0
-    refused: list[tuple[int, int, Refused]] = attrs.field(factory=list)
-    """The rejected receipts, as (partition, lease, (offset, reason))."""
+    rejected: list[Rejection] = attrs.field(factory=list)
+
+    def add_outcomes(self, ops: Sequence[QueueOp], outcomes: Sequence[Outcome]) -> None:
+        """Count each record of the applied ``ops`` as either waiting or rejected."""
+        for op, rejected in zip(ops, outcomes, strict=True):
+            assert isinstance(rejected, tuple), rejected
+            self.waiting += op.count - len(rejected)
+            self.rejected += [Rejection(op.partition, op.lease, offset, reason) for offset, reason in rejected]
 
 
 class _AwaitableWaiter:
@@ -84,7 +94,10 @@ async def submit_and_wait(dispatcher: Dispatcher, ops: Sequence[QueueOp]) -> Seq
 
 
 def _ending_later_leases(queue: Queue, dead: Sequence[Range]) -> list[Range]:
-    """Return empty ranges to nack, so that with partition ordering a dead letter ends later leases as any other nack does."""
+    """Return an empty range after the last dead letter of each partition, if the queue is ordered by partition.
+
+    In such a queue a failure ends the leases of all later records. A dead letter does not, but nacking the empty range does.
+    """
     if queue.settings.order != BY_PARTITION:
         return []
     return list({partition: (partition, first + count, 0, lease) for partition, first, count, lease in dead}.values())
@@ -106,22 +119,19 @@ class NackPlan:
     """The operations that keep the reason for the records in ``redeliver``."""
 
 
+@attrs.define(eq=False)
 class LastAttempts:
     """Decides which failed records have used their last attempt, and moves those to the dead-letter topic."""
 
-    def __init__(
-        self, settings: TopicsConfig, state: StateMachine, proposer: Proposer, fetcher: Fetcher, writer: DeadLetterWriter
-    ) -> None:
-        self._settings = settings
-        self._state = state
-        self._proposer = proposer
-        self._fetcher = fetcher
-        self._writer = writer
+    _state: StateMachine
+    _proposer: Proposer
+    _fetcher: Fetcher
+    _writer: DeadLetterWriter
 
     def split_by_last_attempt(self, queue: Queue, ranges: Sequence[Range]) -> Iterator[tuple[Range, bool]]:
         """Yield (record range, whether it is on its last attempt), splitting ranges that contain records of both kinds."""
         limit = queue.settings.max_attempts
-        dead_letters_enabled = can_dead_letter(queue, self._state.catalogue, self._settings)
+        dead_letters_enabled = self._writer.can_dead_letter(queue)
         for whole in ranges:
             partition, first, count, lease = whole
             records = queue.in_flight.get(partition_uid(queue.topic_id, partition))
@@ -141,39 +151,35 @@ class LastAttempts:
 
     async def nack(self, dispatcher: Dispatcher, ranges: Sequence[Range], delay_ms: int, reason: str) -> NackResult:
         """Dead-letter the records that are on their last attempt, and release the others for redelivery after ``delay_ms``."""
-        found, redeliver, moved = NackResult(), list[Range](), list[Range]()
-        for one, was_last in list(self.split_by_last_attempt(dispatcher.queue, ranges)):
-            partition, first, count, lease = one
-            at = first
-            for done in await self._dead_letter_range(dispatcher, one, reason or _NO_REASON) if was_last else ():
-                if at < done.start:  # retention deleted these records, so their receipts are reported as rejected
-                    redeliver.append((partition, at, done.start - at, lease))
-                moved.append((partition, done.start, len(done), lease))
-                found.dead += len(done)
-                at = done.stop
-            if at < first + count:
-                redeliver.append((partition, at, first + count - at, lease))
+        result, redeliver, moved = NackResult(), list[Range](), list[Range]()
+        for held, is_last in list(self.split_by_last_attempt(dispatcher.queue, ranges)):
+            partition, at, count, lease = held
+            end = at + count
+            if is_last:
+                for done in await self._dead_letter_range(dispatcher, held, reason or _NO_REASON):
+                    if at < done.start:  # retention deleted these records, so their receipts are reported as rejected
+                        redeliver.append((partition, at, done.start - at, lease))
+                    moved.append((partition, done.start, len(done), lease))
+                    result.dead += len(done)
+                    at = done.stop
+            if at < end:
+                redeliver.append((partition, at, end - at, lease))
         redeliver += _ending_later_leases(dispatcher.queue, moved)
         if redeliver:
-            ops = [
-                QueueOp(QueueOpKind.NACK, partition, first, count, lease, delay_ms)
-                for partition, first, count, lease in redeliver
-            ]
-            for (partition, _, count, lease), refused in zip(redeliver, await submit_and_wait(dispatcher, ops), strict=True):
-                assert isinstance(refused, tuple), refused
-                found.waiting += count - len(refused)
-                found.refused += [(partition, lease, one) for one in refused]
-        return found
+            ops = [QueueOp(QueueOpKind.NACK, *held, delay_ms) for held in redeliver]
+            result.add_outcomes(ops, await submit_and_wait(dispatcher, ops))
+        return result
 
     async def dead_letter_now(self, dispatcher: Dispatcher, ranges: Sequence[Range], reason: str) -> NackResult:
-        """Dead-letter leased records, whatever attempts they have left. A record that is refused keeps its lease."""
+        """Dead-letter leased records, whatever attempts they have left. A record that is rejected keeps its lease."""
         queue, result, moved = dispatcher.queue, NackResult(), list[Range]()
 
-        def refusals(held: Range) -> dict[int, str]:
+        def rejections(held: Range) -> dict[int, str]:
+            """Return the first reason for which each record would be rejected, by offset."""
             return dict(reversed(self._state.queues.refusals(queue.queue_id, (held,))))
 
         for partition, first, count, lease in coalesced(ranges):
-            stale = {offset for offset, why in refusals((partition, first, count, lease)).items() if why != TOO_EARLY}
+            stale = {offset for offset, why in rejections((partition, first, count, lease)).items() if why != TOO_EARLY}
             remaining = dict.fromkeys(range(first, first + count))
             for held in coalesced([(partition, offset, 1, lease) for offset in remaining if offset not in stale]):
                 for done in await self._dead_letter_range(dispatcher, held, reason or _NO_REASON):
@@ -182,8 +188,8 @@ class LastAttempts:
                     for offset in done:
                         del remaining[offset]
             for offset in remaining:
-                why = refusals((partition, offset, 1, lease)).get(offset, NOT_MOVED)
-                result.refused.append((partition, lease, (offset, why)))
+                why = rejections((partition, offset, 1, lease)).get(offset, NOT_MOVED)
+                result.rejected.append(Rejection(partition, lease, offset, why))
         if ending := _ending_later_leases(queue, moved):
             await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.NACK, *empty, 0) for empty in ending])
         return result
@@ -194,24 +200,25 @@ class LastAttempts:
         The caller must append the dead letters. Raises ``AyderError`` (payload_too_large or topic_not_found).
         """
         divided = list(self.split_by_last_attempt(queue, ranges))
-        found = NackPlan(
-            tuple([one for one, is_last in divided if not is_last]), tuple([one for one, is_last in divided if is_last])
+        plan = NackPlan(
+            redeliver=tuple(held for held, is_last in divided if not is_last),
+            exhausted=tuple(held for held, is_last in divided if is_last),
         )
-        if self._state.queues.refusals(queue.queue_id, found.exhausted):
+        if self._state.queues.refusals(queue.queue_id, plan.exhausted):
             # Either a lease was lost, or partition ordering requires these records to be redelivered.
             return NackPlan(tuple(ranges))
-        found.redeliver += tuple(_ending_later_leases(queue, found.exhausted))
-        target = await self._writer.dead_letter_topic(queue.settings.dead_letter, topic) if found.exhausted else topic
+        if not plan.exhausted:
+            return plan
+        plan.redeliver += tuple(_ending_later_leases(queue, plan.exhausted))
+        target = await self._writer.dead_letter_topic(queue.settings.dead_letter, topic)
         header_bytes, intact, erased = 0, list[Range](), list[Range]()
-        for partition, first, count, lease in found.exhausted:
-            at = first
-            while at < first + count:
-                page = await self._fetcher.fetch(
-                    topic.partitions[partition], at, min(_BATCH_RECORDS, first + count - at), _BATCH_BYTES
-                )
-                attempts = queue.in_flight[topic.partitions[partition].uid].attempts_of(at, page.count)
+        for number, first, count, lease in plan.exhausted:
+            partition, at, end = topic.partitions[number], first, first + count
+            while at < end:
+                page = await self._fetcher.fetch(partition, at, min(_BATCH_RECORDS, end - at), _BATCH_BYTES)
+                attempts = queue.in_flight[partition.uid].attempts_of(at, page.count)
                 if page.start_offset != at or len(attempts) != page.count:
-                    return found  # the lease was lost, so the transaction will be rejected
+                    return plan  # the lease was lost, so the transaction will be rejected
                 max_bytes -= page_bytes(page)
                 if max_bytes < 0:
                     raise AyderError(
@@ -219,26 +226,32 @@ class LastAttempts:
                     )
                 held = []
                 for letter, tried, is_erased in zip(leased_records(page, lease), attempts, erased_flags(page), strict=True):
-                    (erased if is_erased else intact).append((partition, letter.offset, 1, lease))
-                    if not is_erased:
+                    if is_erased:
+                        erased.append((number, letter.offset, 1, lease))
+                    else:
+                        intact.append((number, letter.offset, 1, lease))
                         held.append((letter, tried))
-                found.originals += [(topic.partitions[partition].uid, letter.offset) for letter, _ in held]
+                        plan.originals.append((partition.uid, letter.offset))
                 letters = await self._writer.build_dead_letters(queue, topic, target, held, reason or _NO_REASON)
-                for number, record in letters:
-                    found.records.append((target.partitions[number].uid, record))
+                for target_number, record in letters:
+                    plan.records.append((target.partitions[target_number].uid, record))
                     header_bytes += len(record.headers)
                 if header_bytes > self._proposer.max_entry_bytes:
                     raise EntryTooLarge(header_bytes, self._proposer.max_entry_bytes)
                 await trio.lowlevel.checkpoint()
                 at += page.count
-        found.exhausted, found.erased = tuple(coalesced(intact)), tuple(coalesced(erased))
-        return found
+        plan.exhausted, plan.erased = tuple(coalesced(intact)), tuple(coalesced(erased))
+        return plan
 
     async def dead_letter_exhausted(self, dispatcher: Dispatcher) -> None:
         """Dead-letter the records in ``dispatcher.exhausted``, or acknowledge them if they are erased. Raises ``AyderError``."""
         listed, dispatcher.exhausted = dispatcher.exhausted, []
         # A late release or new settings may have given a record another attempt since it was listed.
-        exhausted = [one[:3] for one in listed if one[3] or dispatcher.exhausted_prefix(*one[:3]) == (one[2], True)]
+        exhausted = [
+            (partition, first, count)
+            for partition, first, count, is_erased in listed
+            if is_erased or dispatcher.exhausted_prefix(partition, first, count) == (count, True)
+        ]
         if len(exhausted) < len(listed):
             dispatcher.invalidate()
         if not exhausted:
@@ -273,17 +286,17 @@ class LastAttempts:
             attempts = dispatcher.queue.in_flight[partition.uid].attempts_of(at, page.count)
             if len(attempts) != page.count:
                 break
-            same, is_erased = erased_prefix(page)
+            length, is_erased = erased_prefix(page)
             if is_erased:
-                is_refused = any(await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, number, at, same, lease, 0)]))
-                moved = 0 if is_refused else same
+                [rejected] = await submit_and_wait(dispatcher, [QueueOp(QueueOpKind.ACK, number, at, length, lease, 0)])
+                moved = 0 if rejected else length
             else:
-                letters = leased_records(slice_page(page, at, same), lease)
-                found = [(letter, tried - uncounted) for letter, tried in zip(letters, attempts[:same], strict=True)]
-                moved = await self._writer.move_to_dead_letter(dispatcher.queue, dispatcher.topic, found, reason)
+                letters = leased_records(slice_page(page, at, length), lease)
+                with_attempts = [(letter, tried - uncounted) for letter, tried in zip(letters, attempts[:length], strict=True)]
+                moved = await self._writer.move_to_dead_letter(dispatcher.queue, dispatcher.topic, with_attempts, reason)
             if moved:
                 done.append(range(at, at + moved))
             at += moved
-            if moved < same and partition.log_start_offset <= at and self._state.erasures.known is erasures:
+            if moved < length and partition.log_start_offset <= at and self._state.erasures.known is erasures:
                 break  # neither retention nor an erasure explains the failure, so reading the records again would not help
         return done

@@ -70,7 +70,7 @@ class LeasedBatch:
     def __init__(self, on_resolved: Callable[[LeasedBatch, bool], None], limit: int = 0) -> None:
         """``on_resolved`` is called before ``on_done``, with the batch and whether all of its operations succeeded."""
         self._on_resolved: Callable[[LeasedBatch, bool], None] | None = on_resolved
-        """``None`` once it has returned."""
+        """Set to ``None`` once the callback has returned."""
         self._pages: dict[int, Page] = {}
         """The selected records, keyed by the index in ``ops`` of the operation that leases them."""
         self.ops: list[QueueOp] = []
@@ -99,7 +99,7 @@ class LeasedBatch:
     @property
     def ranges(self) -> list[tuple[int, int, int, int]]:
         """The leases that were granted, as (partition, first offset, count, lease)."""
-        return [(partition_of(one.page.uid), one.page.start_offset, one.page.count, one.lease) for one in self.leased]
+        return [(partition_of(held.page.uid), held.page.start_offset, held.page.count, held.lease) for held in self.leased]
 
     @property
     def slices(self) -> list[Slice]:
@@ -119,7 +119,7 @@ class LeasedBatch:
 
     def failed(self, error: AyderError) -> None:
         self.stopped_early(Incomplete.SCAN)
-        self.leased.clear()  # any that were granted expire
+        self.leased.clear()  # leases that were granted are left to expire
         self._notify(error, all_succeeded=False)
 
     def _notify(self, error: AyderError | None, *, all_succeeded: bool) -> None:
@@ -198,7 +198,7 @@ def page_bytes(page: Page) -> int:
 def deliveries(page: Page, correction_ms: int, records: InFlightRecords | None = None) -> Iterator[Delivery]:
     """Yield the delivery constraints of each record in ``page``. ``correction_ms`` is the current timestamp correction.
 
-    Pass a queue's ``records`` to take account of the unread records that it has cancelled or told to run now.
+    If a queue's ``records`` are given, a cancelled record is for no group, and an expedited one (``RUN_NOW``) has no delay.
     """
     stored = _stored_deliveries(page, correction_ms)
     if records is None or not (records.cancelled or records.expedited):
@@ -232,7 +232,7 @@ def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
 
 
 def erased_prefix(page: Page) -> tuple[int, bool]:
-    """Return how many leading records of ``page`` are all erased or all intact, and whether they are erased."""
+    """Split ``page`` where it changes between erased and intact. Return the first part's length and whether it is erased."""
     return uniform_prefix(erased_flags(page)) if has_headers(page) else (page.count, False)
 
 
@@ -245,20 +245,21 @@ def erased_flags(page: Page) -> list[bool]:
     ]
 
 
-def erased_offsets(page: Page) -> Iterator[int]:
-    """Yield the offsets of the erased records in ``page``."""
-    for piece in page.slices if has_headers(page) else ():
-        for at, headers in enumerate(piece.cached.run.headers(piece.first, piece.last), piece.first):
-            if _is_erased(piece, at, headers):
-                yield piece.cached.base_offset + at
+def erased_offsets(page: Page) -> list[int]:
+    if not has_headers(page):
+        return []
+    return [offset for offset, is_erased in enumerate(erased_flags(page), page.start_offset) if is_erased]
 
 
 def uniform_prefix(flags: list[bool]) -> tuple[int, bool]:
     """Return how many leading flags are equal, and their value."""
-    first = bool(flags) and flags[0]
-    return (flags.index(not first) if (not first) in flags else len(flags)), first
+    if not flags:
+        return 0, False
+    first, other = flags[0], not flags[0]
+    length = flags.index(other) if other in flags else len(flags)
+    return length, first
 
 
 def _is_erased(piece: Slice, at: int, headers: bytes) -> bool:
-    """A producer can set the header too, so a record that has a value is never treated as erased."""
+    # A producer can set the header too, so a record that has a value is never treated as erased.
     return headers == ERASED_HEADERS and not piece.cached.run.values(at, at + 1)[0]

@@ -61,11 +61,12 @@ def prefetchable(records: InFlightRecords, first: int, count: int, settings: Que
     therefore delivered alone on its last attempt and after an expired lease. Reassigning a partition erases the trace of an
     expired lease, so with partition ordering this applies after any failed attempt.
     """
-    in_order, found = settings.order == BY_PARTITION, 0
+    in_order, shareable = settings.order == BY_PARTITION, 0
     for number, begin, end in records.pieces(first, count):
         chunk = records.chunks[number]
         for attempts, lease in zip(chunk.attempts[begin:end], chunk.leases[begin:end], strict=True):
-            if lease or (in_order and attempts) or 0 < settings.max_attempts <= attempts + 1:
-                return found
-            found += 1
-    return found
+            is_last_attempt = 0 < settings.max_attempts <= attempts + 1
+            if lease or (in_order and attempts) or is_last_attempt:
+                return shareable
+            shareable += 1
+    return shareable

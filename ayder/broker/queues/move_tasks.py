@@ -113,13 +113,13 @@ class MoveTasks:
 
     def of(self, source: Queue) -> list[MoveTask]:
         """Return the most recent tasks of a dead-letter queue, newest first. Raises ``AyderError``."""
-        store = self._state.kv
+        kv = self._state.kv
         try:
-            entry = store.get(_key(source.queue_id))
+            entry = kv.get(_key(source.queue_id))
         except KvDamaged as damage:
-            store.report(damage)
+            kv.report(damage)
             entry = None
-        if entry is None and store.damage:
+        if entry is None and kv.damage:
             raise AyderError(ErrorCode.KEYS_DAMAGED, "the KV store, which holds the move tasks, is being rebuilt; retry")
         return [] if entry is None else _decode_tasks(entry.value)
 
@@ -147,9 +147,8 @@ class MoveTasks:
             return tasks[0]
 
     async def _store(self, source: Queue, tasks: list[MoveTask]) -> None:
-        await self._proposer.execute_encoded(
-            KV_PUT, encode_put(_key(source.queue_id), msgspec.json.encode(tasks), ANY_VERSION, 0)
-        )
+        put = encode_put(_key(source.queue_id), msgspec.json.encode(tasks), ANY_VERSION, 0)
+        await self._proposer.execute_encoded(KV_PUT, put)
 
     async def run(self) -> None:
         """Advance the running tasks in turn, until cancelled."""
@@ -176,19 +175,19 @@ class MoveTasks:
 
     async def _find_running(self) -> list[int]:
         """Return the ids of the queues that have a running task, and delete the tasks of deleted queues."""
-        state, running = self._state, []
+        running = []
         after: bytes | None = b""
         while after is not None:
             try:
-                page = state.kv.page(_PREFIX, after, 100, 1 << 20)
+                page = self._state.kv.page(_PREFIX, after, 100, 1 << 20)
             except KvDamaged as damage:
-                state.kv.report(damage)
+                self._state.kv.report(damage)
                 await trio.sleep(_RETRY_S)
                 self.wake()
                 break
             for entry in page.entries:
                 queue_id = int(entry.key[len(_PREFIX) :])
-                if queue_id not in state.queues.by_id:
+                if queue_id not in self._state.queues.by_id:
                     with suppress(AyderError):  # the next search finds it again
                         self._proposer.submit(KV_DELETE, encode_delete(entry.key, entry.version), None)
                 elif _decode_tasks(entry.value)[0].status == RUNNING:
@@ -206,7 +205,8 @@ class MoveTasks:
         if source.is_paused:
             return _RETRY_S
         task, dead = tasks[0], self._state.catalogue.by_id[source.topic_id]
-        limit, moved_before = min(_BATCH_MESSAGES, task.per_second or _BATCH_MESSAGES, task.to_move - task.moved), task.moved
+        moved_before = task.moved
+        limit = min(_BATCH_MESSAGES, task.per_second or _BATCH_MESSAGES, task.to_move - task.moved)
         is_drained = limit <= 0
         if not is_drained:
             batch = await self._queues.receive(source, dead, ReceiveOptions(limit, _BATCH_BYTES, _LEASE_MS), 0)
@@ -238,12 +238,19 @@ class MoveTasks:
             self._queues.release_nowait(source, dead, left)
 
     def _destination(self, task: MoveTask, dead: Topic, letter: LeasedRecord) -> str | None:
-        """Return the queue for a message: empty if it is unknown, or ``None`` if a native redrive has handled the message."""
-        origin = letter.origin if letter.origin.get(GROUP) == SQS_GROUP else {}
-        progress = self._queues.find(dead, redrive_group(SQS_GROUP)) if origin else None
+        """Return the name of the queue to move a message to, or an empty string if that is unknown.
+
+        Return ``None`` if the message needs no copy, because a redrive through ayder's own API has already handled it.
+        """
+        origin = letter.origin
+        if origin.get(GROUP) != SQS_GROUP:
+            return task.destination
+        progress = self._queues.find(dead, redrive_group(SQS_GROUP))
         if progress and progress.in_flight[dead.partitions[letter.partition].uid].refusal(letter.offset, 0) == FINISHED:
             return None
-        return task.destination or (origin[TOPIC] if origin.get(TOPIC) in task.origins else "")
+        if not task.destination and origin.get(TOPIC) in task.origins:
+            return origin[TOPIC]
+        return task.destination
 
     async def _move_to(self, name: str | None, task: MoveTask, source: Queue, dead: Topic, letters: list[LeasedRecord]) -> int:
         """Return how many of the leading messages were moved to the queue ``name``, and note any failure in ``task``."""

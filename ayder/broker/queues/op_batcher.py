@@ -21,6 +21,9 @@ from ayder.model.errors import AyderError
 from ayder.model.queue_ops import OP_BYTES, QUEUE_HEAD, QueueOp, QueueOpKind, encode_op, set_op_count
 
 Outcome = int | tuple[Refused, ...]
+"""The result of one operation. For a ``LEASE`` it is the lease number, or 0 if the lease was rejected. For an operation on
+leased records it is the (offset, reason) of each rejected record.
+"""
 _LEASE: Final = int(QueueOpKind.LEASE)
 _ACK: Final = int(QueueOpKind.ACK)
 
@@ -104,8 +107,8 @@ class _Command:
         self.finished(self)
         outcomes = result.outcomes
         for merged in self.acks:
-            refused = outcomes[merged.number]
-            reasons = dict(refused) if refused else {}  # type: ignore[arg-type]
+            rejected = outcomes[merged.number]
+            reasons = dict(rejected) if rejected else {}  # type: ignore[arg-type]
             for offset, single in enumerate(merged.waiters, merged.first):
                 try:
                     single.acknowledged(reasons.get(offset, "") if reasons else "", log_index)
@@ -149,14 +152,14 @@ class OpBatcher:
     def add(self, ops: Sequence[QueueOp], waiter: OpWaiter) -> bool:
         """Submit operations, and return whether they started a new command. If this raises ``AyderError``, none was submitted."""
         more = encode_op(ops[0]) if len(ops) == 1 else b"".join(map(encode_op, ops))
-        is_open = self._append(self._proposals.admit(len(more)), more)
+        is_new = self._append(self._proposals.admit(len(more)), more)
         command = self._open
         assert command is not None
-        if is_open:
+        if not is_new:
             command.open_ops.clear()
         command.waiters.append((waiter, command.count, command.count + len(ops)))
         command.count += len(ops)
-        return not is_open
+        return is_new
 
     def acknowledge_one(self, partition: int, offset: int, lease: int, waiter: SingleRecordWaiter) -> None:
         """Submit the acknowledgement of one record. If this raises ``AyderError``, it was not submitted."""
@@ -167,6 +170,7 @@ class OpBatcher:
         return self._add_one(_LEASE, partition, offset, 0, ms, waiter)
 
     def _add_one(self, kind: int, partition: int, offset: int, lease: int, ms: int, waiter: SingleRecordWaiter) -> bool:
+        """Extend the open operation of this kind if the record follows it, or else add one. Return whether the command is new."""
         block, command = self._proposals.admit(OP_BYTES), self._open
         if command is not None and block is self._block:
             merged = command.open_ops.get(kind)
@@ -177,7 +181,7 @@ class OpBatcher:
                     set_op_count(command.body, merged.at, count + 1)
                     block.requests += 1
                     return False
-        is_open = self._append(block, encode_op(QueueOp(kind, partition, offset, 1, lease, ms, is_each=True)))
+        is_new = self._append(block, encode_op(QueueOp(kind, partition, offset, 1, lease, ms, is_each=True)))
         command = self._open
         assert command is not None
         merged = _MergedOp(command.count, len(command.body) - OP_BYTES, partition, offset, lease, ms)
@@ -185,19 +189,19 @@ class OpBatcher:
         command.count += 1
         command.open_ops[kind] = merged
         (command.acks if kind == _ACK else command.leases).append(merged)
-        return not is_open
+        return is_new
 
     def _append(self, block: PendingBlock, more: bytes) -> bool:
-        """Append encoded operations to the open command in ``block`` and return True, or start a command and return False."""
+        """Append encoded operations to this queue's open command in ``block``, and return whether one had to be started."""
         if self._open is not None and block is self._block:
             self._open.body += more
             block.requests += 1
             self._proposals.grew(block, len(more))
-            return True
+            return False
         self._open = _Command(self._queue_id, self._proposer.deadline_ns(), self._release, block.callbacks)
         self._open.body += more
         self._block = self._proposer.submit_open(QUEUE_OPS, self._open.body, self._open)
-        return False
+        return True
 
     def _release(self, command: _Command) -> None:
         """Drop a finished command, so that an idle or deleted queue does not keep its last delivered records in memory."""

@@ -44,7 +44,8 @@ class Ownership:
         self._wake = wake
         self._assigning: dict[int, str] = {}
         """The next owner of each partition whose assignment has been proposed but not applied."""
-        self._assignor = PartitionAssignor({n: owner for n, owner in self._owners().items() if owner}, driver.clock_ms())
+        assigned = {number: owner for number, owner in self._owners().items() if owner}
+        self._assignor = PartitionAssignor(assigned, driver.clock_ms())
 
     def _owners(self) -> dict[int, str]:
         return {partition_of(uid): records.owner for uid, records in self._queue.in_flight.items()} | self._assigning
@@ -80,18 +81,19 @@ class Ownership:
     async def resign(self, worker: str) -> None:
         """Like ``forget``, but also record the change in the log, for the next leader. Raises ``AyderError``."""
         self.forget(worker)
-        await self._assign([n for n, owner in self._owners().items() if owner == worker and not self._is_busy(n)], "")
+        idle = [number for number, owner in self._owners().items() if owner == worker and not self._is_busy(number)]
+        await self._assign(idle, "")
 
     async def _assign(self, numbers: Sequence[int], worker: str) -> None:
         if not numbers:
             return
         # An assignment ends the old owner's leases without counting the attempt. The first record was really attempted, though,
         # and may be what crashes the workers, so it is nacked beforehand.
-        expired = [
-            QueueOp(QueueOpKind.NACK, number, records.floor, 1, lease, 0)
-            for number in numbers
-            if (lease := (records := self._partition(number).records).lease_of(records.floor))
-        ]
+        expired = []
+        for number in numbers:
+            records = self._partition(number).records
+            if lease := records.lease_of(records.floor):
+                expired.append(QueueOp(QueueOpKind.NACK, number, records.floor, 1, lease, 0))
         if expired:
             self._batcher.add(expired, IGNORE_OUTCOME)
         self._batcher.close()

@@ -26,7 +26,7 @@ class PageSource:
         self._fetcher = fetcher
         self._prefetcher = prefetcher
         self._run: CachedRun | None = None
-        """The cached batch from which records were last delivered. ``_run_uid`` is the uid of its partition."""
+        """The run from which records were last delivered. ``_run_uid`` is the uid of its partition."""
         self._run_uid = 0
 
     def forget(self) -> None:
@@ -38,14 +38,14 @@ class PageSource:
         return cache_miss.partition.uid in self._prefetcher.pending
 
     def run_at(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the cached batch that contains a record, or ``None`` if it is not in memory."""
+        """Return the cached run that contains a record, or ``None`` if it is not in memory."""
         run = self._run
         if run is not None and self._run_uid == partition.uid and run.base_offset <= offset < run.end_offset:
             return run
         return self._fetcher.run_in_memory(partition, offset)
 
     def is_within_oversized(self, partition: Partition, first: int, end: int) -> bool:
-        """Return whether these offsets, and the next one, are in one batch that is too large to stay cached."""
+        """Return whether the offsets ``first`` to ``end``, inclusive, are all in one run that is too large to stay cached."""
         run = self.run_at(partition, first)
         return run is not None and end < run.end_offset and self._fetcher.is_oversized(partition, run)
 
@@ -71,7 +71,7 @@ class PageSource:
         return page
 
     def prefetch_after(self, cached: CachedRun, shared: SharedPartition, partition: Partition) -> None:
-        """Remember the batch that is being delivered, and prefetch the records after it, at most once per batch."""
+        """Remember the run that is being delivered, and prefetch the records after it, at most once per run."""
         self._run, self._run_uid = cached, partition.uid
         end = cached.end_offset
         if end > shared.prefetched_to:

@@ -14,6 +14,7 @@ import heapq
 from collections import deque
 from collections.abc import Callable, Sequence
 from itertools import groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 import attrs
@@ -24,11 +25,13 @@ from ayder.broker.queues.dead_letters import (
     GROUP,
     OFFSET,
     TOPIC,
+    DeadLetterWriter,
     LeasedRecord,
     consuming_queues,
     leased_records,
     redrive_group,
 )
+from ayder.broker.queues.dispatcher import Dispatcher
 from ayder.broker.queues.last_attempts import submit_and_wait
 from ayder.broker.record_reader import Fetcher, Page
 from ayder.broker.state.in_flight import FINISHED
@@ -37,7 +40,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.state.topics import Topic
 from ayder.broker.time_slices import TimeSlice
 from ayder.model.errors import AyderError, ErrorCode
-from ayder.model.queue_ops import QueueOp, QueueOpKind
+from ayder.model.queue_ops import QueueOp, QueueOpKind, coalesced
 
 _MAX_SKIPPED: Final = 100_000
 """Number of records that one request reads without selecting any, before it returns a cursor."""
@@ -55,6 +58,12 @@ class RedriveCursor(NamedTuple):
     topic_id: int
     ranges: list[tuple[int, int]]
     """The next offset and the end offset of each partition."""
+
+    def fits(self, topic_id: int, ends: Sequence[int]) -> bool:
+        """Return whether this cursor is valid for the topic whose partitions end at ``ends``."""
+        if self.topic_id != topic_id or len(self.ranges) > len(ends):
+            return False
+        return all(0 <= start <= stop <= end for (start, stop), end in zip(self.ranges, ends, strict=False))
 
 
 @attrs.frozen(slots=True)
@@ -114,11 +123,7 @@ async def redrive(
     ends = [partition.next_offset for partition in dead.partitions]
     if cursor is None:
         cursor = RedriveCursor(dead.topic_id, [(0, end) for end in ends])
-    elif (
-        cursor.topic_id != dead.topic_id
-        or len(cursor.ranges) > len(ends)
-        or any(not 0 <= start <= stop <= end for (start, stop), end in zip(cursor.ranges, ends, strict=False))
-    ):
+    elif not cursor.fits(dead.topic_id, ends):
         raise AyderError(
             ErrorCode.INVALID_REQUEST,
             "cursor: does not belong to the queue's current dead-letter topic; start again without it",
@@ -126,41 +131,38 @@ async def redrive(
         )
     group = redrive_group(queue.group)
     progress = coordinator.find(dead, group) or await coordinator.open(dead, group)
-    request = _Redrive(state, fetcher, coordinator, queue, topic, progress, dead, chosen, cursor, options)
-    async with coordinator.dispatcher(progress, dead).select_lock:  # concurrent redrives would take each other's leases
+    dispatcher = coordinator.dispatcher(progress, dead)
+    request = _Redrive(
+        state, fetcher, coordinator.writer, dispatcher, queue.group, topic, progress, dead, chosen, cursor, options
+    )
+    async with dispatcher.select_lock:  # concurrent redrives would take each other's leases
         return await request.run(limit)
 
 
+@attrs.define(eq=False, slots=False)
 class _Redrive:
-    """The state of one redrive request."""
+    """One redrive request. It reads ahead in each partition of the dead-letter topic, and moves the oldest dead letters found."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        fetcher: Fetcher,
-        coordinator: QueueCoordinator,
-        queue: Queue,
-        topic: Topic,
-        progress: Queue,
-        dead: Topic,
-        chosen: Callable[[LeasedRecord], bool],
-        cursor: RedriveCursor,
-        options: RedriveOptions,
-    ) -> None:
-        self._state = state
-        self._fetcher = fetcher
-        self._dispatcher = coordinator.dispatcher(progress, dead)
-        self._writer = coordinator.writer
-        self._group = queue.group
-        self._topic = topic
-        self._progress = progress
-        self._dead = dead
-        self._chosen = chosen
-        self._options = options
-        self._read_to = [start for start, _ in cursor.ranges]
-        self._ends = [end for _, end in cursor.ranges]
-        self._selected = [deque[_Selected]() for _ in cursor.ranges]
-        self._page_records = min(_BATCH_RECORDS, max(_MIN_PAGE_RECORDS, _MAX_BUFFERED // max(1, len(cursor.ranges))))
+    _state: StateMachine
+    _fetcher: Fetcher
+    _writer: DeadLetterWriter
+    _dispatcher: Dispatcher
+    """The dispatcher of ``_progress``."""
+    _group: str
+    _topic: Topic
+    _progress: Queue
+    """The queue on the dead-letter topic that records which dead letters have been moved or discarded."""
+    _dead: Topic
+    _chosen: Callable[[LeasedRecord], bool]
+    _cursor: RedriveCursor
+    _options: RedriveOptions
+
+    def __attrs_post_init__(self) -> None:
+        ranges = self._cursor.ranges
+        self._read_to = [start for start, _ in ranges]
+        self._ends = [end for _, end in ranges]
+        self._selected = [deque[_Selected]() for _ in ranges]
+        self._page_records = min(_BATCH_RECORDS, max(_MIN_PAGE_RECORDS, _MAX_BUFFERED // max(1, len(ranges))))
         self._skipped = 0
         self._time_slice = TimeSlice()
         self._result = RedriveResult()
@@ -169,7 +171,7 @@ class _Redrive:
         result = self._result
         while await self._read_ahead() and result.redriven + result.failed < limit and any(self._selected):
             await self._move(self._next_batch(min(_BATCH_RECORDS, limit - result.redriven - result.failed)))
-        starts = [found[0].offset if found else at for found, at in zip(self._selected, self._read_to, strict=True)]
+        starts = [selected[0].offset if selected else at for selected, at in zip(self._selected, self._read_to, strict=True)]
         if starts != self._ends:
             result.cursor = RedriveCursor(self._dead.topic_id, list(zip(starts, self._ends, strict=True)))
         return result
@@ -213,16 +215,19 @@ class _Redrive:
         await self._track(number, unread)
 
     def _is_available(self, number: int, offset: int) -> bool:
-        """Return whether the consumers of the dead-letter topic have left this dead letter to be redriven."""
+        """Return whether a dead letter may be redriven, which by default means that no consumer of its topic has finished it."""
         if self._options.include_acknowledged:
             return True
         uid, consumers = self._dead.partitions[number].uid, consuming_queues(self._state.queues, self._dead)
         return all(uid not in queue.in_flight or queue.in_flight[uid].unfinished_among([offset]) for queue in consumers)
 
     async def _track(self, number: int, unread: Sequence[tuple[int, bool]]) -> None:
-        """Enter new records in the progress queue, given as (offset, whether any redrive of this group could select it)."""
+        """Advance the progress queue over unread records, given as (offset, whether it is a dead letter of this group).
+
+        This group's dead letters are parked, so that a later redrive can select them. The others are skipped.
+        """
         ops = []
-        for is_kept, same in groupby(unread, key=lambda one: one[1]):
+        for is_kept, same in groupby(unread, key=itemgetter(1)):
             offsets = [offset for offset, _ in same]
             ops.append(QueueOp(QueueOpKind.PARK if is_kept else QueueOpKind.SKIP, number, offsets[0], len(offsets), 0, 0))
         if ops and not all(await self._submit(ops)):
@@ -244,10 +249,11 @@ class _Redrive:
     def _next_batch(self, limit: int) -> list[_Selected]:
         """Return the oldest selected dead letters, stopping where a partition must be read further to know which is next."""
         batch, size = list[_Selected](), 0
-        for one in heapq.merge(*filter(None, self._selected)):
-            batch.append(one)
-            size += one.size
-            is_last_known = one is self._selected[one.partition][-1] and self._read_to[one.partition] < self._ends[one.partition]
+        for selected in heapq.merge(*filter(None, self._selected)):
+            batch.append(selected)
+            size += selected.size
+            number = selected.partition
+            is_last_known = selected is self._selected[number][-1] and self._read_to[number] < self._ends[number]
             if is_last_known or len(batch) == limit or size >= _BATCH_BYTES:
                 break
         return batch
@@ -273,7 +279,7 @@ class _Redrive:
         """Move or discard leased dead letters, and return how many of the leading ones are done."""
         if not self._options.discard:
             return await self._writer.move_to_origin(self._progress, letters, self._topic, self._group)
-        # A refusal means that retention or a purge has finished the dead letter already.
+        # A rejection means that retention or a purge has finished the dead letter already.
         await self._submit([QueueOp(QueueOpKind.ACK, letter.partition, letter.offset, 1, letter.lease, 0) for letter in letters])
         return len(letters)
 
@@ -282,19 +288,17 @@ class _Redrive:
 
         The leases expire at once. They stay valid for the move, and an interrupted redrive does not delay the next one.
         """
-        places = sorted((one.partition, one.offset) for one in batch)
-        ops = []
-        for (number, _), same in groupby(enumerate(places), key=lambda one: (one[1][0], one[1][1] - one[0])):
-            offsets = [offset for _, (_, offset) in same]
-            ops.append(QueueOp(QueueOpKind.LEASE, number, offsets[0], len(offsets), 0, 0))
+        ranges = coalesced([(selected.partition, selected.offset, 1, 0) for selected in batch])
+        ops = [QueueOp(QueueOpKind.LEASE, number, first, count, 0, 0) for number, first, count, _ in ranges]
         letters: dict[tuple[int, int], LeasedRecord] = {}
         for op, lease in zip(ops, await self._submit(ops), strict=True):
             assert isinstance(lease, int), lease
             at, end = op.first, op.first + op.count
             while lease and at < end:
                 page = await self._fetcher.fetch(self._dead.partitions[op.partition], at, end - at, _BATCH_BYTES)
-                # An erased record has lost its origin headers.
-                letters |= {(one.partition, one.offset): one for one in leased_records(page, lease) if one.origin}
+                for letter in leased_records(page, lease):
+                    if letter.origin:  # an erased record has lost its origin headers
+                        letters[letter.partition, letter.offset] = letter
                 at = page.next_offset
         return letters
 

@@ -1,7 +1,7 @@
 """Samples all queues for a metrics scrape, at a cost that does not grow with their number.
 
-The first queues are reported individually. Of the others, each scrape measures the next ``_REST`` in rotation, and reports the
-total of the latest measurements of all of them.
+The first queues are reported individually. Of the others, each scrape measures the next ``_OTHERS_PER_SCRAPE`` in rotation,
+and reports the total of the latest measurements of all of them.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ayder.broker.state.queues import Queue
 from ayder.broker.time_slices import TimeSlice
 from ayder.raft.driver import Driver
 
-_REST: Final = 1000
+_OTHERS_PER_SCRAPE: Final = 1000
 
 
 class SampledQueue(NamedTuple):
@@ -49,31 +49,31 @@ class QueueSampler:
         """The position of the rotation among the queues that are not reported individually."""
         self._dead = 0
         self._removed = 0
-        """Increases of the counters of those queues. A plain sum would fall when one is deleted, which looks like a restart."""
+        """Running totals of those queues' ``dead`` and ``removed``. A plain sum would fall when a queue is deleted."""
 
     async def sample(self, limit: int) -> tuple[dict[tuple[str, str], SampledQueue], SampledQueue | None]:
         """Return up to ``limit`` queues by (group, topic), and the total for all others or ``None`` if there are none."""
-        state = self._state
-        queues = list(state.queues.by_id.values())
+        queues = list(self._state.queues.by_id.values())
         shown, rest = queues[:limit], [queue for queue in islice(queues, limit, None) if not is_redrive_queue(queue)]
         start = self._next if self._next < len(rest) else 0
-        self._next = start + _REST
+        self._next = start + _OTHERS_PER_SCRAPE
         await self._measure(shown, rest[start : self._next])
         by_name = {
             (queue.group, topic.name): self._measured[queue.queue_id].sampled
             for queue in shown
-            if (topic := state.catalogue.by_id.get(queue.topic_id)) is not None
+            if (topic := self._state.catalogue.by_id.get(queue.topic_id)) is not None
         }
         total = await self._total(rest) if rest else None
-        for deleted in self._measured.keys() - state.queues.by_id.keys():
+        for deleted in self._measured.keys() - self._state.queues.by_id.keys():
             del self._measured[deleted]
         return by_name, total
 
     async def _measure(self, shown: list[Queue], rest: list[Queue]) -> None:
-        measured, time_slice, is_summed = await queue_stats(self._state, self._lag, shown + rest), TimeSlice(), set(rest)
+        measured = await queue_stats(self._state, self._lag, shown + rest)
+        summed, time_slice = set(rest), TimeSlice()
         for queue, stats in measured.items():
             now_ms, last = self._driver.clock_ms(), self._measured.get(queue.queue_id)
-            if last is not None and queue in is_summed:
+            if last is not None and queue in summed:
                 self._dead += max(0, stats.dead - last.sampled.stats.dead)
                 self._removed += max(0, stats.removed - last.sampled.stats.removed)
             begun_ms, known = (now_ms - 1, {}) if last is None else (last.at_ms, last.leases)
@@ -103,7 +103,9 @@ def _first_leases(partitions: Iterable[InFlightRecords], now_ms: int) -> list[in
     """Return the lease of the first leased record of each partition, unless it has expired."""
     leases = []
     for records in partitions:
-        for chunk in records.chunks if records.leased else ():
+        if not records.leased:
+            continue
+        for chunk in records.chunks:
             column = chunk.leases.tobytes()  # much faster than visiting each record
             if column != bytes(len(column)):
                 at = (len(column) - len(column.lstrip(b"\0"))) // chunk.leases.itemsize

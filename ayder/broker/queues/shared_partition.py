@@ -4,24 +4,31 @@ The state exists only on the leader. It is built from the partition's in-flight 
 records count as leased immediately, before the lease is applied, so concurrent workers get different records. This state is
 not authoritative: if it were wrong, the state machine would reject the lease.
 
-Finding a record costs about the same with a million records in flight as with one, because expiry times are kept in a heap
-with one entry per lease.
+An in-flight record moves through two structures on its way to redelivery:
+
+1. ``_heap`` holds ranges of records by the time at which they may become due. With one entry per lease, finding a record costs
+   about the same with a million in flight as with one. Entries are not updated, so each is checked when it is popped.
+2. ``_ready`` holds the records that proved to be due and are first for their key. ``available_range`` takes them from there.
+
+In a queue that is ordered by key, the unfinished records of each key form a linked list, and only its head may be delivered.
 """
 
 from __future__ import annotations
 
 from array import array
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 from heapq import heappop, heappush
-from typing import Final, Protocol
+from typing import Final
 
 from ayder.broker.queues.delays import Delivery
 from ayder.broker.state.in_flight import InFlightRecords
+from ayder.broker.state.queues import Queue
 from ayder.model.queue_ops import QueueOp, QueueOpKind
 
-_SLACK: Final = 1024
+_HEAP_SLACK: Final = 1024
+"""Number of outdated heap entries that are tolerated, however few records are in flight."""
 _CHUNKS: Final = 50
 _KEYED_CHUNKS: Final = 1
 """Number of chunks of in-flight records scanned per call, chosen so that a call takes a few milliseconds."""
@@ -31,17 +38,55 @@ _MAX_EXAMINED: Final = 4_000
 
 def key_hash(key: bytes) -> int:
     """Return a nonzero 64-bit hash of ``key``, or 0 for no key. A collision only makes two keys wait for each other."""
-    return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1 if key else 0
+    if not key:
+        return 0
+    return int.from_bytes(blake2b(key, digest_size=8).digest(), "little") or 1
 
 
-class OtherPartitions(Protocol):
-    """Orders a key's records across the partitions of a queue."""
+class CrossPartitionOrder:
+    """Keeps each key's records in order after adding partitions to the topic has moved the key to another partition.
+
+    Each item of ``Queue.growths`` holds the offsets at which the partitions ended when some were added, and is kept until all
+    earlier records are finished. The queue reads those records before any later one, so that it knows their keys. A later
+    record then waits only if an earlier record with the same key is unfinished.
+
+    While ``queue.growths`` is not empty, ``partitions`` must hold the completely scanned state of every partition.
+    """
+
+    def __init__(self, queue: Queue, partitions: Mapping[int, SharedPartition]) -> None:
+        self._queue = queue
+        self._partitions = partitions
+
+    def read_limit(self, number: int, next_offset: int) -> int:
+        """Return the offset up to which a partition that ends at ``next_offset`` may be read now."""
+        for ends in self._queue.growths:
+            if any(self._partitions[other].first_unread() < end for other, end in enumerate(ends)):
+                return _end(ends, number)
+        return next_offset
 
     def blocks(self, number: int, key: int, offset: int) -> bool:
         """Return whether a record of partition ``number`` must wait for a record with its key in another partition."""
+        for ends in self._queue.growths:
+            if offset >= _end(ends, number) and any(head < _end(ends, other) for other, head in self._heads(key)):
+                return True
+        return False
 
     def advanced(self, number: int, key: int) -> None:
-        """Report that the first record of a key in partition ``number`` is finished."""
+        """Let the other partitions check a key again, because its first record in partition ``number`` is finished."""
+        if self._queue.growths:
+            for other, head in self._heads(key):
+                if other != number:
+                    self._partitions[other].recheck(head)
+
+    def _heads(self, key: int) -> Iterator[tuple[int, int]]:
+        """Yield (partition number, offset) for the key's first unfinished record in each partition."""
+        for number, partition in self._partitions.items():
+            if (head := partition.head_of(key)) is not None:
+                yield number, head
+
+
+def _end(ends: Sequence[int], number: int) -> int:
+    return ends[number] if number < len(ends) else 0
 
 
 class SharedPartition:
@@ -51,7 +96,11 @@ class SharedPartition:
     """
 
     def __init__(
-        self, records: InFlightRecords, partition: int, on_available: Callable[[], None], others: OtherPartitions | None = None
+        self,
+        records: InFlightRecords,
+        partition: int,
+        on_available: Callable[[], None],
+        others: CrossPartitionOrder | None = None,
     ) -> None:
         self.records = records
         self.examined = 0
@@ -64,7 +113,10 @@ class SharedPartition:
         self._partition = partition
         self._on_available = on_available
         self._heap: list[tuple[int, int, int, bool]] = []
-        """Record ranges by due time: (due log time, first offset, count, whether to requeue records that prove due later)."""
+        """Record ranges by due time: (due log time, first offset, count, requeue).
+
+        ``requeue`` says whether a record that proves not to be due needs a new entry, because it has none of its own.
+        """
         self._ready: deque[tuple[int, int]] = deque()
         """Ranges that are available now, as (first offset, count)."""
         self._reserved: set[int] = set()
@@ -93,9 +145,10 @@ class SharedPartition:
                 return
             first, last = chunk.offsets[0], chunk.offsets[-1]
             heappush(self._heap, (min(chunk.until), first, last - first + 1, True))
-            for offset, key in zip(chunk.offsets, chunk.keys or (), strict=chunk.keys is not None):
-                if offset >= self._scanned_to:
-                    self._enqueue(key, offset)
+            if chunk.keys is not None:
+                for offset, key in zip(chunk.offsets, chunk.keys, strict=True):
+                    if offset >= self._scanned_to:
+                        self._enqueue(key, offset)
             self._scanned_to = last + 1
 
     def _rebuild_heap(self) -> None:
@@ -108,13 +161,13 @@ class SharedPartition:
     def waits(self, first: int, count: int, until_ms: int) -> None:
         if self._reserved:
             self._reserved.difference_update(range(first, first + count))
-        self._push(until_ms, first, count, again=False)
-        if len(self._heap) > 4 * self.records.size + _SLACK:
+        self._push(until_ms, first, count, requeue=False)
+        if len(self._heap) > 4 * self.records.size + _HEAP_SLACK:
             self._rebuild_heap()
 
-    def _push(self, until_ms: int, first: int, count: int, *, again: bool) -> None:
+    def _push(self, until_ms: int, first: int, count: int, *, requeue: bool) -> None:
         is_next = not self._heap or until_ms < self._heap[0][0]
-        heappush(self._heap, (until_ms, first, count, again))
+        heappush(self._heap, (until_ms, first, count, requeue))
         if is_next:
             self._on_available()
 
@@ -159,7 +212,7 @@ class SharedPartition:
 
     def recheck(self, offset: int) -> None:
         """Examine a record again, because an earlier record with its key is finished."""
-        self._push(0, offset, 1, again=True)
+        self._push(0, offset, 1, requeue=True)
 
     def _is_blocked_elsewhere(self, key: int, offset: int) -> bool:
         return key != 0 and self._others is not None and self._others.blocks(self._partition, key, offset)
@@ -168,9 +221,12 @@ class SharedPartition:
     def due_ms(self) -> int | None:
         """Return the log time at which a record may next become available, or ``None`` if no lease or delay is running."""
         heap = self._heap
-        while heap and next(self.records.pieces(*heap[0][1:3]), None) is None:  # drop entries with no records left in flight
-            heappop(heap)
-        return 0 if self._ready else heap[0][0] if heap else None
+        while heap:
+            until_ms, first, count, _ = heap[0]
+            if next(self.records.pieces(first, count), None) is not None:
+                return 0 if self._ready else until_ms
+            heappop(heap)  # none of its records is still in flight
+        return 0 if self._ready else None
 
     def may_have_available(self, now_ms: int) -> bool:
         """Return whether ``available_range`` might find any records."""
@@ -194,20 +250,17 @@ class SharedPartition:
                     return begin, taken
 
     def _find_due(self, now_ms: int, limit: int) -> None:
-        """Move about ``limit`` due records to ``_ready``.
-
-        The limit matters because a million may be due after a long idle period.
-        """
-        heap, found = self._heap, self._ready[0][1] if self._ready else 0
-        stop = self.examined + _MAX_EXAMINED
-        while found < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
-            _, first, count, again = heappop(heap)
+        """Move about ``limit`` due records to ``_ready``. After a long idle period, a million may be due."""
+        heap, stop = self._heap, self.examined + _MAX_EXAMINED
+        ready = self._ready[0][1] if self._ready else 0
+        while ready < limit and heap and heap[0][0] <= now_ms and self.examined < stop:
+            _, first, count, requeue = heappop(heap)
             self.examined += 1
             for begin, length, until_ms in self._runs(first, count, now_ms):
-                ready = 0 if until_ms else self._make_ready(begin, length)
-                found += ready
-                self.examined += length - ready
-                if until_ms and again:
+                added = 0 if until_ms else self._make_ready(begin, length)
+                ready += added
+                self.examined += length - added
+                if until_ms and requeue:
                     heappush(heap, (until_ms, begin, length, False))
 
     def _make_ready(self, first: int, count: int) -> int:
@@ -227,8 +280,11 @@ class SharedPartition:
         return len(reserved) - before
 
     def _add_ready(self, first: int, count: int) -> None:
-        if self._ready and sum(self._ready[-1]) == first:
-            first, count = self._ready[-1][0], self._ready.pop()[1] + count
+        if self._ready:
+            last_first, last_count = self._ready[-1]
+            if last_first + last_count == first:
+                self._ready[-1] = last_first, last_count + count
+                return
         self._ready.append((first, count))
 
     def put_back(self, first: int, count: int) -> None:
@@ -239,9 +295,9 @@ class SharedPartition:
         return self._heads.get(key) == offset and not self._is_blocked_elsewhere(key, offset)
 
     def _runs(self, start: int, count: int, now_ms: int) -> Iterator[tuple[int, int, int]]:
-        """Yield a range's in-flight records as (first offset, count, log time when available).
+        """Group a range's in-flight records by consecutive offsets and equal due times.
 
-        A time of 0 means available now.
+        Yield (first offset, count, due log time) for each group. A time of 0 means that the records are due now.
         """
         for number, begin, end in list(self.records.pieces(start, count)):
             chunk = self.records.chunks[number]

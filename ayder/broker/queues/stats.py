@@ -26,7 +26,9 @@ class QueueStats:
     delayed: int
     """Records that were read but are not leased: they wait for a delay, a backoff, an earlier record or a worker."""
     dead: int
+    """Total number of records that were dead-lettered."""
     removed: int
+    """Total number of records that were deleted from the topic before they were finished."""
     oldest_ms: int | None
     """Age of the oldest unacknowledged record in milliseconds, or ``None`` if there is none."""
     paused: bool = False
@@ -103,10 +105,10 @@ def _due_offsets(chunks: Sequence[Chunk], now_ms: int, *, in_order: bool) -> Ite
 
 def records_in_flight(queue: Queue, limit: int) -> list[InFlightRecord]:
     """Return up to ``limit`` leased or waiting records, ordered by partition and offset."""
-    return list(islice(_each(queue), limit))
+    return list(islice(_in_flight(queue), limit))
 
 
-def _each(queue: Queue) -> Iterator[InFlightRecord]:
+def _in_flight(queue: Queue) -> Iterator[InFlightRecord]:
     for uid, records in queue.in_flight.items():
         for chunk in records.chunks:
             for offset, until_ms, lease, attempts in zip(chunk.offsets, chunk.until, chunk.leases, chunk.attempts, strict=True):

@@ -49,7 +49,8 @@ class VisibilityCounts:
 class _HiddenUnread:
     """The unread records of a partition that were not due when they were examined.
 
-    They are kept in chunks like those of in-flight records. One that the queue will skip has the lease ``_SKIPPED`` forever.
+    They are kept in chunks like those of in-flight records, so that ``Chunk.count_hidden`` can count them. A record that the
+    queue will skip is stored as if it had a lease that never expires.
     """
 
     def __init__(self, records: InFlightRecords, correction_ms: int) -> None:
@@ -59,8 +60,10 @@ class _HiddenUnread:
         self.chunks: list[Chunk] = []
 
     def add(self, page: Page, group: str, now_ms: int) -> None:
-        constraints = deliveries(page, self.correction_ms) if has_headers(page) else ()
-        for offset, (until_ms, only_for) in enumerate(constraints, page.start_offset):
+        self.read_to = page.next_offset
+        if not has_headers(page):
+            return
+        for offset, (until_ms, only_for) in enumerate(deliveries(page, self.correction_ms), page.start_offset):
             is_skipped = only_for not in ("", group)
             if is_skipped or until_ms > now_ms:
                 if not self.chunks or len(self.chunks[-1].offsets) >= CHUNK_RECORDS:
@@ -70,19 +73,20 @@ class _HiddenUnread:
                 chunk.until.append(_NEVER if is_skipped else min(until_ms, _NEVER))
                 chunk.leases.append(_SKIPPED if is_skipped else 0)
                 chunk.hidden = None
-        self.read_to = page.next_offset
 
     def count(self, now_ms: int) -> tuple[int, int]:
         """Return how many of the records will be skipped and how many are delayed, leaving out cancelled ones."""
         frontier = self.records.frontier
         self.chunks = [chunk for chunk in self.chunks if chunk.offsets[-1] >= frontier and any(chunk.count_hidden(now_ms))]
-        if self.chunks and (read := bisect_left(self.chunks[0].offsets, frontier)):
-            first = self.chunks[0]
+        if not self.chunks:
+            return 0, 0
+        first = self.chunks[0]
+        if read := bisect_left(first.offsets, frontier):
             del first.offsets[:read], first.until[:read], first.leases[:read]
             first.hidden = None
         totals = [chunk.count_hidden(now_ms) for chunk in self.chunks]
-        skipped, delayed = sum(total[0] for total in totals), sum(total[1] for total in totals)
-        for offset in self.records.cancelled | self.records.expedited if self.chunks else ():
+        skipped, delayed = map(sum, zip(*totals, strict=True))
+        for offset in self.records.cancelled | self.records.expedited:
             chunk = self.chunks[bisect_left(self.chunks, offset, hi=len(self.chunks) - 1, key=lambda chunk: chunk.offsets[-1])]
             at = bisect_left(chunk.offsets, offset, hi=len(chunk.offsets) - 1)
             if chunk.offsets[at] == offset and chunk.until[at] > now_ms:

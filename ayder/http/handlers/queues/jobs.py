@@ -170,7 +170,7 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
         else:
             reasons[position] = _NOT_LEASED
     result = await context.queues.dead_letter(queue, topic, ranges, reason or "dead-lettered by an operator")
-    reasons.update({Position(partition, offset): why for partition, _, (offset, why) in result.refused})
+    reasons.update({Position(partition, offset): why for partition, _, offset, why in result.rejected})
     return json_response({"ok": True, "dead": result.dead, "refused": rejected_jobs(reasons, len(positions))})
 
 

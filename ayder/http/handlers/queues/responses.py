@@ -213,7 +213,7 @@ def refusal(partition: int, lease: int, offset: int, reason: str) -> dict[str, s
 
 def rejected_receipts(result: NackResult) -> list[dict[str, str]]:
     """Return the ``refused`` field for the result of a nack, release or dead-letter operation."""
-    return [refusal(partition, lease, offset, reason) for partition, lease, (offset, reason) in result.refused]
+    return [refusal(partition, lease, offset, reason) for partition, lease, offset, reason in result.rejected]
 
 
 def lease_lost_error(refused: list[dict[str, str]]) -> AyderError:

@@ -162,8 +162,10 @@ async def test_ready_examines_a_bounded_number_of_queues_and_the_monitor_the_res
         await create(client)
         for number in range(9):
             await client.call("PUT", f"/broker/queue/t/g{number}", {}, ok=200)
-        monkeypatch.setattr(health, "problems_of", lambda *_: [health.Problem("full", "")])
-        monitor = health.QueueMonitor(client.node.config, client.node.broker.state, client.node.driver, client.node.supervisor)
+        monkeypatch.setattr(health.QueueMonitor, "problems", lambda *_: [health.Problem("full", "")])
+        monitor = health.QueueMonitor(
+            client.node.config.topics, client.node.broker.state, client.node.driver, client.node.supervisor
+        )
         assert monitor.warnings() == ["3 work queues are full; run `ayder queue ls --problems`"]
         with trio.fail_after(30):
             async with trio.open_nursery() as nursery:
