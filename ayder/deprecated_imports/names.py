@@ -162,6 +162,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.content_codings", "ayder.http.parsing.content_codings"): "unpack=decompress unpack_small=decompress_small",
     ("ayder.http.context", "ayder.node.node"): "NodeFacts=Node",
     ("ayder.http.context", "ayder.http.context"): ("demand_ready=require_ready read_as_asked=read_with_consistency"),
+    ("ayder.http.exchange", "ayder.http.messages"): "Answer=HandlerResult",
     ("ayder.http.fan_out", "ayder.http.fan_out.records"): "FanOut Hub",
     ("ayder.http.fan_out.feeds", "ayder.http.fan_out.feeds"): (
         "LendingSender=GroupSender OffloadingSender=GroupSender Portion=FeedChunk"
@@ -185,6 +186,7 @@ MOVED_NAMES: Final = {
     ("ayder.http.kv_fan_out", "ayder.http.fan_out.keys"): "Piece=EventBatch",
     ("ayder.http.linearizable", "ayder.http.context"): "linearizable",
     ("ayder.http.local_requests", "ayder.http.local_requests"): "follower_mark=via_entry foreign_trait=non_local_reason",
+    ("ayder.http.messages", "ayder.http.messages"): "Answer=HandlerResult",
     ("ayder.http.misspelt", "ayder.http.parsing.suggestions"): (
         "is_slip=is_typo meant_parameters=suggest_parameters meant_path=suggest_path"
     ),

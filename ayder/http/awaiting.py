@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import trio
 
-from ayder.http.messages import Answer, Deferred, Response, Work
+from ayder.http.messages import Deferred, HandlerResult, Response, Work
 
 
-async def response_of(result: Answer) -> Response:
+async def response_of(result: HandlerResult) -> Response:
     """Wait for the response and return it. If the caller is cancelled, a ``Deferred`` is abandoned."""
     if isinstance(result, Deferred):
         if result.response is None:

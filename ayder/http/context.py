@@ -17,7 +17,7 @@ from ayder.broker.state.topics import Topic
 from ayder.config.settings import Config
 from ayder.http.awaiting import response_of
 from ayder.http.encoding.durability import DurabilityClaims
-from ayder.http.messages import Answer, Response, Work
+from ayder.http.messages import HandlerResult, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query
 from ayder.http.threads import LoopBudget
@@ -101,7 +101,7 @@ def reads_are_current(context: Context) -> bool:
     return driver.ready and driver.alone
 
 
-def linearizable(context: Context, read: Callable[[], Response | Work]) -> Answer:
+def linearizable(context: Context, read: Callable[[], Response | Work]) -> HandlerResult:
     """Call ``read`` once this node's leadership is confirmed. Raises ``AyderError`` (not_leader, no_quorum)."""
     if reads_are_current(context):
         return read()
@@ -119,7 +119,7 @@ def wants_local(query: Query) -> bool:
     return query.text("consistency", "linearizable", choices=("linearizable", "local")) == "local"
 
 
-def read_with_consistency(context: Context, query: Query, read: Callable[[], Response | Work]) -> Answer:
+def read_with_consistency(context: Context, query: Query, read: Callable[[], Response | Work]) -> HandlerResult:
     """Call ``read`` immediately if the request has ``consistency=local``, otherwise as a linearizable read."""
     return read() if wants_local(query) else linearizable(context, read)
 

@@ -23,13 +23,13 @@ from ayder.http.handlers.queues import jobs as queue_jobs
 from ayder.http.handlers.queues import routes as queues
 from ayder.http.handlers.queues import settings as queue_settings
 from ayder.http.handlers.streams import continuous, queries
-from ayder.http.messages import Answer, Request, Response
+from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.openapi.builder import document
 from ayder.http.router import Route
 from ayder.http.sqs import route as sqs
 
 
-def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def openapi(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /openapi.json``."""
     return Response(200, _document_bytes())
 

@@ -12,7 +12,7 @@ import trio
 from ayder.config.settings import HttpConfig
 from ayder.http.asgi import AsgiLaunch
 from ayder.http.connection.server_state import ServerState
-from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
+from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work
 from tests.http.toy import Toy
 
 
@@ -43,7 +43,7 @@ class Counting(Toy):
         self.cancelled = 0
         self.waiting = 0
 
-    def respond(self, request: Request) -> Answer:
+    def respond(self, request: Request) -> HandlerResult:
         match request.path:
             case b"/count":
                 text = f"{len(self.seen)} {self.waiting} {self.cancelled}"

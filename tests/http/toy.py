@@ -10,7 +10,7 @@ import trio
 from ayder.config.settings import HttpConfig
 from ayder.http.connection.http1 import Connection
 from ayder.http.connection.server_state import ServerState
-from ayder.http.messages import Answer, ChunkSender, Deferred, Request, Response, Work
+from ayder.http.messages import ChunkSender, Deferred, HandlerResult, Request, Response, Work
 from ayder.model.errors import ErrorCode
 
 BODY_LIMIT = 1000
@@ -49,7 +49,7 @@ class Toy:
             return Response(403, b'{"error":"forbidden"}')
         return self.body_limit
 
-    def respond(self, request: Request) -> Answer:
+    def respond(self, request: Request) -> HandlerResult:
         self.seen.append(request)
         match request.path:
             case b"/later":

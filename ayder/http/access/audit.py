@@ -22,7 +22,7 @@ import msgspec
 import trio
 
 from ayder.config.misplaced_tokens import shown_name
-from ayder.http.messages import Answer, Request, Response
+from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.router import Audit, Route
 
 logger = logging.getLogger("ayder.audit")
@@ -43,7 +43,7 @@ def audited(route: Route) -> Route:
     if route.audit is not Audit.ALWAYS:
         return route
 
-    def handler(context: Any, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    def handler(context: Any, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
         request.audit = route.summary, None
         return route.handler(context, request, parameters)
 

@@ -19,7 +19,7 @@ import msgspec
 
 from ayder.http.auth import DESCRIBE, Principal
 from ayder.http.context import Context
-from ayder.http.messages import Answer, Request
+from ayder.http.messages import HandlerResult, Request
 from ayder.http.parsing.params import Query
 from ayder.http.router import Body, Match
 from ayder.model.errors import AyderError
@@ -60,7 +60,7 @@ def authorized(request: Request, match: Match, max_body_bytes: int) -> Match:
     return match
 
 
-def _reject(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def _reject(_context: object, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Raise ``AyderError`` (forbidden), naming the resource from the body if there is one."""
     assert isinstance(request.route, Match) and request.route.route.scope is not None
     try:

@@ -10,7 +10,7 @@ import msgspec
 
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context
-from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.large_json import decode_in_steps
 from ayder.http.parsing.params import decode_json
 from ayder.http.threads import parse_in_thread
@@ -22,7 +22,7 @@ _MAX_INLINE_QUEUE_BYTES: Final = 384 << 10
 """Maximum size of a queue request body that is decoded on the event loop. It fits an acknowledgement of 10,000 receipts."""
 
 _Decode = Callable[[bytes], Any]
-Handler = Callable[[Context, Request, tuple[bytes, ...]], Answer]
+Handler = Callable[[Context, Request, tuple[bytes, ...]], HandlerResult]
 
 
 async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
@@ -51,7 +51,7 @@ def with_large_bodies(handler: Handler, decode: _Decode) -> Handler:
         return await response_of(handler(context, request, parameters))
 
     @wraps(handler)
-    def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+    def handle(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
         if len(request.body) <= _MAX_INLINE_QUEUE_BYTES:
             return handler(context, request, parameters)
         return Work(partial(compact_and_handle, context, request, parameters))

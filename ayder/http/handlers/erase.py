@@ -17,7 +17,7 @@ import trio
 
 from ayder.broker.rocket_topics import ROCKET
 from ayder.http.context import Context, linearizable, require_ready
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.kv.backend import KvDamaged
@@ -49,7 +49,7 @@ class EraseBody(msgspec.Struct, forbid_unknown_fields=True):
     stored: Annotated[list[StoredKey], msgspec.Meta(max_length=_MAX_KEYS)] = []
 
 
-def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/erase``. The records are hidden before the response is sent, and removed from disk later."""
     require_ready(context)
     body = decode_struct(EraseBody, request.body)
@@ -137,7 +137,7 @@ def _with_downstream_topics(context: Context, topic_ids: Sequence[int]) -> list[
     return reached
 
 
-def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def progress(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/erase/{id}``: report which members have completed the erasure."""
 
     def read() -> Response:

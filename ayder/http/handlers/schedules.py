@@ -17,7 +17,7 @@ from ayder.http.context import Context, read_with_consistency, require_ready
 from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.produce.ndjson import JsonKeyValue, checked_headers
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -57,7 +57,7 @@ def _token_holder(request: Request) -> Principal:
 
 
 # -- put and delete -----------------------------------------------------------------------------------------------
-def put_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def put_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /schedules/{name}``."""
     name, principal = path_name("schedule", parameters[0]), _token_holder(request)
     body = decode_struct(ScheduleBody, request.body)
@@ -117,7 +117,7 @@ def _check_timing(definition: Definition, now_ms: int) -> None:
         raise invalid("cron", str(error)) from None
 
 
-def delete_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def delete_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /schedules/{name}``. The schedule produces nothing after the response."""
     name, principal = path_name("schedule", parameters[0]), _token_holder(request)
     require_ready(context)
@@ -135,7 +135,7 @@ def delete_schedule(context: Context, request: Request, parameters: tuple[bytes,
 
 
 # -- read ---------------------------------------------------------------------------------------------------------
-def get_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def get_schedule(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schedules/{name}``."""
     name, principal = path_name("schedule", parameters[0]), _token_holder(request)
 
@@ -149,7 +149,7 @@ def get_schedule(context: Context, request: Request, parameters: tuple[bytes, ..
     return read_with_consistency(context, Query(request.query), read)
 
 
-def list_schedules(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_schedules(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schedules``: list the schedules of the topics that the token may describe."""
     query = Query(request.query)
     read = partial(_list, context, _token_holder(request), name_page(query))

@@ -13,7 +13,7 @@ import msgspec
 from ayder.broker.time_slices import TimeSlice
 from ayder.http.context import Context, linearizable
 from ayder.http.handlers.lookups import path_name
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -32,7 +32,7 @@ class DecodeBody(msgspec.Struct, forbid_unknown_fields=True):
     values_b64: Annotated[list[bytes], msgspec.Meta(max_length=_MAX_VALUES)]
 
 
-def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/topics/{topic}/decode``: decode values as an export would."""
     name = path_name("topic", parameters[0])
     body = decode_struct(DecodeBody, request.body)
@@ -58,7 +58,7 @@ def decode(context: Context, request: Request, parameters: tuple[bytes, ...]) ->
     return linearizable(context, lambda: Work(run))
 
 
-def encode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def encode(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/topics/{topic}/encode``: convert the JSON body to a value that the topic accepts."""
     name = path_name("topic", parameters[0])
 

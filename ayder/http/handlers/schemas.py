@@ -15,7 +15,7 @@ import msgspec
 from ayder.http.context import Context, linearizable, require_ready, wants_local
 from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.pagination import name_page
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -34,7 +34,7 @@ class SchemaBody(msgspec.Struct, forbid_unknown_fields=True):
     compatibility: Compatibility | None = None
 
 
-def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def register_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /schemas/{name}``."""
     name, body = path_name("name", parameters[0]), decode_struct(SchemaBody, request.body)
     require_ready(context)
@@ -48,7 +48,7 @@ def register_schema(context: Context, request: Request, parameters: tuple[bytes,
     return Work(run)
 
 
-def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def check_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /schemas/{name}/check``: report whether the schema could be registered, without registering it."""
     name, body = path_name("name", parameters[0]), decode_struct(SchemaBody, request.body)
 
@@ -61,7 +61,7 @@ def check_schema(context: Context, request: Request, parameters: tuple[bytes, ..
     return linearizable(context, lambda: Work(run))
 
 
-def list_schemas(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_schemas(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schemas``."""
     page = name_page(Query(request.query))
 
@@ -79,20 +79,20 @@ def _summary(name: str, subject: Subject) -> dict[str, Any]:
     return {"name": name, **fields, "compatibility": subject.compatibility}
 
 
-def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def latest_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schemas/{name}``: return the latest version."""
     name = path_name("name", parameters[0])
     return _read(context, request, lambda: _schema(context, context.schemas.find(name), f"there is no schema {name!r}"))
 
 
-def schema_version(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def schema_version(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schemas/{name}/versions/{version}``."""
     name, number = path_name("name", parameters[0]), _number("version", parameters[1])
     missing = f"there is no schema {name!r} with version {number}"
     return _read(context, request, lambda: _schema(context, context.schemas.find(name, number), missing))
 
 
-def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def schema_with_id(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schemas/ids/{id}``."""
     number = _number("id", parameters[0])
     return _read(context, request, lambda: _schema(context, context.schemas.with_id(number), f"no schema has the id {number}"))
@@ -114,7 +114,7 @@ def _schema(context: Context, registered: Registered | None, missing: str) -> di
     return {"ok": True, **fields, "message": content.message, "compatibility": rule, "schemaType": confluent_type}
 
 
-def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def schema_versions(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /schemas/{name}/versions``."""
     name = path_name("name", parameters[0])
 
@@ -128,7 +128,7 @@ def schema_versions(context: Context, request: Request, parameters: tuple[bytes,
     return _read(context, request, read)
 
 
-def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def delete_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /schemas/{name}``: delete all versions, unless a topic or a continuous query uses the schema."""
     name = path_name("name", parameters[0])
     Query(request.query).refuse("version", "a single version cannot be deleted; this endpoint deletes all versions of the schema")
@@ -140,7 +140,7 @@ def delete_schema(context: Context, request: Request, parameters: tuple[bytes, .
 
 
 # -- shared -------------------------------------------------------------------------------------------------------
-def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]) -> Answer:
+def _read(context: Context, request: Request, read: Callable[[], dict[str, Any]]) -> HandlerResult:
     """Return a JSON response with the result of ``read``, which is linearizable unless ``consistency=local`` is given."""
     if wants_local(Query(request.query)):
         return json_response({**read(), "as_of_index": context.broker.applied_index})

@@ -12,7 +12,7 @@ from ayder.http.access.tickets import create_signing_key, issue_ticket, signing_
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.consume import partition, topic
 from ayder.http.handlers.kv import routes as kv
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Match, Route, Router, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -30,7 +30,7 @@ class TicketBody(msgspec.Struct, forbid_unknown_fields=True):
     ttl_ms: Annotated[int, msgspec.Meta(ge=1, le=3_600_000)] = 300_000
 
 
-def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def create_ticket(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /tickets``."""
     body = decode_struct(TicketBody, request.body)
     path, _, query = quote(body.url, safe=_URL_PUNCTUATION).encode().partition(b"?")

@@ -27,7 +27,7 @@ from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.lookups import live_partition, path_name
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import (
@@ -116,7 +116,7 @@ class DeleteBeforeBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 # -- topics -------------------------------------------------------------------------------------------------------
-def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def create_topic(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/topics``."""
     require_ready(context)
     command = _create_command(context, decode_struct(CreateTopicBody, request.body))
@@ -155,7 +155,7 @@ def _create_command(context: Context, body: CreateTopicBody) -> CreateTopic:
     return CreateCheckedTopic(**msgspec.structs.asdict(command), schema=schema)
 
 
-def list_topics(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_topics(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics``: list, by name, the topics that the token may read or write."""
     query = Query(request.query)
     page, sized = name_page(query), query.flag("sizes")
@@ -201,7 +201,7 @@ def _schema_fields(schema: TopicSchema) -> dict[str, object]:
     return {"name": schema.name, "version": schema.version or None, "encoding": schema.encoding, "framing": schema.framing}
 
 
-def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /broker/topics/{topic}/schema``."""
     require_ready(context)
     schema = decode_struct(TopicSchemaBody, request.body).checked()
@@ -209,7 +209,7 @@ def set_schema(context: Context, request: Request, parameters: tuple[bytes, ...]
     return _schema_change(context, path_name("topic", parameters[0]), schema)
 
 
-def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def clear_schema(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /broker/topics/{topic}/schema``."""
     return _schema_change(context, path_name("topic", parameters[0]), None)
 
@@ -224,7 +224,7 @@ def _schema_change(context: Context, name: str, schema: TopicSchema | None) -> W
     return Work(run)
 
 
-def describe_topic(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def describe_topic(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics/{topic}``."""
     name = path_name("topic", parameters[0])
     return linearizable(context, lambda: _topic(context, name))
@@ -255,7 +255,7 @@ def _effective_retention(context: Context, topic: Topic, number: int) -> dict[st
     return {"ttl_ms": retention.ttl_ms or 0, "max_bytes": retention.max_bytes or 0}
 
 
-def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def change_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /broker/topics/{topic}``: increase the number of partitions."""
     require_ready(context)
     partitions = decode_struct(ChangeTopicBody, request.body).partitions
@@ -271,7 +271,7 @@ def change_topic(context: Context, request: Request, parameters: tuple[bytes, ..
     return Work(run)
 
 
-def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /broker/topics/{topic}``: delete the topic with its records and committed offsets."""
     name = path_name("topic", parameters[0])
     Query(request.query).refuse(
@@ -286,7 +286,7 @@ def delete_topic(context: Context, request: Request, parameters: tuple[bytes, ..
 
 
 # -- retention ----------------------------------------------------------------------------------------------------
-def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def set_retention(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/retention``."""
     require_ready(context)
     body = decode_struct(RetentionBody, request.body)
@@ -316,7 +316,7 @@ def set_retention(context: Context, request: Request, _parameters: tuple[bytes, 
     return Work(run)
 
 
-def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def delete_before(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/delete-before``."""
     require_ready(context)
     body = decode_struct(DeleteBeforeBody, request.body)

@@ -27,7 +27,7 @@ from ayder.http.handlers.produce.delay_warnings import with_warning
 from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.transaction_plan import Plan, ProducedValues, TransactionBody, begin
 from ayder.http.handlers.write_acks import WriteAck, ack_options
-from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.params import Query, decode_json
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.http.threads import run_first_steps, run_steps
@@ -101,7 +101,7 @@ class _Acknowledgement(WriteAck):
 
 
 # -- request ------------------------------------------------------------------------------------------------------
-def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def transaction(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/transaction``."""
     require_ready(context)
     if len(request.body) > MAX_INLINE_BYTES:
@@ -127,7 +127,7 @@ async def _read_rest(context: Context, request: Request, plan: Plan, steps: Iter
     return await response_of(_respond(context, request, plan))
 
 
-def _respond(context: Context, request: Request, plan: Plan) -> Answer:
+def _respond(context: Context, request: Request, plan: Plan) -> HandlerResult:
     if plan.deleted_keys:
         keys = [f"{namespace}/{key.decode(errors='replace')}" for namespace, key in plan.deleted_keys[:_LOGGED_KEYS]]
         audit_request(request, "Delete keys in a transaction", {"count": len(plan.deleted_keys), "keys": keys})
@@ -205,7 +205,7 @@ def _stored_digest(context: Context, use: Use) -> bytes | None:
     return None if known is None else known[0].digest
 
 
-def _submit(context: Context, request: Request, plan: Plan, use: Use) -> Answer:
+def _submit(context: Context, request: Request, plan: Plan, use: Use) -> HandlerResult:
     if (plan.key_bytes or use.identity) and not _is_retry(context, use):
         context.kv.check_capacity(plan.key_bytes)
     runs = plan.runs()

@@ -25,7 +25,7 @@ from ayder.http.handlers.produce.options import ProduceHead, produce_options, pr
 from ayder.http.handlers.produce.responses import RecordAck
 from ayder.http.handlers.produce.submission import Submission
 from ayder.http.handlers.write_acks import AckOptions
-from ayder.http.messages import Answer, Deferred, Request, Response, Work, json_response
+from ayder.http.messages import Deferred, HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query
 from ayder.http.router import Audit, Body, Match, Route, Scope
 from ayder.http.threads import parse_in_thread
@@ -56,7 +56,7 @@ class _Event(NamedTuple):
     """Whether the request's body is a form whose only field is ``payload``."""
 
 
-def receive_webhook(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def receive_webhook(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /hooks/{name}``."""
     inbound = _find_hook(context, parameters)
     if inbound is None:
@@ -67,7 +67,7 @@ def receive_webhook(context: Context, request: Request, parameters: tuple[bytes,
     message = Message(inbound.hook.config, request.headers, request.body, url_secret, clocks.wall_clock_ms() // 1000)
     verify = partial(_verify, inbound.hook.keys, message)
 
-    def respond(verified: _Event | Response) -> Answer:
+    def respond(verified: _Event | Response) -> HandlerResult:
         return verified if isinstance(verified, Response) else _produce(context, request, inbound, verified)
 
     if len(request.body) <= _LARGE_BODY_BYTES:
@@ -125,7 +125,7 @@ def cloud_events_consent(context: Context, request: Request, match: Match | tupl
     return Response(200, headers=headers)
 
 
-def receive_webhook_with_secret(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def receive_webhook_with_secret(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /hooks/{name}/{secret}``."""
     return receive_webhook(context, request, parameters)
 
@@ -144,7 +144,7 @@ def _counting_route(route: Route, inbound: Inbound, retry_after_s: int) -> Route
     return attrs.evolve(route, render_error=render_error)
 
 
-def _produce(context: Context, request: Request, inbound: Inbound, event: _Event) -> Answer:
+def _produce(context: Context, request: Request, inbound: Inbound, event: _Event) -> HandlerResult:
     config, delivery_id = inbound.hook.config, event.delivery_id
     request.is_repeatable = bool(delivery_id)
     require_ready(context)
@@ -206,7 +206,7 @@ class _EventSubmission(Submission):
         return (self._value,)
 
 
-def list_webhooks(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_webhooks(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/webhooks``."""
     return read_with_consistency(context, Query(request.query), lambda: json_response({"ok": True, **context.webhooks.status()}))
 

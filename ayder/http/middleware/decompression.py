@@ -16,7 +16,7 @@ from typing import Any, Final
 import attrs
 
 from ayder.http.awaiting import response_of
-from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.content_codings import coding_of, decompress, decompress_small
 from ayder.http.router import Body, Match, Route
 from ayder.http.threads import Threads, parse_in_thread
@@ -61,7 +61,7 @@ class BodyFormats:
 
     def _handle_compressed(
         self, route: Route, coding: str, context: Any, request: Request, parameters: tuple[bytes, ...]
-    ) -> Answer:
+    ) -> HandlerResult:
         """Decompress the body, then call the handler of ``route``."""
         compressed = request.body
         if compressed or route.body is not Body.CONTROL:  # some clients send the header even without a body

@@ -31,7 +31,7 @@ from ayder.http.awaiting import response_of
 from ayder.http.errors import error_response
 from ayder.http.fan_out.feeds import event
 from ayder.http.local_requests import via_entry
-from ayder.http.messages import EVENT_STREAM, JSON, Answer, ChunkSender, Deferred, Request, Response, Work
+from ayder.http.messages import EVENT_STREAM, JSON, ChunkSender, Deferred, HandlerResult, Request, Response, Work
 from ayder.http.middleware.repeats import ResponseLost, is_repeatable
 from ayder.http.parsing.params import Query, wants_stream
 from ayder.http.upstream.connection import Exchange, UpstreamError
@@ -132,7 +132,7 @@ class Forwarder:
             return await self._pool(leader_url, waits=False).request("GET", path, headers, b"", max_body=MAX_RESPONSE_BYTES)
         raise UpstreamError("the request timed out", was_sent=True)
 
-    def forward(self, request: Request, leader_url: str, *, is_quick: bool = False) -> Answer:
+    def forward(self, request: Request, leader_url: str, *, is_quick: bool = False) -> HandlerResult:
         """Forward a request. ``is_quick`` says that the leader needs only one commit for it, so that it may be pipelined.
 
         A failure is an ``AyderError``, raised or in the response: overloaded or no_quorum if nothing happened, commit_timeout if

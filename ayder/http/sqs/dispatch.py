@@ -25,7 +25,7 @@ from ayder.http.access.audit import audit_request
 from ayder.http.auth import Principal
 from ayder.http.context import Context, reads_are_current, require_ready
 from ayder.http.errors import error_response
-from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.router import Match, Route
 from ayder.http.sqs import management, moving, query_protocol, receipts, receiving, requests, sending
 from ayder.http.sqs.catalog import Call
@@ -55,7 +55,7 @@ _AUDITED_FIELDS: Final = {
 _write_locks: WeakKeyDictionary[Context, trio.Lock] = WeakKeyDictionary()
 """For each node, the lock that serializes management writes, which read a queue's state and then update it in steps."""
 
-Operation = Callable[[Call, Any], Answer]
+Operation = Callable[[Call, Any], HandlerResult]
 
 
 async def _confirm_and_run(operation: Callable[[Call, Any], object], call: Call, body: object) -> Response:
@@ -121,7 +121,7 @@ OPERATIONS: Final[dict[str, tuple[type, Operation]]] = {
 """The body type and the handler of each supported operation."""
 
 
-def handle(context: Context, request: Request, queue_name: str) -> Answer:
+def handle(context: Context, request: Request, queue_name: str) -> HandlerResult:
     """Handle an SQS request. The application calls this again for the same request after waiting for a leader.
 
     ``queue_name`` is the queue at whose URL the request arrived, or empty. It is the default of ``QueueUrl``.

@@ -16,7 +16,7 @@ from ayder.broker.queues.dead_letter_index import Position
 from ayder.broker.queues.op_batcher import Outcome
 from ayder.broker.state.in_flight import FINISHED, GIVEN_BACK, TAKEN_OVER, RecordState
 from ayder.http.errors import error_response
-from ayder.http.messages import Answer, Deferred, Response
+from ayder.http.messages import Deferred, HandlerResult, Response
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import Call, SqsQueue
 from ayder.http.sqs.errors import SqsError, invalid_parameter, missing_parameter
@@ -109,7 +109,7 @@ class _PendingOps(Deferred):
         self.resolve(error_response(error))
 
 
-def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> Answer:
+def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> HandlerResult:
     if not ops:
         return build((), ())
     pending = _PendingOps(call, queue, ops, build)
@@ -117,7 +117,7 @@ def _submit(call: Call, queue: SqsQueue, ops: list[QueueOp], build: _Build) -> A
     return pending
 
 
-def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> Answer:
+def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> HandlerResult:
     def build(outcomes: Sequence[Outcome], dead: Collection[Position]) -> Response:
         error = _error_of(queue, change, outcomes[0], dead)
         return call.respond({}) if error is None else error_response(error)
@@ -125,7 +125,7 @@ def _submit_single(call: Call, queue: SqsQueue, change: _Change) -> Answer:
     return _submit(call, queue, [change.op], build)
 
 
-def _submit_batch(call: Call, queue: SqsQueue, entries: Mapping[str, Callable[[], _Change]]) -> Answer:
+def _submit_batch(call: Call, queue: SqsQueue, entries: Mapping[str, Callable[[], _Change]]) -> HandlerResult:
     """Submit the valid entries of a batch, which are given by their ids, and report the result of each entry."""
     changes, failed = {}, []
     for entry_id, validate in entries.items():
@@ -157,12 +157,12 @@ def _deletion(call: Call, queue: SqsQueue, handle: str) -> _Change:
     return change
 
 
-def delete_message(call: Call, body: requests.DeleteMessage) -> Answer:
+def delete_message(call: Call, body: requests.DeleteMessage) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     return _submit_single(call, queue, _deletion(call, queue, body.receipt_handle))
 
 
-def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> Answer:
+def delete_message_batch(call: Call, body: requests.DeleteMessageBatch) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("DeleteMessageBatch", body.entries)
     prefix, handles = handle_prefix(queue), [entry.receipt_handle for entry in body.entries]
@@ -192,12 +192,12 @@ def _extension(call: Call, queue: SqsQueue, handle: str, timeout_s: int | None) 
     return change
 
 
-def change_visibility(call: Call, body: requests.ChangeVisibility) -> Answer:
+def change_visibility(call: Call, body: requests.ChangeVisibility) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     return _submit_single(call, queue, _extension(call, queue, body.receipt_handle, body.visibility_timeout))
 
 
-def change_visibility_batch(call: Call, body: requests.ChangeVisibilityBatch) -> Answer:
+def change_visibility_batch(call: Call, body: requests.ChangeVisibilityBatch) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     requests.check_batch("ChangeMessageVisibilityBatch", body.entries)
     entries = {

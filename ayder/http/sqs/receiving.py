@@ -18,7 +18,7 @@ from ayder.broker.queues.dead_letters import LeasedRecord, append_times, leased_
 from ayder.broker.queues.leased_batch import LeasedBatch, LeasedRange, ReceiveOptions, empty_batch, has_headers
 from ayder.broker.state.queues import BY_KEY, BY_PARTITION
 from ayder.http.errors import error_response
-from ayder.http.messages import Answer, Deferred, Response, Work
+from ayder.http.messages import Deferred, HandlerResult, Response, Work
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import ACCOUNT, MAX_MESSAGE_BYTES, Call, SqsQueue
@@ -61,7 +61,7 @@ class _Message(msgspec.Struct, rename="pascal", omit_defaults=True, gc=False):
     md5_of_message_attributes: str | None = msgspec.field(default=None, name="MD5OfMessageAttributes")
 
 
-def receive_message(call: Call, body: requests.ReceiveMessage) -> Answer:
+def receive_message(call: Call, body: requests.ReceiveMessage) -> HandlerResult:
     queue = call.queue(body.queue_url, "consume")
     visibility_s = queue.metadata.visibility_s if body.visibility_timeout is None else body.visibility_timeout
     wait_s = queue.metadata.wait_s if body.wait_time_seconds is None else body.wait_time_seconds

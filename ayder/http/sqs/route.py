@@ -5,26 +5,26 @@ from __future__ import annotations
 from functools import partial
 
 from ayder.http.context import Context
-from ayder.http.messages import Answer, Request, Response
+from ayder.http.messages import HandlerResult, Request, Response
 from ayder.http.router import SQS_ACCOUNT, Audit, Body, Route
 from ayder.model.errors import AyderError
 
 _TIME_LIMIT_MS = 10_000
 
 
-def sqs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def sqs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle an SQS request."""
     import ayder.http.sqs.dispatch as dispatch  # noqa: PLC0415 - a node without SQS clients never loads it
 
     return dispatch.handle(context, request, parameters[0].decode("latin-1") if parameters else "")
 
 
-def sqs_at_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def sqs_at_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST`` at a queue's URL. Each route has its own handler, whose name is its OpenAPI operation id."""
     return sqs(context, request, parameters)
 
 
-def sqs_query(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def sqs_query(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET`` at a queue's URL."""
     return sqs(context, request, parameters)
 

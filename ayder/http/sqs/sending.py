@@ -20,7 +20,7 @@ from ayder.http.context import require_ready
 from ayder.http.errors import error_response
 from ayder.http.handlers.produce.ndjson import checked_headers
 from ayder.http.handlers.produce.submission import choose_partition
-from ayder.http.messages import Answer, Deferred, Response, Work
+from ayder.http.messages import Deferred, HandlerResult, Response, Work
 from ayder.http.sqs import requests
 from ayder.http.sqs.catalog import MAX_MESSAGE_BYTES, Call, SqsQueue, created_by_sqs
 from ayder.http.sqs.errors import SqsError, invalid_parameter, invalid_value, missing_parameter
@@ -58,14 +58,14 @@ class _Outgoing(msgspec.Struct, gc=False):
     deduplication_key: bytes = b""
 
 
-def send_message(call: Call, body: requests.SendMessage) -> Answer:
+def send_message(call: Call, body: requests.SendMessage) -> HandlerResult:
     queue = call.queue(body.queue_url, "produce")
     _require_fifo_parameters(queue, [body])
     message = _outgoing(call, queue, body)
     return _send(call, queue, [message], message.result)
 
 
-def send_message_batch(call: Call, body: requests.SendMessageBatch) -> Answer:
+def send_message_batch(call: Call, body: requests.SendMessageBatch) -> HandlerResult:
     """Store the valid entries in one log entry, and report the invalid ones individually."""
     queue = call.queue(body.queue_url, "produce")
     requests.check_batch("SendMessageBatch", body.entries)
@@ -166,7 +166,7 @@ def _idempotency_key(*parts: bytes) -> bytes:
 
 
 # -- appending ----------------------------------------------------------------------------------------------------
-def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> Answer:
+def _send(call: Call, queue: SqsQueue, messages: list[_Outgoing], result: object) -> HandlerResult:
     """Append the messages, and respond with ``result`` once they are committed."""
     if queue.topic.schema is None:
         return _append(call, queue, messages, result)

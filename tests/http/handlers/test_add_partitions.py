@@ -15,7 +15,7 @@ from ayder.broker.state.topics import partition_for_key
 from ayder.broker.topic_growth import more_partitions
 from ayder.http.awaiting import response_of
 from ayder.http.handlers.produce import submission
-from ayder.http.messages import Answer, Request, Response
+from ayder.http.messages import HandlerResult, Request, Response
 from ayder.model.errors import AyderError
 from tests.http.handlers.consume.test_tail import tails
 from tests.http.handlers.produce.test_rocket_cluster import hand_over
@@ -218,7 +218,7 @@ async def test_a_retry_finds_the_partition_of_its_first_attempt(storage: str) ->
 async def retry_meanwhile(client: Client) -> None:
     """Send the first attempt while the increase is logged but not applied, and the retry before that attempt is applied."""
     broker, applied = client.node.broker, trio.Event()
-    take_block, attempts = broker.proposals.take_block, list[Answer]()
+    take_block, attempts = broker.proposals.take_block, list[HandlerResult]()
 
     def attempt() -> None:
         headers = {b"authorization": b"Bearer dev", b"host": b"localhost", b"idempotency-key": MOVED}

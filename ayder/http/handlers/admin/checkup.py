@@ -12,7 +12,7 @@ import trio
 
 from ayder import __version__
 from ayder.http.context import Context, require_ready
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.router import Route, Scope
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.machine import machine_info
@@ -23,7 +23,7 @@ from ayder.runtime import clocks as system_clocks
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
 
-def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /admin/checkup``."""
 
     async def run() -> Response:
@@ -44,7 +44,7 @@ def checkup(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     return Work(run)
 
 
-def raise_feature_level(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def raise_feature_level(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/feature-level/raise``: move to this release's feature level without waiting for the delay."""
     require_ready(context)
 

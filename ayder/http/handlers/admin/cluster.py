@@ -12,7 +12,7 @@ import msgspec
 import trio
 
 from ayder.http.context import Context
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
@@ -31,7 +31,7 @@ class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 # -- describe -----------------------------------------------------------------------------------------------------
-def membership(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def membership(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /ha/membership``: return this node's current membership, as a node list and as bit masks over it."""
     consensus = context.broker.driver.consensus
     names = known_nodes(context)
@@ -93,7 +93,7 @@ def format_address(host: str, port: int) -> str:
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
-def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def nodes(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /ha/nodes``: return each node's replication status. Only the leader has it, so followers redirect."""
     require_leader(context)
     consensus = context.broker.driver.consensus
@@ -151,7 +151,7 @@ def require_leader(context: Context) -> None:
 
 
 # -- leadership ---------------------------------------------------------------------------------------------------
-def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def transfer(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /ha/transfer``. The response is sent once the new leader is known."""
     body = decode_struct(TransferBody, request.body or b"{}")
     consensus = context.broker.driver.consensus

@@ -16,7 +16,7 @@ from typing import Final
 import attrs
 
 from ayder.http.context import Context
-from ayder.http.messages import Answer, Headers, Request, Response
+from ayder.http.messages import HandlerResult, Headers, Request, Response
 from ayder.http.router import Route
 from ayder.model.errors import AyderError, ErrorCode
 
@@ -59,14 +59,14 @@ FILES: Final = {path.name: _read(path) for path in sorted(_DIRECTORY.iterdir()) 
 """The console's files, by name."""
 
 
-def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def console_page(_context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /console/``. Redirect a path without the trailing slash, which would break the page's relative links."""
     if not request.path.endswith(b"/"):
         return Response(308, headers=((b"location", b"console/"),), content_type=b"")
     return _file_response(FILES[_PAGE], request)
 
 
-def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def console_file(_context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /console/{file}``."""
     file = FILES.get(parameters[0].decode("latin-1"))
     if file is None:

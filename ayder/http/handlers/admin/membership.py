@@ -25,7 +25,7 @@ import trio
 from ayder.config.settings import MemberConfig, is_loopback
 from ayder.http.context import Context
 from ayder.http.handlers.admin.cluster import DEFAULT_PRIORITY, format_address, known_nodes, require_leader
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.entries import NodeId
@@ -69,7 +69,7 @@ class MemberBody(msgspec.Struct, forbid_unknown_fields=True):
 _Change = Callable[[Context, MemberBody, tuple[NodeId, ...]], Awaitable[dict[str, Any]]]
 
 
-def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def change_membership(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /ha/membership/{change}``."""
     change = _CHANGES.get(parameters[0])
     if change is None:

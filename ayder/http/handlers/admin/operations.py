@@ -20,7 +20,7 @@ import trio
 from ayder.broker.group_lag import Lag
 from ayder.broker.state.topics import Topic
 from ayder.http.context import Context, require_ready
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.forwarding import is_forwarded
 from ayder.http.parsing.params import decode_struct
 from ayder.http.router import Audit, Route, Scope
@@ -50,12 +50,12 @@ class CollectBody(msgspec.Struct, forbid_unknown_fields=True):
 
 
 # -- health -------------------------------------------------------------------------------------------------------
-def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def health(_context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /health``, which succeeds as long as the event loop is running."""
     return Response(200, _HEALTHY)
 
 
-def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def ready(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /ready``: return 200 if the node can serve requests, or else 503 with the reasons.
 
     A full disk is only a warning, because reads still work. So is a leader that this follower cannot forward to, because
@@ -94,7 +94,7 @@ def _readiness(context: Context) -> Response:
 _scraping = trio.CapacityLimiter(1)
 
 
-def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /metrics``."""
 
     async def run() -> Response:
@@ -106,7 +106,7 @@ def metrics(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     return Work(run)
 
 
-def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /metrics_ha``: return the cluster metrics, under both their current and their legacy names."""
     consensus = context.broker.driver.consensus
     lead = consensus.leadership
@@ -122,7 +122,7 @@ def metrics_ha(context: Context, _request: Request, _parameters: tuple[bytes, ..
     return Response(200, context.metrics.render_gauges(gauges, _peers(context)), CONTENT_TYPE, _NO_STORE)
 
 
-def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def metrics_history(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /metrics/history``: return this node's traffic over the last hour, in ten-second intervals."""
     now_ms = wall_clock_ms()
     figures = context.node.traffic.history.columns(trio.current_time(), now_ms)
@@ -287,7 +287,7 @@ async def _add_queues(context: Context, sample: Sample) -> None:
 
 
 # -- the log on disk ----------------------------------------------------------------------------------------------
-def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /admin/sealed/status``. Writes with a ``batch_id`` up to ``last_synced_batch_id`` are on disk."""
 
     async def run() -> Response:
@@ -311,7 +311,7 @@ def sealed_status(context: Context, _request: Request, _parameters: tuple[bytes,
     return Work(run)
 
 
-def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def sealed_gc(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/sealed/gc``."""
     body = decode_struct(CollectBody, request.body or b"{}")
 
@@ -333,7 +333,7 @@ def _targets_met(context: Context, body: CollectBody, size_bytes: int) -> bool:
     return all(segment.last_time_ms >= horizon_ms for segment in context.broker.store.segments() if segment.sealed)
 
 
-def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/compact``. The response is sent after garbage collection finishes, so ``async`` is false."""
 
     async def run() -> Response:
@@ -343,7 +343,7 @@ def compact(context: Context, _request: Request, _parameters: tuple[bytes, ...])
     return Work(run)
 
 
-def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/sealed/release``: reclaim the disk space of deleted records."""
 
     async def run() -> Response:
@@ -353,13 +353,13 @@ def sealed_release(context: Context, _request: Request, _parameters: tuple[bytes
     return Work(run)
 
 
-def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def confirm_clock(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/clock/confirm``: accept the wall clock as correct, and count the machine's downtime as elapsed."""
     require_ready(context)
     return json_response({"ok": True, "counted_ms": context.node.clocks.count_downtime()}, headers=_NO_STORE)
 
 
-def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /admin/snapshot``: write the applied state to sealed segments, a checkpoint and a KV store export."""
 
     async def run() -> Response:
@@ -370,7 +370,7 @@ def take_snapshot(context: Context, _request: Request, _parameters: tuple[bytes,
     return Work(run)
 
 
-def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def backup(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /admin/backup``: take a snapshot and stream it as a tar file. An interrupted one has no end marker."""
 
     async def run() -> Response:

@@ -35,7 +35,7 @@ from ayder.http.awaiting import response_of
 from ayder.http.bounded_cache import BoundedCache
 from ayder.http.context import Context, require_ready, topic_cursors
 from ayder.http.handlers.lookups import live_partition, require_topic_id
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import decode_json, invalid
 from ayder.http.router import Audit, Route, Scope
@@ -84,7 +84,7 @@ _warned: BoundedCache[str, bool] = BoundedCache(1024)
 _decode_commit = msgspec.json.Decoder(CommitBody | list[CommitBody]).decode
 
 
-def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def commit(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/commit``. The body is one commit or an array of commits."""
     require_ready(context)
     body: CommitBody | list[CommitBody] = decode_json(_decode_commit, request.body)
@@ -144,7 +144,7 @@ def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> No
             require_epoch(first.partition.epoch, partitions[0])
 
 
-def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> Answer:
+def _submit(context: Context, body: CommitBody | list[CommitBody], requested: list[list[_Commit]]) -> HandlerResult:
     commits = [commit for body_commits in requested for commit in body_commits]
     commands = tuple([commit.command for commit in commits])
     is_rocket = commits[0].topic.storage == ROCKET

@@ -33,7 +33,7 @@ from ayder.http.encoding.export_lines import decoded_lines, stored_lines
 from ayder.http.encoding.pages import NDJSON
 from ayder.http.handlers.consume.partition import key_parameter, position_of, require_retained
 from ayder.http.handlers.lookups import path_name, require_topic_id
-from ayder.http.messages import Answer, ChunkSender, Request, Response, Work, json_response
+from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid
@@ -109,7 +109,7 @@ def _time(query: Query, name: str) -> int | None:
     raise invalid(name, f"must be {forms}")
 
 
-def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def export(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics/{topic}/export``."""
     query, name = Query(request.query), path_name("topic", parameters[0])
     options = _options(query)
@@ -249,7 +249,7 @@ def _first_records(slices: list[Slice], limit: int | None) -> tuple[list[Slice],
     return slices, count
 
 
-def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def value_type(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics/{topic}/value-type``: describe the values that an export decodes with the topic's schema."""
     name = path_name("topic", parameters[0])
 

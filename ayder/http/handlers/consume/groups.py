@@ -27,7 +27,7 @@ from ayder.http.handlers.consume.partition import position_of
 from ayder.http.handlers.lookups import consumer_groups, live_partition, path_name
 from ayder.http.handlers.name_scans import scan_names
 from ayder.http.handlers.pagination import NamePage, name_page
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets
@@ -48,7 +48,7 @@ class ResetBody(msgspec.Struct, forbid_unknown_fields=True):
     partition: Annotated[int, msgspec.Meta(ge=NO_PARTITION, le=_MAX_PARTITION)] | None = None
 
 
-def list_groups(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_groups(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/groups``: list, by name, the groups with offsets in topics that the token may describe."""
     query = Query(request.query)
     page, topic = name_page(query), query.text("topic")
@@ -113,7 +113,7 @@ async def _use_queue_figures(context: Context, lags: Iterable[tuple[Topic, str, 
         of_queue[queue].ms, of_queue[queue].removed = ages.lag_ms, queue.removed
 
 
-def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def describe_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/groups/{group}``: return the committed offset, high watermark and lag of each partition."""
     name = path_name("group", parameters[0])
     return linearizable(context, lambda: Work(partial(_group, context, request.principal, name)))
@@ -182,7 +182,7 @@ def _topic_status(context: Context, group: str, topic: Topic) -> list[dict[str, 
 
 
 # -- reset and remove ---------------------------------------------------------------------------------------------
-def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def reset_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/groups/{group}/reset``: move the group's position in one or all partitions of a topic."""
     require_ready(context)
     group = path_name("group", parameters[0])
@@ -215,7 +215,7 @@ async def _apply(context: Context, topic: Topic, commits: tuple[CommitOffset, ..
     return log_index
 
 
-def remove_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def remove_group(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /broker/groups/{group}``. A later group with the same name starts without committed offsets."""
     require_ready(context)
     group = path_name("group", parameters[0])

@@ -32,7 +32,7 @@ from ayder.http.fan_out.records import PartitionHub
 from ayder.http.handlers.consume.group_reads import as_group_read
 from ayder.http.handlers.consume.tail import resume_offset, tail_response
 from ayder.http.handlers.lookups import require_topic_id
-from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
+from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response, Work
 from ayder.http.parsing.params import Query, accepted, invalid, wants_stream
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -125,7 +125,7 @@ class _Reader:
     """If not empty, records that a redrive copied for another group are left out."""
 
 
-def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/consume/{topic}/{group}/{partition}``. By default, start after the group's committed offset.
 
     An offset before the log start is advanced to the log start. Consumers that track their own offset also use this endpoint,
@@ -135,12 +135,12 @@ def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return _read(context, request, parameters[0], parameters[2], group)
 
 
-def records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics/{topic}/{partition}/records``: read without a group. Reject offsets before the log start."""
     return _read(context, request, parameters[0], parameters[1], None)
 
 
-def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: bytes, group: str | None) -> Answer:
+def _read(context: Context, request: Request, raw_topic: bytes, raw_partition: bytes, group: str | None) -> HandlerResult:
     options = read_options(request.query)
 
     def read() -> Response | Work:

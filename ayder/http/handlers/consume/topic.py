@@ -35,7 +35,7 @@ from ayder.http.handlers.consume.partition import (
 )
 from ayder.http.handlers.consume.tail import tail_response
 from ayder.http.handlers.lookups import consumer_groups, require_topic_id
-from ayder.http.messages import JSON, Answer, Headers, Request, Response, Work
+from ayder.http.messages import JSON, HandlerResult, Headers, Request, Response, Work
 from ayder.http.parsing.cursors import TopicCursors
 from ayder.http.parsing.params import Query, invalid, wants_stream
 from ayder.http.router import Route, Scope
@@ -61,7 +61,7 @@ class _Reader:
     group: str = ""
 
 
-def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def topic_records(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/topics/{topic}/records``."""
     options, query = read_options(request.query), Query(request.query)
     query.refuse_partition("must be part of the path; to read one partition, use GET /broker/topics/{topic}/{partition}/records")

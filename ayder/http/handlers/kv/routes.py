@@ -30,7 +30,7 @@ from ayder.http.handlers.kv.watch import watch
 from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.produce.options import idempotency_key_of
 from ayder.http.handlers.write_acks import AckOptions, WriteAck, ack_options
-from ayder.http.messages import Answer, Headers, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Headers, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, accepted, invalid
 from ayder.http.router import Audit, Body, Route, Scope
 from ayder.kv.api import MAX_TTL_MS, KvFound
@@ -143,7 +143,7 @@ class KvWriteAck(WriteAck):
         self.committed(b'{"ok":true,%b,%b,"batch_id":%d%b}' % (head, self.context.claims.committed, log_index, tail), log_index)
 
 
-def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /kv/{ns}/{key}``. The request body is the value."""
     require_ready(context)
     options = _write_options(context, request)
@@ -160,12 +160,12 @@ def put(context: Context, request: Request, parameters: tuple[bytes, ...]) -> An
     return write_ack
 
 
-def post(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def post(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /kv/{ns}/{key}``, an alias of ``PUT`` for older clients. Its name is its OpenAPI operation id."""
     return put(context, request, parameters)
 
 
-def delete(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def delete(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /kv/{ns}/{key}``."""
     require_ready(context)
     options = _write_options(context, request)
@@ -200,7 +200,7 @@ def _read_options(raw: bytes) -> _ReadOptions:
     return options
 
 
-def get(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def get(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /kv/{ns}/{key}``, which returns base64 in JSON or raw bytes depending on ``Accept``, and ``.../meta``."""
     options = _read_options(request.query)
     namespace, key = _namespace(parameters), parameters[1]
@@ -292,7 +292,7 @@ class _ListOptions:
     local: bool
 
 
-def list_keys(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def list_keys(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /kv/{ns}``: list a page of the namespace's keys or, with ``watch=1``, watch them for changes."""
     query, namespace = Query(request.query), _namespace(parameters)
     prefix = query.raw("prefix", max_bytes=_MAX_PARAMETER_BYTES)
@@ -309,7 +309,7 @@ def list_keys(context: Context, request: Request, parameters: tuple[bytes, ...])
     return read() if options.local else linearizable(context, read)
 
 
-def list_namespaces(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_namespaces(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /kv``: list the non-empty namespaces that the token may access."""
     page = name_page(Query(request.query))
     return linearizable(context, lambda: Work(partial(_namespaces, context, request.principal, page)))

@@ -39,7 +39,7 @@ from ayder.http.handlers.produce.responses import LinesAck, RecordAck, TypedBatc
 from ayder.http.handlers.produce.retry_identity import request_digest
 from ayder.http.handlers.produce.rocket import store_lines, store_one, store_records
 from ayder.http.handlers.produce.submission import Submission, choose_partition, partition_count, require_no_epoch
-from ayder.http.messages import Answer, Deferred, Request, Response, Work
+from ayder.http.messages import Deferred, HandlerResult, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.parsing.suggestions import OWN_DELAY_PREFIX
 from ayder.http.router import Audit, Body, Route, Scope
@@ -55,7 +55,7 @@ _LARGE_LINES_BYTES = 1 << 20
 
 
 # -- one record ---------------------------------------------------------------------------------------------------
-def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/topics/{topic}/produce``. The request body is the record's value."""
     broker = context.broker
     if not broker.proposals.driver.ready:  # checked first, because the catalogue of a follower may be stale
@@ -110,7 +110,7 @@ class _RecordSubmission(Submission):
 
 
 # -- batches ------------------------------------------------------------------------------------------------------
-def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def produce_ndjson(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/topics/{topic}/produce-ndjson``. Each line is a record; the batch is stored atomically."""
     require_ready(context)
     content_type = (request.header(b"content-type") or b"").split(b";")[0].strip().lower()

@@ -18,7 +18,7 @@ from ayder.broker.topic_growth import growth_settled
 from ayder.http.awaiting import response_of
 from ayder.http.context import Context, require_ready
 from ayder.http.handlers.produce.options import ProduceHead
-from ayder.http.messages import Answer, Deferred, Request, Response, Work
+from ayder.http.messages import Deferred, HandlerResult, Request, Response, Work
 from ayder.model.errors import AyderError, ErrorCode
 from ayder.model.records import check_name
 
@@ -125,7 +125,7 @@ class Submission(ABC):
         """Whether the request may be a retry while partitions are being added, so that its partition is not yet known."""
         return bool(self._context.broker.growing and self._head.idempotency_key)
 
-    def respond(self) -> Answer:
+    def respond(self) -> HandlerResult:
         """Submit the records, immediately if possible and otherwise in a task, and return the pending response."""
         topic = self._context.broker.state.catalogue.by_name.get(self._head.topic)
         if topic is None:

@@ -22,7 +22,7 @@ from ayder.http.access.audit import audit_request
 from ayder.http.context import Context, linearizable, require_ready
 from ayder.http.handlers.queues.responses import lease_lost_error, ranges_of, rejected_receipts
 from ayder.http.handlers.queues.routes import MAX_REASON_LENGTH, existing, target
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Audit, Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -90,17 +90,17 @@ def queue_in_path(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topi
 
 
 # -- pause and resume ---------------------------------------------------------------------------------------------
-def pause(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def pause(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/pause``."""
     return _set_paused(context, request, parameters, is_paused=True)
 
 
-def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def resume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/resume``."""
     return _set_paused(context, request, parameters, is_paused=False)
 
 
-def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> Answer:
+def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...], *, is_paused: bool) -> HandlerResult:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     if request.body:
@@ -115,17 +115,19 @@ def _set_paused(context: Context, request: Request, parameters: tuple[bytes, ...
 
 
 # -- single jobs --------------------------------------------------------------------------------------------------
-def cancel(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def cancel(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/cancel``."""
     return _change(context, request, parameters, QueueOpKind.CANCEL, "cancelled")
 
 
-def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def run_now(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/run-now``."""
     return _change(context, request, parameters, QueueOpKind.RUN_NOW, "due")
 
 
-def _change(context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str) -> Answer:
+def _change(
+    context: Context, request: Request, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: str
+) -> HandlerResult:
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
     positions = positions_of(decode_struct(JobsBody, request.body).jobs)
@@ -137,7 +139,7 @@ def _change(context: Context, request: Request, parameters: tuple[bytes, ...], k
     return Work(run)
 
 
-def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def dead_letter(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/dead-letter``."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
@@ -175,7 +177,7 @@ async def _dead_letter_jobs(context: Context, topic: Topic, queue: Queue, positi
 
 
 # -- listing ------------------------------------------------------------------------------------------------------
-def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def list_jobs(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/queue/{topic}/{group}/jobs``."""
     query = Query(request.query)
     state, limit, cursor = query.text("state", choices=STATES), query.limit(_DEFAULT_LIMIT, MAX_JOBS), query.text("cursor")

@@ -34,7 +34,7 @@ from ayder.http.handlers.queues.responses import (
     rejected_receipts,
 )
 from ayder.http.handlers.queues.single_records import SingleAck, receive_one
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.middleware.revocation import until_revoked
 from ayder.http.parsing.params import Query, decode_json
 from ayder.http.router import Audit, Body, Route, Scope
@@ -151,7 +151,7 @@ def _options(raw: bytes) -> _Options:
     return options
 
 
-def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/receive``."""
     require_ready(context)
     topic, group = target(context, parameters)
@@ -171,7 +171,7 @@ def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return Work(partial(_wait, context, request, topic, group, options, None))
 
 
-def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Options, acked: Ranges) -> Answer | None:
+def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Options, acked: Ranges) -> HandlerResult | None:
     """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible."""
     if options.wanted.limit != 1 or queue.settings.order == BY_PARTITION:
         return None
@@ -187,7 +187,7 @@ def _require_worker(queue: Queue, options: _Options) -> None:
 
 def _acknowledge_and_receive(
     context: Context, request: Request, topic: Topic, group: str, options: _Options, receipts: Sequence[str]
-) -> Answer:
+) -> HandlerResult:
     """Acknowledge and receive, in one command if records are available. The ack takes effect even if the receive fails."""
     queue = existing(context, topic, group)
     _require_worker(queue, options)
@@ -238,7 +238,7 @@ async def _wait(
 # -- ack, nack and extend -----------------------------------------------------------------------------------------
 def _settle(
     context: Context, parameters: tuple[bytes, ...], kind: QueueOpKind, count_field: bytes, receipts: Sequence[str], ms: int
-) -> Answer:
+) -> HandlerResult:
     """Propose an ack, nack or extension. ``ms`` is a nack's delay or an extension's lease time."""
     topic, group = target(context, parameters)
     queue = context.queues.find(topic, group)
@@ -263,14 +263,14 @@ def existing(context: Context, topic: Topic, group: str) -> Queue:
     return queue
 
 
-def ack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def ack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/ack``."""
     require_ready(context)
     body: AckBody = decode_json(_decode_ack, request.body)
     return _settle(context, parameters, QueueOpKind.ACK, b"acked", body.receipts, 0)
 
 
-def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def nack(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/nack``."""
     require_ready(context)
     body: NackBody = decode_json(_decode_nack, request.body)
@@ -304,7 +304,7 @@ async def _nack_last(context: Context, topic: Topic, queue: Queue, ranges: Range
     return json_response({"ok": True, "nacked": result.waiting + result.dead, "dead": result.dead, "refused": refused})
 
 
-def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def release(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/release``."""
     require_ready(context)
     body: ReleaseBody = decode_json(_decode_release, request.body)
@@ -324,7 +324,7 @@ async def _release(context: Context, topic: Topic, queue: Queue, ranges: Ranges,
     return json_response({"ok": True, "released": result.waiting, "refused": refused})
 
 
-def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def extend(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/extend``."""
     require_ready(context)
     body: ExtendBody = decode_json(_decode_extend, request.body)

@@ -34,7 +34,7 @@ from ayder.http.handlers.pagination import NamePage, name_page
 from ayder.http.handlers.queues.jobs import JobIds, positions_of, queue_in_path, rejected_jobs
 from ayder.http.handlers.queues.routes import MAX_DURATION_MS, existing, target
 from ayder.http.handlers.streams.spec_body import spec_errors
-from ayder.http.messages import Answer, Request, Response, Work, json_response
+from ayder.http.messages import HandlerResult, Request, Response, Work, json_response
 from ayder.http.parsing.params import Query, decode_struct, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import CommitOffset, CommitOffsets, QueueSettings
@@ -95,7 +95,7 @@ _decode_cursor = msgspec.msgpack.Decoder(RedriveCursor).decode
 
 
 # -- settings -----------------------------------------------------------------------------------------------------
-def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /broker/queue/{topic}/{group}``: create the queue or replace its settings."""
     require_ready(context)
     topic, group = target(context, parameters)
@@ -103,7 +103,7 @@ def put_queue(context: Context, request: Request, parameters: tuple[bytes, ...])
     return _configure(context, request, topic, group, QueueChanges(**msgspec.structs.asdict(body)))
 
 
-def patch_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def patch_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PATCH /broker/queue/{topic}/{group}``: change the given settings, creating the queue if needed."""
     require_ready(context)
     topic, group = target(context, parameters)
@@ -187,7 +187,7 @@ def _settings(queue: Queue) -> dict[str, object]:
 
 
 # -- status -------------------------------------------------------------------------------------------------------
-def list_queues(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_queues(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/queues``: list the queues of the topics that the token may see, ordered by ``topic/group``."""
     query = Query(request.query)
     page, only_topic, with_problems = name_page(query), query.text("topic"), query.flag("problems")
@@ -231,7 +231,7 @@ async def _summary(context: Context, topic: Topic, queue: Queue, stats: QueueSta
     return summary
 
 
-def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def describe_queue(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /broker/queue/{topic}/{group}``: return the settings, the counts, and the leased and delayed records."""
     limit = Query(request.query).limit(_DEFAULT_LIMIT, _MAX_RECORDS)
 
@@ -270,7 +270,7 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
 
 
 # -- redrive and purge --------------------------------------------------------------------------------------------
-def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/redrive``: return dead letters to the topic, for this queue only."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
@@ -278,7 +278,7 @@ def redrive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
     return _handle_dead_letters(context, request, topic, queue, body)
 
 
-def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def discard(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/discard``: give up dead letters, so that no redrive returns them."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)
@@ -372,7 +372,7 @@ def _as_object(letter: LeasedRecord) -> dict[str, Any]:
     }
 
 
-def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def purge(context: Context, _request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/queue/{topic}/{group}/purge``: acknowledge every record that is currently in the topic."""
     require_ready(context)
     topic, queue = queue_in_path(context, parameters)

@@ -25,7 +25,7 @@ from ayder.broker.state.streams import Stream, StreamChanged
 from ayder.http.context import Context, read_with_consistency, require_ready
 from ayder.http.handlers.lookups import path_name
 from ayder.http.handlers.streams.spec_body import decode_body, read_spec, require_schema_access, spec_errors
-from ayder.http.messages import Answer, Request, Response, Work
+from ayder.http.messages import HandlerResult, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.commands import LEVEL_3, DeleteStream, PutStream, SetStreamState
@@ -103,7 +103,7 @@ def _existing(context: Context, request: Request, name: str) -> Stream:
 
 
 # -- put ----------------------------------------------------------------------------------------------------------
-def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def put_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``PUT /streams/{name}``: create a query or, with ``dry_run=1``, return the output that it would produce."""
     name, query = path_name("stream", parameters[0]), Query(request.query)
     spec: StreamQuery | StreamJoin = read_spec(request, read_stream)
@@ -355,7 +355,7 @@ def _encode_row(key: bytes, value: bytes) -> bytes:
 
 
 # -- read ---------------------------------------------------------------------------------------------------------
-def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def list_streams(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /streams``: list the queries whose inputs the token may read and whose outputs it may write."""
 
     async def read() -> Response:
@@ -386,7 +386,7 @@ def _summary(context: Context, stream: Stream) -> dict[str, Any]:
     return summary
 
 
-def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def stream_status(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``GET /streams/{name}``."""
     name = path_name("stream", parameters[0])
     return read_with_consistency(context, Query(request.query), lambda: _status(context, _existing(context, request, name)))
@@ -447,23 +447,23 @@ def _lag(context: Context, stream: Stream) -> int:
 
 
 # -- change -------------------------------------------------------------------------------------------------------
-def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def pause_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /streams/{name}/pause``. The query writes no more output after the response."""
     return _change(context, request, SetStreamState(path_name("stream", parameters[0]), 0, PAUSED))
 
 
-def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def resume_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /streams/{name}/resume``: continue after a pause or a failure."""
     reason = SKIP_LOST if Query(request.query).flag("skip_lost") else ""
     return _change(context, request, SetStreamState(path_name("stream", parameters[0]), 0, RUNNING, reason))
 
 
-def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> Answer:
+def delete_stream(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``DELETE /streams/{name}``. The query's output is kept."""
     return _change(context, request, DeleteStream(path_name("stream", parameters[0])))
 
 
-def _change(context: Context, request: Request, command: SetStreamState | DeleteStream) -> Answer:
+def _change(context: Context, request: Request, command: SetStreamState | DeleteStream) -> HandlerResult:
     require_ready(context)
     _existing(context, request, command.name)
     return Work(partial(_execute, context, command))

@@ -25,7 +25,7 @@ from ayder.http.handlers.consume.group_reads import note_group_read
 from ayder.http.handlers.consume.partition import require_retained
 from ayder.http.handlers.lookups import consumer_groups, live_partition
 from ayder.http.handlers.streams.spec_body import read_spec, require_schema_access, spec_errors
-from ayder.http.messages import Answer, ChunkSender, Request, Response, Work
+from ayder.http.messages import ChunkSender, HandlerResult, Request, Response, Work
 from ayder.http.parsing.params import Query, invalid
 from ayder.http.router import Route, Scope
 from ayder.model.errors import AyderError, ErrorCode
@@ -75,7 +75,7 @@ _RESPONSE_MS: Final = 30_000
 """Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
 
 
-def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def query(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/query``."""
     spec: QueryRequest | TextRequest = read_spec(request, _read_either_form)
     if isinstance(spec, TextRequest):
@@ -99,7 +99,7 @@ def _read_either_form(body: Any) -> Any:
     return typed(body, TextRequest) if is_one_line else read_query(body)
 
 
-def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> Answer:
+def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> HandlerResult:
     """Run a one-line query or join or, with ``dry_run=1``, return the JSON request that it stands for."""
     parameters, spec = Query(request.query), text.spec()
     is_dry_run = parameters.flag("dry_run")
@@ -125,7 +125,7 @@ def _one_line_query(context: Context, request: Request, text: OneLineQuery) -> A
     return read_with_consistency(context, parameters, read)
 
 
-def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> Answer:
+def join(context: Context, request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
     """Handle ``POST /broker/join``."""
     spec: JoinRequest = read_spec(request, read_join)
     require_schema_access(request, spec.left.decode, spec.right.decode)
