@@ -1,7 +1,7 @@
 """Downloads a snapshot's files and the log entries after it, several objects at a time. All calls block.
 
-A damaged or missing log object ends the log, and everything before it is intact. ``LogEnd`` records where and why reading
-stopped.
+The log is archived as a series of *log objects*, each a batch of entries. Reading stops at the first one that is damaged or
+missing, so everything that was read is intact. ``LogEnd`` records where and why it stopped.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """Translates between timestamps and log time in one history, and says which times the history covers.
 
-Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall clock, which
-may have been set forward or back. A timestamp can therefore occur twice, or not at all:
+A *history* is a gapless archived log with its snapshots. A point-in-time restore is given a timestamp, but log entries carry
+*log time*. Log time never goes back, so a point in log time is a well-defined prefix of the log. Timestamps follow the wall
+clock, which may have been set forward or back. A timestamp can therefore occur twice, or not at all:
 
 * If it occurs twice, the clock was wrong at least once. The occurrence that agrees with the bucket's clock is preferred, and
   otherwise the one closest to the latest clock setting.
@@ -27,6 +28,7 @@ from ayder.model.commands import CorrectClock
 from ayder.model.errors import CorruptLog
 
 _AGREEMENT_MS: Final = 60_000
+"""Maximum difference at which a timestamp still counts as agreeing with the bucket's clock."""
 
 
 class _Correction(NamedTuple):
@@ -35,6 +37,7 @@ class _Correction(NamedTuple):
     since_ms: int
     by_ms: int
     after_downtime: bool = False
+    """Whether the correction accounts for time during which no node was running."""
 
 
 class Timeline:
@@ -132,7 +135,7 @@ class Timeline:
         yield self._known[-1]
 
     def _scan(self, number: int, until_ms: int) -> list[_Correction]:
-        """Return the clock corrections logged after the snapshot at index ``number``, up to the log time ``until_ms``."""
+        """Return the clock corrections logged after ``self.snapshots[number]``, up to the log time ``until_ms``."""
         if number not in self._scanned:
             snapshot, end = self.snapshots[number]
             scanned = self._scanned[number] = []

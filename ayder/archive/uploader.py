@@ -1,7 +1,8 @@
 """Uploads snapshots while log archiving continues, and prunes the archive after each one.
 
-A snapshot's files stay pinned until its upload completes, so deleted segments use disk space in the meantime. They are
-released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses the segments that were already uploaded.
+A snapshot's files stay *pinned* (hard-linked) until its upload completes, so deleted segments use disk space in the meantime.
+The upload is abandoned and the files are released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses
+the segments that were already uploaded.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ class SnapshotUploader:
         """The segments that the last attempt uploaded, whether or not it completed."""
         self._pruned_at: float | None = None
         self.busy = False
+        """Set by the caller before it starts ``upload`` or ``prune`` as a task, and cleared when that task ends."""
         self.problem = ""
         """The reason that the last upload failed, or empty if it succeeded."""
 

@@ -1,6 +1,6 @@
 """Opening a log directory: checking its identity, recovering the log, and handling the loss of synced data.
 
-A standalone node that lost synced data refuses to start, because there is no other copy. A cluster member truncates its log,
+A standalone node that lost synced data does not start, because there is no other copy. A cluster member truncates its log,
 raises its *incarnation* (a number by which the other members notice the loss) and is marked as *damaged* until they have
 repaired it. A member whose directory has no ``meta`` file also starts as damaged, because the disk may be a replacement for one
 that held its term and vote. See guarantees S-1 and R-16, and ADR 0019.

@@ -8,6 +8,13 @@ retried at once (``ReserveFiles``), and space that is freed afterwards refills i
 The reserve has at least the configured size. On a disk with little free space it grows to fit a copy of the largest segment,
 because a segment with retained records is freed only by copying them. The file has no content, so it is never synced for
 durability.
+
+The reserve is in one of three states:
+
+* *Normal*: it has its target size, and clients may write.
+* *Short* (``is_short``): a write has drawn on it, or the disk had no space to fill it. The next client append first tries to
+  refill it, and is rejected unless at least a quarter of the configured size is then held.
+* *Reclaiming*: the log cleaner is freeing space, between ``lend_reserve`` and ``take_reserve``. Client writes are rejected.
 """
 
 from __future__ import annotations

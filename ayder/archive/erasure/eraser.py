@@ -56,6 +56,7 @@ class ArchiveEraser:
         self._active: _ActivePass | None = None
         self._retry_at = 0.0
         self.busy = False
+        """Set by the caller before it starts ``run`` as a task, and cleared when that task ends."""
         self.should_yield = False
         """Whether to pause because a snapshot is due."""
         self.problem = ""

@@ -60,7 +60,11 @@ class LaterErasures:
         return erasure.timestamp_ms > self._timestamp_ms  # indices are not comparable between histories
 
     def search(self, history: History) -> None:
-        """Add the later erasures of a history, searching back from its newest snapshot as far as necessary."""
+        """Add the erasures in ``history`` that come after the restore point.
+
+        The search starts with the newest snapshot's checkpoint and the log after it. A checkpoint lists only the newest
+        erasures, so if even its oldest one comes after the restore point, an earlier snapshot is searched too.
+        """
         known_from: LogIndex | None = None  # the checkpoints read so far list every erasure from this index on
         until_ms: int | None = None
         for snapshot in reversed(history.snapshots):

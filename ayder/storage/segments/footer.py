@@ -1,5 +1,7 @@
 """The footer of a sealed segment: four indexes in checksummed pages, and a fixed-size trailer that locates them.
 
+A *run* is a batch of one partition's records, and a *uid* identifies a partition.
+
 Each index, or *part*, is an array of fixed-size elements made of little-endian signed 64-bit words:
 
 * ``BLOCKS``: the log index and position of each frame that is still part of the log, in ascending order.

@@ -2,7 +2,8 @@
 
 After a failed sync or write-back, the kernel may keep a page but mark it clean. Every process then reads the new data and
 further syncs do nothing, yet a power failure brings back the old data. A starting process cannot detect this. It therefore
-rewrites everything after the synced watermark unchanged, which dirties the pages so that the next sync writes them.
+rewrites everything after the watermark (the position up to which the log is known to be synced) unchanged, which dirties the
+pages so that the next sync writes them.
 
 Only verified bytes are written, each to its original position, so a crash during the rewrite changes nothing. The data is
 read back afterwards and must still match the checksum chain that recovery found. See Rebello et al. (ATC'20) and ADR 0026.

@@ -227,7 +227,10 @@ class UnsealedSegment:
 
 
 class SegmentWriter:
-    """Appends to the file of the open segment. Writer thread only."""
+    """Appends to the file of the open segment. Writer thread only.
+
+    The file holds frames up to ``tail``, may hold written zeros up to ``_filled``, and is preallocated up to ``allocated``.
+    """
 
     __slots__ = ("_files", "_filled", "_last_length", "_poison", "allocated", "fd", "path", "step", "tail")
 

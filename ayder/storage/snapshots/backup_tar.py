@@ -1,10 +1,10 @@
-"""The backup file format: a snapshot set in one tar file, in which any changed or missing byte is detected.
+"""The backup file format: a checkpoint and its log segments in one tar file, in which any changed or missing byte is detected.
 
 A backup is a POSIX.1-2001 ustar archive, so any tar program can list and extract it, but this module defines every byte.
 Numbers too large for octal are written in base 256, as GNU tar and libarchive do. The archive contains, in order:
 
 * ``ayder-backup.json``, the manifest: format version, node, cluster, and the size and CRC-32C of every part.
-* The parts, named by their paths within a data directory.
+* The *parts*: the files of a snapshot set (``snapshot_set.py``), named by their paths within a data directory.
 * ``ayder-backup.complete``: the number of bytes before it and their CRC-32C.
 * Two blocks of zeros.
 
