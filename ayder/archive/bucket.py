@@ -11,7 +11,7 @@ from typing import Final, Protocol
 
 import attrs
 
-from ayder.config.settings import ArchiveConfig
+from ayder.config.archive_settings import ArchiveConfig
 
 INCOMPLETE_SUFFIX: Final = ".part"
 """Suffix of a file that is being written to a directory bucket. Files left by a crash appear in listings and are pruned later."""

@@ -43,7 +43,6 @@ class ArchiveCatalog:
         return self.envelope.decode(name, self.bucket.get(name))
 
     def read_log(self, name: str) -> LogObject:
-        """Return the log object with this name."""
         return LogObject.decode(name, self.read_content(name))
 
     def read_newest_log(self, history_id: HistoryId, name: str) -> LogObject:

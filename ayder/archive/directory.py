@@ -14,7 +14,7 @@ from contextlib import suppress
 from urllib.parse import unquote, urlsplit
 
 from ayder.archive.bucket import INCOMPLETE_SUFFIX, BucketError, MissingObject, ObjectInfo
-from ayder.config.settings import ArchiveConfig
+from ayder.config.archive_settings import ArchiveConfig
 from ayder.runtime import platform
 
 

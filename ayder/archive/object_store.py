@@ -17,7 +17,7 @@ from obstore.exceptions import AlreadyExistsError, BaseError, NotFoundError, Unk
 from obstore.store import S3Store
 
 from ayder.archive.bucket import BucketError, MissingObject, ObjectInfo
-from ayder.config.settings import ArchiveConfig
+from ayder.config.archive_settings import ArchiveConfig
 
 _CONNECT: Final = timedelta(seconds=5)
 _CALL: Final = timedelta(seconds=60)

@@ -56,17 +56,14 @@ def setting(
 
 
 def milliseconds(default: int, help: str, *, at_least: int = 1, at_most: int = ONE_DAY_MS) -> Any:
-    """Declare a setting that is a duration in milliseconds."""
     return setting(default, help, unit="ms", at_least=at_least, at_most=at_most)
 
 
 def size(default: int, help: str, *, at_least: int = 1, at_most: int = 1 << 40) -> Any:
-    """Declare a setting that is a size in bytes."""
     return setting(default, help, unit="bytes", at_least=at_least, at_most=at_most)
 
 
 def count(default: int, help: str, *, at_least: int = 1, at_most: int = 1_000_000) -> Any:
-    """Declare a setting that is a count."""
     return setting(default, help, at_least=at_least, at_most=at_most)
 
 
@@ -76,7 +73,6 @@ def matching(pattern: str, message: str) -> Validator:
 
 
 def not_empty(value: str) -> str | None:
-    """Validate that a string is not empty."""
     return None if value else "must not be empty"
 
 

@@ -16,7 +16,8 @@ from urllib.parse import urlsplit
 import attrs
 
 from ayder.config.archive_settings import ArchiveConfig
-from ayder.config.auth_settings import SCOPE, AuthConfig, SqsConfig, TokenConfig
+from ayder.config.auth_settings import AuthConfig, SqsConfig
+from ayder.config.auth_settings import TokenConfig as TokenConfig  # noqa: PLC0414  (a released import path)
 from ayder.config.declaration import (
     KIB,
     MIB,
@@ -31,25 +32,6 @@ from ayder.config.declaration import (
     size,
 )
 from ayder.config.webhook_settings import WebhooksConfig
-
-__all__ = [
-    "SCOPE",
-    "SECTIONS",
-    "ArchiveConfig",
-    "AuthConfig",
-    "ClusterConfig",
-    "Config",
-    "HttpConfig",
-    "KvConfig",
-    "LoggingConfig",
-    "MemberConfig",
-    "RaftConfig",
-    "StorageConfig",
-    "TokenConfig",
-    "TopicsConfig",
-    "is_loopback",
-    "settings",
-]
 
 DEFAULT_WINDOW_ENTRIES = 16_384
 MAX_WORKERS = 64

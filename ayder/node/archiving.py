@@ -22,9 +22,9 @@ from ayder.broker.broker import Broker
 from ayder.broker.erasure import Eraser
 from ayder.broker.erasure_mask import ErasedRecords
 from ayder.broker.state.machine import StateMachine
-from ayder.config.archive_settings import archive_url
+from ayder.config.archive_settings import ArchiveConfig, archive_url
 from ayder.config.loading import ConfigError
-from ayder.config.settings import ArchiveConfig, Config
+from ayder.config.settings import Config
 from ayder.model.entries import LogIndex
 from ayder.node.backup import Backups
 from ayder.raft.driver import Driver

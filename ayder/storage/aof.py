@@ -224,7 +224,6 @@ class AofLogStore:
     # -- served from memory, in any thread ------------------------------------------------------------------------
     @property
     def node_id(self) -> NodeId:
-        """The ID of the node that owns this directory."""
         return self._meta.state.node_id
 
     @property
@@ -253,7 +252,6 @@ class AofLogStore:
         return self.report.warnings
 
     def record_founders(self, founders: str) -> None:
-        """Record the initial voters (comma-separated) before the first append. Raises ``StoragePoisoned``."""
         if founders != self.founders:
             self._meta.save(attrs.evolve(self._meta.state, founders=founders), sync=True)
 
@@ -285,7 +283,6 @@ class AofLogStore:
         return self._terms.at(index)
 
     def placement(self, index: LogIndex) -> Placement:
-        """Return the location of an entry's payload. Raises ``LookupError`` unless the entry is in an unsealed segment."""
         for segment in reversed(self._views.current.unsealed):
             if segment.start <= index <= segment.last_index:
                 return Placement(segment.segment_id, segment.positions[index - segment.start] + FRAME_HEADER_BYTES)

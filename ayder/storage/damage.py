@@ -75,7 +75,6 @@ def mark_corrupt(files: Files, directory: str, reason: str) -> None:
 
 
 def is_marked_corrupt(names: list[str]) -> bool:
-    """Return whether the directory listing contains the corruption marker."""
     return CORRUPTION_MARKER in names
 
 
@@ -86,7 +85,6 @@ def mark_unusable(files: Files, directory: str, reason: str) -> bool:
 
 
 def is_marked_unusable(names: list[str]) -> bool:
-    """Return whether the directory listing contains the marker of an unusable log."""
     return UNUSABLE_MARKER in names
 
 

@@ -202,7 +202,6 @@ class MemoryLogStore:
 
     @property
     def unsealed_first_index(self) -> LogIndex:
-        """The oldest index in any unsealed segment, or ``last_index + 1`` if those segments are empty."""
         unsealed = (segment.bounds for segment in self._disk.segments if not segment.sealed)
         return min((bounds.first_index for bounds in unsealed if bounds), default=self.last_index + 1)
 
@@ -282,7 +281,6 @@ class MemoryLogStore:
             raise ValueError(f"cannot replace entry {first}: it is in a sealed segment, so it has already been applied")
 
     def release_reserve(self) -> bool:
-        """Return false, because this store reserves no disk space that could be released."""
         return False
 
     def idle(self) -> None:
@@ -390,7 +388,6 @@ class MemoryLogStore:
         return False
 
     def scrubs(self) -> list[Scrub]:
-        """Return an empty list: there are no files to scrub."""
         return []
 
     def verify(self) -> list[str]:

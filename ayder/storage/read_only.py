@@ -49,9 +49,6 @@ class ReadOnlyFiles:
     def pwritev(self, fd: int, buffers: Sequence[Buffer], position: int) -> int:
         _reject_write(fd)
 
-    def forget_pages(self, fd: int, position: int, length: int) -> None:
-        """Do nothing: a read-only check leaves the page cache alone."""
-
     def rename(self, old: str, new: str) -> None:
         _reject_write(old)
 
@@ -61,20 +58,7 @@ class ReadOnlyFiles:
     def fsync(self, fd: int) -> None:
         """Skip the sync, because nothing is ever written."""
 
-    def fdatasync(self, fd: int) -> None:
-        """Skip the sync, because nothing is ever written."""
+    def _ignore(self, *_args: object, **_kwargs: object) -> None:
+        """Do nothing, leaving both the directory and the page cache as they are."""
 
-    def fallocate(self, fd: int, position: int, length: int) -> None:
-        """Skip the allocation, because the directory is read-only."""
-
-    def ftruncate(self, fd: int, length: int) -> None:
-        """Skip the truncation, because the directory is read-only."""
-
-    def unlink(self, path: str) -> None:
-        """Leave the file in place, because the directory is read-only."""
-
-    def fsync_dir(self, path: str) -> None:
-        """Skip the directory sync, because nothing is ever written."""
-
-    def mkdir(self, path: str) -> None:
-        """Skip creating the directory, because nothing may be written."""
+    fdatasync = fallocate = ftruncate = unlink = fsync_dir = mkdir = forget_pages = _ignore

@@ -138,7 +138,6 @@ class SealedSegment:
         )  # fmt: skip
 
     def read(self, length: int, position: int) -> bytes:
-        """Read bytes from the segment file."""
         return self._reader.read(self, length, position)
 
     def opened(self) -> AbstractContextManager[Callable[[int, int], bytes]]:

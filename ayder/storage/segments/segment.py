@@ -58,7 +58,6 @@ _NAME = re.compile(r"seg-([0-9a-f]{16})\.log")
 
 
 def segment_name(segment_id: int) -> str:
-    """Return the file name of a segment."""
     return f"seg-{segment_id:016x}.log"
 
 

@@ -144,7 +144,6 @@ class FileCheckpointStore:
             raise CorruptLog(f"{path} fails its checksum")
 
     def drop_after(self, index: LogIndex) -> list[LogIndex]:
-        """Remove the checkpoints after ``index``, where the log was truncated, and return their indexes. Raises ``OSError``."""
         beyond = [at for at in self._indexes() if at > index]
         for at in beyond:
             self._files.unlink(self._path(at))
@@ -256,7 +255,6 @@ class MemoryCheckpointStore:
         return beyond
 
     def scrubs(self) -> list[Scrub]:
-        """Return an empty list: there are no files to scrub."""
         return []
 
     def keys_mark(self, index: LogIndex) -> int:

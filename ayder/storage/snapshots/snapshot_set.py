@@ -75,7 +75,6 @@ class Manifest:
 
     @property
     def size_bytes(self) -> int:
-        """The total size of the snapshot's files, in bytes."""
         return sum(part.size for part in self.parts)
 
     @property

@@ -96,17 +96,14 @@ class DirectorySet:
     set: Manifest
 
     def size_of(self, name: str) -> int:
-        """Return the size in bytes of the snapshot file ``name``."""
         return os.path.getsize(f"{self.path}/{name}")
 
     def pieces(self, name: str) -> Iterator[bytes]:
-        """Yield the contents of the snapshot file ``name`` in 1 MiB chunks. Raises ``OSError``."""
         with open(f"{self.path}/{name}", "rb") as file:
             while piece := file.read(_READ_BYTES):
                 yield piece
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read up to ``length`` bytes of the snapshot file ``name``."""
         with open(f"{self.path}/{name}", "rb") as file:
             file.seek(position)
             return file.read(length)
