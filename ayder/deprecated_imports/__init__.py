@@ -58,10 +58,12 @@ class _AliasLoader:
 def _resolve(module: str, name: str) -> Any:
     """Return the object that an earlier release had as ``name`` in ``module``."""
     for (old_module, new_module), names in MOVED_NAMES.items():
-        if old_module == module:
-            for entry in names.split():
-                if entry.partition("=")[0] == name:
-                    return attrgetter(entry.rpartition("=")[2])(import_module(new_module))  # the name may be a method's
+        if old_module != module:
+            continue
+        for entry in names.split():  # "old=new", or a single name if it is unchanged
+            old_name, _, new_name = entry.partition("=")
+            if old_name == name:
+                return attrgetter(new_name or old_name)(import_module(new_module))  # it may be "Class.method"
     if name in REMOVED_NAMES.get(module, "").split():
         return import_module("ayder.deprecated_imports.removed").RemovedName(f"{module}.{name}")
     if module in MOVED_MODULES and name == "__all__":

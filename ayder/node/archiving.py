@@ -10,6 +10,8 @@ from collections.abc import Callable
 from contextlib import AbstractAsyncContextManager
 from functools import partial
 
+import attrs
+
 from ayder.archive.bucket import bucket_of
 from ayder.archive.catalog import ArchiveCatalog
 from ayder.archive.cursor import SnapshotSchedule
@@ -33,29 +35,18 @@ from ayder.storage.snapshots.backup_tar import BackupManifest
 from ayder.storage.snapshots.snapshot_set import PinnedSet
 from ayder.supervision import Supervisor
 
-_MISSING = "archives need {}, which is not installed; run: pip install cryptography obstore"
 
-
+@attrs.frozen(eq=False)
 class _Archived:
     """Implementation of ``ArchivedNode`` for a running node."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        erased: ErasedRecords,
-        backups: Backups,
-        eraser: Eraser,
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._erased = erased
-        self._backups = backups
-        self._eraser = eraser
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _erased: ErasedRecords
+    _backups: Backups
+    _eraser: Eraser
 
     @property
     def node_id(self) -> str:
@@ -66,20 +57,14 @@ class _Archived:
         return self._driver.ready
 
     def position(self) -> Position:
-        state = self._state
-        mark = EntryId(state.applied_index, state.applied_term, state.log_time_ms)
-        return Position(
-            mark,
-            state.timestamps.correction_ms,
-            self._driver.clock_ms(),
-            self._store.cluster_id,
-            state.timestamps.stretches,
-        )
+        last_applied = EntryId(self._state.applied_index, self._state.applied_term, self._state.log_time_ms)
+        timestamps, now_ms = self._state.timestamps, self._driver.clock_ms()
+        return Position(last_applied, timestamps.correction_ms, now_ms, self._store.cluster_id, timestamps.stretches)
 
     @property
     def is_following(self) -> bool:
-        driver = self._driver
-        return not driver.alone and driver.consensus.leader_id != driver.consensus.node_id
+        consensus = self._driver.consensus
+        return not self._driver.alone and consensus.leader_id != consensus.node_id
 
     @property
     def is_erasing(self) -> bool:
@@ -106,8 +91,9 @@ def open_archive(url: str, config: ArchiveConfig) -> ArchiveCatalog:
 
     Raises ``ConfigError`` if the URL is invalid, a key is missing, or the ``archive`` extra is not installed.
     """
-    if mistake := archive_url(url) or ("" if url else "no archive URL was given"):
-        raise ConfigError([f"{url}: {mistake}"])
+    problem = archive_url(url) if url else "no archive URL was given"
+    if problem:
+        raise ConfigError([f"{url}: {problem}"])
     if url.startswith("s3:") and not (config.access_key_id and config.secret_access_key):
         raise ConfigError(["archive.access_key_id and archive.secret_access_key must be set for an S3 archive"])
     try:
@@ -115,7 +101,8 @@ def open_archive(url: str, config: ArchiveConfig) -> ArchiveCatalog:
 
         return ArchiveCatalog(bucket_of(url, config), Envelope(bytes.fromhex(config.encryption_key)))
     except ImportError as missing:
-        raise ConfigError([f"archive: {_MISSING.format(missing.name)}"]) from missing
+        message = f"archive: archives need {missing.name}, which is not installed; run: pip install cryptography obstore"
+        raise ConfigError([message]) from missing
 
 
 def node_archive(
@@ -132,20 +119,13 @@ def node_archive(
         raise ConfigError(
             [f"archive.url: archiving needs snapshots, which the log store {broker.config.storage.log!r} does not support"]
         )
-    archived = open_archive(config.url, config)
-    node, new_nonce = (
-        _Archived(broker.config, broker.state, broker.driver, broker.store, broker.erased, backups, eraser),
-        partial(secrets.token_hex, 4),
-    )
-    limits = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
+    catalog = open_archive(config.url, config)
+    node = _Archived(broker.config, broker.state, broker.driver, broker.store, broker.erased, backups, eraser)
+    new_nonce = partial(secrets.token_hex, 4)
+    schedule = SnapshotSchedule(config.copy_bytes, round(config.copy_interval_hours * 3_600_000))
     log = LogWriter(
-        archived, broker.store, limits, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known
+        catalog, broker.store, schedule, clock_ms=clock_ms, new_nonce=new_nonce, known=lambda: broker.state.erasures.known
     )
-    return ArchiveWriter(
-        node,
-        log,
-        ArchiveEraser(node, archived, log.erasures, new_nonce),
-        SnapshotUploader(node, archived, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce),
-        config.interval_ms / 1000,
-        supervisor,
-    )
+    archive_eraser = ArchiveEraser(node, catalog, log.erasures, new_nonce)
+    uploader = SnapshotUploader(node, catalog, round(config.keep_hours * 3_600_000), clock_ms=clock_ms, new_nonce=new_nonce)
+    return ArchiveWriter(node, log, archive_eraser, uploader, config.interval_ms / 1000, supervisor)

@@ -33,7 +33,7 @@ from ayder.node.snapshots import NodeSnapshots
 from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore, StorageFull
 from ayder.storage.snapshots.backup_tar import BackupManifest, archive_pieces, make_backup_manifest
-from ayder.storage.snapshots.snapshot_set import Manifest, PinnedSet
+from ayder.storage.snapshots.snapshot_set import PinnedSet
 
 TIMEOUT_S: Final = 600.0
 """Time limit for one snapshot, in seconds. Exporting a large KV store is slow."""
@@ -53,35 +53,24 @@ class SnapshotTaken:
     milliseconds: int
 
 
+@attrs.define(eq=False, slots=False)
 class Backups:
-    """Takes snapshots and streams backups for one node.
+    """Takes snapshots and streams backups for one node."""
 
-    ``snapshots`` is ``None`` if the log store does not support them. ``clock_ms`` returns Unix time in milliseconds.
-    """
-
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        cleaner: LogCleaner,
-        keys: KvFlusher,
-        snapshots: NodeSnapshots | None,
-        clock_ms: Callable[[], int],
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._cleaner = cleaner
-        self._keys = keys
-        self._snapshots = snapshots
-        self._clock_ms = clock_ms
-        self._taking = trio.Lock()
-        self._pinning = trio.Lock()
-        self.busy = False
-        """Whether a backup is being streamed."""
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _cleaner: LogCleaner
+    _kv_flusher: KvFlusher
+    _snapshots: NodeSnapshots | None
+    """``None`` if the log store does not support snapshots."""
+    _clock_ms: Callable[[], int]
+    """Returns Unix time in milliseconds."""
+    _taking: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _pinning: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    busy: bool = attrs.field(default=False, init=False)
+    """Whether a backup is being streamed."""
 
     @property
     def possible(self) -> bool:
@@ -99,7 +88,7 @@ class Backups:
             with trio.fail_after(TIMEOUT_S):
                 await self._while_committing(self._wait_until_current)
                 async with self._taking:
-                    kv_index = await self._keys.export_changes(self._cleaner.collectable_index)
+                    kv_index = await self._kv_flusher.export_changes(self._cleaner.collectable_index)
                     await self._while_committing(partial(self._cleaner.seal_until, self._state.applied_index))
                     index, size = await trio.to_thread.run_sync(snapshots.measure)
         except StorageFull as full:
@@ -186,7 +175,14 @@ class Backups:
                 await self.snapshot()  # Records may have been garbage-collected since the caller took its own snapshot.
                 pinned = await trio.to_thread.run_sync(snapshots.pin)
         try:
-            yield self._backup_manifest(pinned.manifest), pinned
+            manifest = make_backup_manifest(
+                pinned.manifest,
+                release=__version__,
+                created_ms=self._clock_ms(),
+                node_id=self._driver.consensus.node_id,
+                clustered=not self._driver.alone,
+            )
+            yield manifest, pinned
         finally:
             with trio.CancelScope(shield=True):
                 await trio.to_thread.run_sync(pinned.release)
@@ -195,13 +191,3 @@ class Backups:
         """Raise ``AyderError`` (overloaded) if a backup is being streamed."""
         if self.busy:
             raise AyderError(ErrorCode.OVERLOADED, "another backup of this node is in progress; retry when it has finished")
-
-    def _backup_manifest(self, manifest: Manifest) -> BackupManifest:
-        driver = self._driver
-        return make_backup_manifest(
-            manifest,
-            release=__version__,
-            created_ms=self._clock_ms(),
-            node_id=driver.consensus.node_id,
-            clustered=not driver.alone,
-        )

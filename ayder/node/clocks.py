@@ -1,6 +1,8 @@
 """Preserves log time across restarts, compares it with the members' wall clocks, and warns about clock problems.
 
-``broker/timekeeping.py`` decides how to react to a difference, and ``model/clocks.py`` defines how log time advances.
+*Log time* is the clock of log entries, by which retention, TTLs and leases are measured. It advances with the machine's
+uptime, so setting the wall clock does not move it (``model/clocks.py``). A record's timestamp is its log time plus a
+*correction*, which the leader changes when timestamps differ from the members' wall clocks (``broker/timekeeping.py``).
 """
 
 from __future__ import annotations
@@ -57,7 +59,7 @@ def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
 class NodeClocks:
     """Saves log time periodically and compares it with the members' wall clocks.
 
-    Nothing is saved if ``directory`` is empty. ``saved`` is the reading that was passed to ``start_log_clock`` to create
+    Nothing is saved if ``data_dir`` is empty. ``saved`` is the reading that was passed to ``start_log_clock`` to create
     ``clock``.
     """
 
@@ -70,7 +72,7 @@ class NodeClocks:
         clock: LogClock,
         network: PeerNetwork | None,
         *,
-        directory: str,
+        data_dir: str,
         counts_all: bool,
         saved: ClockReading | None = None,
     ) -> None:
@@ -80,15 +82,16 @@ class NodeClocks:
         self._levels = levels
         self._log_clock = clock
         self._network = network
-        self._directory = directory
+        self._data_dir = data_dir
         self._boot_id = system_clocks.boot_id()
         resuming = clock.paused or (saved is not None and saved.resuming)
         self._keeper = Timekeeper(clock, self._propose, counts_all=counts_all, resuming=resuming)
         self._explained_until_ms = 0 if saved is None else saved.explained_until_ms
+        """The log time of the last expected correction. Only later corrections cause a warning."""
         self._expects_correction = resuming
         """Whether the next timestamp correction is explained by a restore, a pause or downtime, and so needs no warning."""
         self._saved: ClockReading | None = None
-        self._refusal = ""
+        self._correction_error = ""
         """The reason why record timestamps cannot be corrected at present, or an empty string."""
         self._corrections = 0
         self._followed: PeerClocks | None = None
@@ -144,18 +147,17 @@ class NodeClocks:
             self._note_expected_correction()
 
     def _compare_clocks(self) -> None:
-        driver, timestamps = self._driver, self._state.timestamps
-        voters = driver.consensus.membership.voters
+        timestamps, voters = self._state.timestamps, self._driver.consensus.membership.voters
         clocks = [system_clocks.wall_clock_ms(), *self._peer_clocks(voters)]
-        if not driver.ready:
+        if not self._driver.ready:
             self._keeper.observe(timestamps, clocks, len(voters))
             return
         self._had_entries = True
         try:
             self._keeper.check(timestamps, clocks, len(voters), self._oldest_ms())
-            self._refusal = ""
+            self._correction_error = ""
         except AyderError as error:  # the next check retries
-            self._refusal = error.message
+            self._correction_error = error.message
 
     def count_downtime(self) -> int:
         """Count the machine's apparent downtime towards retention and TTLs, and return the milliseconds added to log time.
@@ -168,6 +170,7 @@ class NodeClocks:
         return self._keeper.count(self._state.timestamps, self._oldest_ms())
 
     def _note_expected_correction(self) -> None:
+        """Remember a correction that followed a restore, a pause or downtime, so that it is not reported as a clock change."""
         timestamps = self._state.timestamps
         is_pending = self._keeper.resuming or timestamps.uncounted_ms is not None
         if self._expects_correction and not is_pending and timestamps.stretches:
@@ -175,21 +178,21 @@ class NodeClocks:
         self._expects_correction = is_pending
 
     def _follow_leader(self) -> None:
-        leader_id = self._driver.consensus.leader_id
-        reports = [clocks for name, clocks in self._recent_reports() if name == leader_id]
-        if reports and reports[0] is not self._followed:
-            self._followed = reports[0]
-            self._log_clock.follow(reports[0].log_time_ms + (0 if self._log_clock.paused else _age_ms(reports[0])))
+        report = self._recent_reports().get(self._driver.consensus.leader_id or "")
+        if report is not None and report is not self._followed:
+            self._followed = report
+            elapsed_ms = 0 if self._log_clock.paused else _age_ms(report)
+            self._log_clock.follow(report.log_time_ms + elapsed_ms)
 
     def _peer_clocks(self, voters: Collection[NodeId]) -> list[int]:
         """Return the estimated current wall-clock time of each other voter that reported its clock recently."""
-        return [clocks.wall_ms + _age_ms(clocks) for name, clocks in self._recent_reports() if name in voters]
+        return [clocks.wall_ms + _age_ms(clocks) for name, clocks in self._recent_reports().items() if name in voters]
 
-    def _recent_reports(self) -> list[tuple[NodeId, PeerClocks]]:
-        """Return the recent clock reports of the peers."""
-        peers = self._network.status().peers if self._network is not None else {}
-        reports = [(name, status.clocks) for name, status in peers.items() if status.clocks is not None]
-        return [(name, clocks) for name, clocks in reports if _age_ms(clocks) < _PEER_CLOCK_MAX_AGE_MS]
+    def _recent_reports(self) -> dict[NodeId, PeerClocks]:
+        if self._network is None:
+            return {}
+        reports = {name: peer.clocks for name, peer in self._network.status().peers.items() if peer.clocks is not None}
+        return {name: clocks for name, clocks in reports.items() if _age_ms(clocks) < _PEER_CLOCK_MAX_AGE_MS}
 
     def _oldest_ms(self) -> int:
         return min((segment.first_time_ms for segment in self._store.segments()), default=0)
@@ -215,9 +218,9 @@ class NodeClocks:
         if self._saved is not None and not _is_outdated(self._saved, now):
             return
         self._saved = now
-        if self._directory:
+        if self._data_dir:
             try:
-                await trio.to_thread.run_sync(partial(save_clock, self._directory, now))
+                await trio.to_thread.run_sync(partial(save_clock, self._data_dir, now))
             except OSError as error:  # the next start uses the previous reading or the newest entry
                 logger.info("cannot save the clock reading", extra={"reason": str(error)})
 
@@ -230,11 +233,11 @@ class NodeClocks:
                 "storage.pause_expiry is on: records do not age, and keys, leases and delays do not expire. To resume, restart "
                 "every node without this setting"
             )
-        if self._refusal:
-            yield f"timestamps of new records are off by {_duration(behind_ms)} and cannot be corrected: {self._refusal}"
+        if self._correction_error:
+            yield f"timestamps of new records are off by {_duration(behind_ms)} and cannot be corrected: {self._correction_error}"
         if self._keeper.resuming:
             return
-        if not self._refusal and not self._driver.alone and abs(behind_ms) > 2 * STEP_MS:
+        if not self._correction_error and not self._driver.alone and abs(behind_ms) > 2 * STEP_MS:
             side = "ahead of" if behind_ms > 0 else "behind"
             yield f"this node's clock is {_duration(behind_ms)} {side} the cluster's; check its time synchronisation"
         if (timestamps.uncounted_ms or 0) >= STEP_MS:
@@ -243,11 +246,12 @@ class NodeClocks:
                 "counts towards retention and TTLs only after a day without a clock change. If the clock is right, "
                 "POST /admin/clock/confirm counts it now"
             )
-        elif set_by := self._recent_step_ms():
-            side = "ahead" if set_by > 0 else "back"
-            yield f"the clock was set {side} by {_duration(set_by)} within the last day; check that it is correct"
+        elif step_ms := self._recent_step_ms():
+            side = "ahead" if step_ms > 0 else "back"
+            yield f"the clock was set {side} by {_duration(step_ms)} within the last day; check that it is correct"
 
     def _recent_step_ms(self) -> int:
+        """Return the size of the latest timestamp correction if it was unexpected and within the last day, or else 0."""
         stretches = self._state.timestamps.stretches
         if not stretches or stretches[-1].since_ms <= max(self._explained_until_ms, self._log_clock.now_ms() - DAY_MS):
             return 0

@@ -1,14 +1,21 @@
 """Converts a running standalone node into the first member of a cluster, and maintains its ``member`` file.
 
-All checks happen before anything is changed. After a crash the node is still standalone unless its log names another member,
-and in that case the ``member`` file exists. ADR 0035 lists the steps.
+The ``member`` file holds the cluster settings that the configuration of a standalone node lacks: its peer address, its TLS
+files and the other members. A node passes through these states (ADR 0035):
+
+* *Standalone*: it has no peer network. ``begin`` runs all checks before it changes anything, and a failure leaves it here.
+* *Listening*: ``begin`` has written the ``member`` file and started the peer network, but the log names no other member. A
+  restart removes the file and makes the node *standalone* again.
+* *Member*: the caller of ``begin`` has added another node to the log. The file is updated after each membership change.
+
+Invariant: if the log of a converted node names another member, the ``member`` file exists.
 """
 
 from __future__ import annotations
 
 import logging
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from contextlib import ExitStack
 from functools import partial
 from typing import Final
@@ -41,38 +48,25 @@ _EXIT_DELAY_S: Final = 0.2
 logger = logging.getLogger("ayder.node")
 
 
+@attrs.define(eq=False, slots=False)
 class ClusterConversion:
-    """Starts the tasks of a cluster member, either at start-up or when a standalone node is converted.
+    """Starts the tasks of a cluster member, either at start-up or when a standalone node is converted."""
 
-    ``kept`` is the ``member`` file, if the log names other members. The ``connected`` callbacks receive the peer network
-    after a conversion.
-    """
-
-    def __init__(
-        self,
-        config: Config,
-        driver: Driver,
-        store: LogStore,
-        members: MemberDirectory,
-        snapshots: NodeSnapshots | None,
-        kept: MemberFile | None,
-        connected: Sequence[Callable[[PeerNetwork], None]],
-        supervisor: Supervisor,
-    ) -> None:
-        self._supervisor = supervisor
-        self._config = config
-        self._driver = driver
-        self._store = store
-        self._members = members
-        self._snapshots = snapshots
-        self._kept = kept
-        self._connected = connected
-        self._data_dir = config.storage.data_dir
-        self._nursery: trio.Nursery | None = None
-        self._files = ExitStack()
-        self._begins = trio.Lock()
-        self._changed = trio.Event()
-        """Wakes ``_maintain_member_file`` after a membership change."""
+    _config: Config
+    _driver: Driver
+    _store: LogStore
+    _members: MemberDirectory
+    _snapshots: NodeSnapshots | None
+    _member_file: MemberFile | None
+    """The contents of the ``member`` file, or ``None`` unless this node was converted."""
+    _supervisor: Supervisor
+    network_listeners: list[Callable[[PeerNetwork], None]] = attrs.field(factory=list, init=False)
+    """Callbacks that receive the new peer network after a conversion."""
+    _nursery: trio.Nursery | None = attrs.field(default=None, init=False)
+    _files: ExitStack = attrs.field(factory=ExitStack, init=False)
+    _converting: trio.Lock = attrs.field(factory=trio.Lock, init=False)
+    _changed: trio.Event = attrs.field(factory=trio.Event, init=False)
+    """Wakes ``_maintain_member_file`` after a membership change."""
 
     @property
     def endpoint(self) -> PeerEndpoint | None:
@@ -82,8 +76,9 @@ class ClusterConversion:
     @property
     def address(self) -> MemberAddress | None:
         """This node's addresses according to its ``member`` file, or ``None`` if it has no such file."""
-        kept = self._kept
-        return None if kept is None else MemberAddress(self._config.raft.node_id, kept.advertise_addr, kept.http_url)
+        if self._member_file is None:
+            return None
+        return MemberAddress(self._config.raft.node_id, self._member_file.advertise_addr, self._member_file.http_url)
 
     async def start(self, nursery: trio.Nursery, files: ExitStack) -> None:
         """Start the member tasks in ``nursery`` if this node is a cluster member.
@@ -98,14 +93,13 @@ class ClusterConversion:
             self._start_tasks(nursery)
 
     def _start_tasks(self, nursery: trio.Nursery) -> None:
-        log = self._store
-        assert serves_member(log), log
+        assert serves_member(self._store), self._store
         self._supervisor.start_soon(
             nursery,
             Task("member_directory", Policy.RESTART, self._members.run),
-            Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, log)),
+            Task("corruption_watch", Policy.FATAL, partial(_stop_on_corruption, self._store)),
         )
-        if self._kept is not None:
+        if self._member_file is not None:
             self._driver.membership_listeners.append(self._members_changed)
             self._supervisor.start_soon(nursery, Task("member_file", Policy.RESTART, self._maintain_member_file))
 
@@ -116,13 +110,13 @@ class ClusterConversion:
         ``address`` is advertised to the other members. Raises ``AyderError`` (not_supported, invalid_request or
         storage_full), in which case the node remains standalone.
         """
-        async with self._begins:
+        async with self._converting:
             if self._members.network is not None:
                 return
             self._require_convertible()
             network = await self._listen(endpoint)
             try:
-                incoming = await trio.to_thread.run_sync(IncomingSet, self._data_dir)
+                incoming = await trio.to_thread.run_sync(IncomingSet, self._config.storage.data_dir)
                 record, starts = await self._prepare(endpoint, address)
             except BaseException:
                 network.stop()
@@ -131,14 +125,13 @@ class ClusterConversion:
 
     def _require_convertible(self) -> None:
         """Raise ``AyderError`` if this node's storage is unsuitable for a cluster member."""
-        store, driver = self._store, self._driver
-        if not store.survives_restart:
+        if not self._store.survives_restart:
             reason = "it keeps its log in memory, so after a restart it would come back as an empty standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
-        if self._snapshots is None or not can_join_cluster(store):
+        if self._snapshots is None or not can_join_cluster(self._store):
             reason = f"the log store {self._config.storage.log!r} does not support converting a standalone node"
             raise AyderError(ErrorCode.NOT_SUPPORTED, f"this node cannot become a member of a cluster: {reason}")
-        if driver.refuse_until_ns:
+        if self._driver.refuse_until_ns:
             raise AyderError(ErrorCode.STORAGE_FULL, "the disk is full: free some space before adding nodes")
 
     async def _listen(self, endpoint: PeerEndpoint) -> PeerNetwork:
@@ -163,7 +156,7 @@ class ClusterConversion:
         """Write the files that a member needs at its next start. They are ignored until the log names another member."""
         store, tls = self._store, endpoint.tls
         assert can_join_cluster(store), store
-        kept = MemberFile(
+        member_file = MemberFile(
             cluster_id=store.cluster_id,
             advertise_addr=address.advertise_addr,
             http_url=address.http_url,
@@ -172,10 +165,10 @@ class ClusterConversion:
             tls_key=tls.key if tls else "",
         )
         run_id = int.from_bytes(os.urandom(8), "little")
-        begin = partial(begin_start, self._data_dir, incarnation=store.incarnation, run_id=run_id)
+        begin = partial(begin_start, self._config.storage.data_dir, incarnation=store.incarnation, run_id=run_id)
         try:
             await self._driver.between_writes(partial(store.record_founders, self._config.raft.node_id))
-            await trio.to_thread.run_sync(save_member, self._data_dir, kept)
+            await trio.to_thread.run_sync(save_member, self._config.storage.data_dir, member_file)
             record, starts = await trio.to_thread.run_sync(begin)
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full
@@ -184,25 +177,25 @@ class ClusterConversion:
                 raise
             raise AyderError(
                 ErrorCode.STORAGE_FULL,
-                f"cannot write to {self._data_dir}: {error.strerror}; free some space before adding nodes",
+                f"cannot write to {self._config.storage.data_dir}: {error.strerror}; free some space before adding nodes",
             ) from error
-        self._kept = kept
+        self._member_file = member_file
         return record, starts
 
     def _become_member(
         self, endpoint: PeerEndpoint, network: PeerNetwork, incoming: IncomingSet, record: StartRecord, starts: StartFile | None
     ) -> None:
         """Connect all components to the peer network. This is synchronous, so no task sees a partly converted node."""
-        driver, nursery = self._driver, self._nursery
+        nursery = self._nursery
         assert nursery is not None and self._snapshots is not None
         if starts is not None:
             self._files.callback(starts.close)
-        driver.consensus.begin_reports(record)
-        driver.connect(network, has_polled_peers=network.is_polled, starts=starts)
+        self._driver.consensus.begin_reports(record)
+        self._driver.connect(network, has_polled_peers=network.is_polled, starts=starts)
         self._supervisor.start_soon(nursery, Task("snapshots", Policy.FATAL, self._snapshots.exchange(network, incoming).run))
         self._members.connected(endpoint, network)
-        for callback in self._connected:
-            callback(network)
+        for listener in self.network_listeners:
+            listener(network)
         self._start_tasks(nursery)
         logger.info("listening for other cluster members", extra={"listens": f"{endpoint.bind[0]}:{endpoint.bind[1]}"})
 
@@ -213,7 +206,8 @@ class ClusterConversion:
     def _others(self) -> tuple[OtherMember, ...]:
         consensus = self._driver.consensus
         known = with_known_addresses(self._config, consensus.membership).addresses
-        return tuple(OtherMember(*attrs.astuple(one)[:3]) for one in known if one.node_id != consensus.node_id)
+        others = [address for address in known if address.node_id != consensus.node_id]
+        return tuple(OtherMember(other.node_id, other.advertise_addr, other.http_url) for other in others)
 
     async def _maintain_member_file(self) -> None:
         """Keep the ``member`` file up to date until cancelled.
@@ -221,7 +215,7 @@ class ClusterConversion:
         The file lists the other members and says whether any of them votes, and could therefore repair this node's log.
         """
         consensus, store = self._driver.consensus, self._store
-        assert self._kept is not None and can_join_cluster(store)
+        assert self._member_file is not None and can_join_cluster(store)
         self._members_changed()
         while True:
             await self._changed.wait()
@@ -229,25 +223,25 @@ class ClusterConversion:
             while consensus.membership.is_joint or consensus.membership_index > consensus.commit_index:
                 await self._driver.wait_moved()
             others_vote = any(name != consensus.node_id for name in consensus.voters)
-            kept = msgspec.structs.replace(self._kept, others_vote=others_vote, others=self._others())
-            if kept == self._kept or not consensus.membership.members:
+            member_file = msgspec.structs.replace(self._member_file, others_vote=others_vote, others=self._others())
+            if member_file == self._member_file or not consensus.membership.members:
                 continue
             try:
-                await trio.to_thread.run_sync(save_member, self._data_dir, kept)
+                await trio.to_thread.run_sync(save_member, self._config.storage.data_dir, member_file)
             except OSError as error:
                 logger.warning("cannot write the member file; retrying", extra={"reason": str(error)})
                 await trio.sleep(_RETRY_S)
                 self._members_changed()
                 continue
-            self._kept = kept
+            self._member_file = member_file
             store.serve_member(others_vote)
 
 
 async def _stop_on_corruption(log: MemberLogStore) -> None:
     """Stop the node when a read finds corrupt data. The next start truncates the log there, and the leader repairs it."""
-    token, found = trio.lowlevel.current_trio_token(), trio.Event()
-    log.on_rot(lambda: token.run_sync_soon(found.set))
-    await found.wait()
+    token, corrupted = trio.lowlevel.current_trio_token(), trio.Event()
+    log.on_rot(lambda: token.run_sync_soon(corrupted.set))
+    await corrupted.wait()
     await trio.sleep(_EXIT_DELAY_S)
     raise LostBytes(
         "the disk lost or corrupted data that had been synced. Restart this node: it will repair itself from the other nodes"

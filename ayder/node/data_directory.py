@@ -84,9 +84,9 @@ def open_data_directory(config: Config, files: ExitStack) -> DataDirectory:
     """
     log, checkpoints, member_file = _open_log(config, files)
     kv, exports = _open_kv(config, log, files)
-    start, start_file = (
-        _begin_start(config, log, kv.applied_index, files) if member_file or members.is_member(config) else (None, None)
-    )
+    start, start_file = None, None
+    if member_file is not None or members.is_member(config):
+        start, start_file = _begin_start(config, log, kv.applied_index, files)
     return DataDirectory(log, checkpoints, kv, exports, start, start_file, member_file)
 
 
@@ -105,8 +105,10 @@ def restore_state(config: Config, data: DataDirectory, state: StateMachine) -> S
     if data.member_file is not None and not is_member:
         remove_member(config.storage.data_dir)
     endpoint = members.peer_endpoint(config, data.member_file) if is_member else None
-    lost = is_member and data.member_file is not None and members.newest_membership(state.membership, memberships) is None
-    founders = () if lost else members.founders(config)
+    was_converted = is_member and data.member_file is not None
+    # A converted node that has lost its log must not fall back on its standalone configuration, in which it is the only voter.
+    has_lost_membership = was_converted and members.newest_membership(state.membership, memberships) is None
+    founders = () if has_lost_membership else members.founders(config)
     return StartingPoint(checkpoint_index, older_checkpoint(checkpoints, checkpoint_index), memberships, endpoint, founders)
 
 
@@ -231,7 +233,7 @@ def _continues_an_export(log: LogStore, exports: Sequence[LogIndex]) -> bool:
     """
     if not exports or log.first_index == 1 or max(exports) <= log.last_index:
         return True
-    return any(log.first_index - 1 <= at <= log.last_index for at in exports)
+    return any(log.first_index - 1 <= index <= log.last_index for index in exports)
 
 
 # -- the state ----------------------------------------------------------------------------------------------------------
@@ -241,19 +243,15 @@ def _open_kv(config: Config, log: LogStore, files: ExitStack) -> tuple[KvStateMa
     reserve = reserve_of(log)
     exports = KvExports(f"{config.storage.data_dir}/checkpoints", REAL_FILES if reserve is None else reserve.for_copies)
     kv = open_kv(config.kv, f"{config.storage.data_dir}/kv", log, exports)
-
-    def close() -> None:
-        kv.backend.close()  # looked up late, because installing a snapshot replaces the backend
-
-    files.callback(close)
+    files.callback(lambda: kv.backend.close())  # noqa: PLW0108  (installing a snapshot replaces the backend)
     return kv, exports
 
 
 def load_checkpoint(state: StateMachine, log: LogStore, checkpoints: CheckpointStore) -> LogIndex:
     """Restore ``state`` from the newest checkpoint and return its index, or 0 if there is none. Raises ``CorruptLog``."""
     newest = checkpoints.newest()
-    for sentence in checkpoints.damaged:
-        logger.error("skipped a damaged checkpoint", extra={"reason": sentence})
+    for reason in checkpoints.damaged:
+        logger.error("skipped a damaged checkpoint", extra={"reason": reason})
     if newest is None:
         if log.first_index > 1:
             raise CorruptLog(
@@ -278,12 +276,13 @@ def older_checkpoint(checkpoints: CheckpointStore, newest: LogIndex) -> LogIndex
 
 def logged_memberships(config: Config, log: LogStore, checkpoint_index: LogIndex) -> list[tuple[LogIndex, Membership]]:
     """Return the membership entries after the checkpoint. The newest one applies even if uncommitted (guarantee R-14)."""
-    found: list[tuple[LogIndex, Membership]] = []
     if not members.may_have_memberships(config, log):
-        return found
+        return []
+    memberships = []
     first = checkpoint_index + 1
     while first <= log.last_index:
         entries = log.read_entries(first, log.last_index, _SCAN_BYTES)
-        found += [(entry.index, Membership.decode(entry.payload)) for entry in entries if entry.kind is EntryKind.MEMBERSHIP]
+        changes = [entry for entry in entries if entry.kind is EntryKind.MEMBERSHIP]
+        memberships += [(entry.index, Membership.decode(entry.payload)) for entry in changes]
         first = entries[-1].index + 1
-    return found
+    return memberships

@@ -23,18 +23,17 @@ class DirectoryGone(FatalError):
 async def watch_directory(directory: str) -> None:
     """Check the directory periodically until cancelled. Raises ``DirectoryGone`` if it was removed or replaced."""
     path = f"{directory}/{LOCK_FILE}"
-    first = await trio.to_thread.run_sync(os.stat, path)
+    original = await trio.to_thread.run_sync(os.stat, path)
     while True:
         await trio.sleep_until(next_wake(trio.current_time(), INTERVAL_S))
-        if not await trio.to_thread.run_sync(_is_there, path, first):
+        if not await trio.to_thread.run_sync(_is_same_file, path, original):
             raise DirectoryGone(f"{directory} was removed or replaced while the node was running; all writes since then are lost")
 
 
-def _is_there(path: str, first: os.stat_result) -> bool:
-    """Return whether ``path`` is still the same file. Other errors than a missing file give ``True``, to keep the node up."""
+def _is_same_file(path: str, original: os.stat_result) -> bool:
     try:
-        return os.path.samestat(os.stat(path), first)
+        return os.path.samestat(os.stat(path), original)
     except FileNotFoundError:
         return False
-    except OSError:
+    except OSError:  # this does not show that the file is gone, so the node keeps running
         return True

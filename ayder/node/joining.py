@@ -23,32 +23,31 @@ logger = logging.getLogger("ayder.node")
 
 
 class ClusterIdLearner:
-    """Adopts and stores the cluster id on a new node."""
+    """Adopts and stores the cluster id on a new node. Does nothing if ``cluster.name`` is set, because that determines the id."""
 
     def __init__(self, config: Config, driver: Driver, store: LogStore, members: MemberDirectory) -> None:
         self._driver = driver
         self._store = store
         self._members = members
-        self._learnt = b""
-        self._called = trio.Event()
-        if config.cluster.name == ClusterConfig().name:  # an explicit name determines the cluster id
-            members.foreign_cluster = self._called_by
+        self._adopted_id = b""
+        self._adopted = trio.Event()
+        if config.cluster.name == ClusterConfig().name:
+            members.foreign_cluster = self._on_foreign_cluster
 
-    def _called_by(self, peer: NodeId, cluster_id: bytes) -> None:
+    def _on_foreign_cluster(self, peer: NodeId, cluster_id: bytes) -> None:
         """Handle a peer from ``cluster.nodes`` that addressed this node correctly but has a different cluster id."""
         consensus, network = self._driver.consensus, self._members.network
-        if self._learnt or not consensus.is_blank or network is None or not can_join_cluster(self._store):
+        if self._adopted_id or not consensus.is_blank or network is None or not can_join_cluster(self._store):
             return
-        if any(one.connected or one.connected_to_us for one in network.status().peers.values()):
+        if any(status.connected or status.connected_to_us for status in network.status().peers.values()):
             return
         logger.info("joining the cluster of a connecting member", extra={"member": peer, "cluster_id": cluster_id.hex()})
-        self._learnt = cluster_id
-        self._called.set()
+        self._adopted_id = cluster_id
+        self._adopted.set()
         network.join(cluster_id)
 
     async def run(self) -> None:
         """Wait until this node adopts another cluster's id, then store the id before any entry from that cluster is written."""
-        await self._called.wait()
-        store = self._store
-        assert can_join_cluster(store), store
-        await self._driver.between_writes(partial(store.join_cluster, self._learnt.hex()))
+        await self._adopted.wait()
+        assert can_join_cluster(self._store), self._store
+        await self._driver.between_writes(partial(self._store.join_cluster, self._adopted_id.hex()))

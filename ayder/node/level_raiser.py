@@ -60,31 +60,33 @@ class LevelRaiser:
     def resume(self, saved: Upgrade | None) -> None:
         """Continue the delay that was running when the node stopped, unless an older release has run since.
 
-        On a cluster member, release 0.3.0 removes ``saved`` from the file. On a standalone node it only starts a new term.
+        ``saved`` is the start of the delay, from the ``peers`` file. On a cluster member, release 0.3.0 removes it from the
+        file. On a standalone node it leaves the file alone but starts a new term, so a changed term reveals the rollback.
         """
-        driver = self._driver
-        if saved is not None and (not driver.alone or saved.term == driver.consensus.current_term):
+        if saved is not None and (not self._driver.alone or saved.term == self._driver.consensus.current_term):
             self._releases.upgrade = saved
 
     @property
     def remaining_ms(self) -> int | None:
         """The time until the delay has passed on this node, or ``None`` if it is not running."""
         upgrade = self._releases.upgrade
-        if upgrade is None or self._state.level >= NEWEST_LEVEL or self._settings.raise_feature_level == "manual":
+        if upgrade is None or not self._has_level_to_raise():
             return None
         return max(0, upgrade.since_ms + self._settings.feature_level_delay_ms - self._proposals.now_ms())
 
+    def _has_level_to_raise(self) -> bool:
+        return self._state.level < NEWEST_LEVEL and self._settings.raise_feature_level != "manual"
+
     async def run(self) -> None:
         """Check every second for as long as there is a level to raise."""
-        while self._state.level < NEWEST_LEVEL and self._settings.raise_feature_level != "manual":
+        while self._has_level_to_raise():
             await trio.sleep_until(next_wake(trio.current_time(), _CHECK_INTERVAL_S))
             self.check()
         await trio.sleep_forever()
 
     def check(self) -> None:
         """Update the state, and propose the newest level if it is due. Also called when this node becomes ready to lead."""
-        mode = self._settings.raise_feature_level
-        if self._state.level >= NEWEST_LEVEL or mode == "manual":
+        if not self._has_level_to_raise():
             self._record(None)
             return
         known_levels = self._releases.member_levels().values()
@@ -98,14 +100,16 @@ class LevelRaiser:
             return
         if not self._is_new and not self._state.is_unused:
             self._run_delay()
-        is_due = self._is_new or mode == "now" or self.remaining_ms == 0
-        if is_due and self._driver.ready and not self._driver.refuse_until_ns and not self._proposals.is_stopping:
+        is_due = self._is_new or self._settings.raise_feature_level == "now" or self.remaining_ms == 0
+        can_write = self._driver.ready and not self._driver.refuse_until_ns and not self._proposals.is_stopping
+        if is_due and can_write:
             self._levels.propose(NEWEST_LEVEL)
             if not self.has_proposed and not self._is_new:
                 logger.info("raising the feature level; older releases can no longer run", extra={"feature_level": NEWEST_LEVEL})
             self.has_proposed = True
 
     def _run_delay(self) -> None:
+        """Start the delay if it is not running. A standalone node also records its current term, for ``resume``."""
         driver, upgrade = self._driver, self._releases.upgrade
         since_ms = self._proposals.now_ms() if upgrade is None else upgrade.since_ms
         self._record(Upgrade(since_ms, driver.consensus.current_term if driver.alone else 0))

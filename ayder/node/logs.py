@@ -27,10 +27,11 @@ class _TextFormatter(logging.Formatter):
     def format(self, record: logging.LogRecord) -> str:
         fields = "".join(f" {name}={value}" for name, value in _fields(record).items())
         line = f"{self.formatTime(record)} {record.levelname.lower():<8} {record.name} {record.getMessage()}{fields}"
-        more = self.formatException(record.exc_info) if record.exc_info else ""
+        trace = self.formatException(record.exc_info) if record.exc_info else ""
         if record.stack_info:
-            more += f"\n{record.stack_info}"
-        return "\n".join([printable(line), *(_INDENT + printable(each) for each in more.split("\n") if each)])
+            trace += f"\n{record.stack_info}"
+        indented = [_INDENT + printable(trace_line) for trace_line in trace.split("\n") if trace_line]
+        return "\n".join([printable(line), *indented])
 
 
 class _JsonFormatter(logging.Formatter):

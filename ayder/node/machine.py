@@ -39,20 +39,20 @@ def machine_info(config: Config) -> dict[str, Any]:
         "disk": _disk(config),
         "certificates": list(_certificates(config)),
         "dev_token": _who_may_use_dev(config),
-        "clients": "https" if config.http.tls_certificate else "loopback" if is_loopback(config.http.host) else "http",
+        "clients": _client_transport(config),
     }
 
 
 def sync_times(directory: str) -> list[float]:
     """Time a series of small synced writes to a temporary file in ``directory``, and return each duration in seconds."""
-    taken: list[float] = []
+    durations: list[float] = []
     with tempfile.TemporaryFile(dir=directory) as file:
-        while len(taken) < _SYNC_SAMPLES and sum(taken) < _MAX_SYNC_TEST_S:
+        while len(durations) < _SYNC_SAMPLES and sum(durations) < _MAX_SYNC_TEST_S:
             began = time.perf_counter()
             os.write(file.fileno(), _SAMPLE_DATA)
             platform.fdatasync(file.fileno())
-            taken.append(time.perf_counter() - began)
-    return taken
+            durations.append(time.perf_counter() - began)
+    return durations
 
 
 def _limit(kind: int, *, hard: bool = False) -> int | None:
@@ -60,8 +60,9 @@ def _limit(kind: int, *, hard: bool = False) -> int | None:
 
     Use ``hard`` for open files, because a node raises its soft limit to the hard one.
     """
-    found = resource.getrlimit(kind)[hard]
-    return None if found == resource.RLIM_INFINITY else found
+    soft_limit, hard_limit = resource.getrlimit(kind)
+    limit = hard_limit if hard else soft_limit
+    return None if limit == resource.RLIM_INFINITY else limit
 
 
 def memory_limit() -> int:
@@ -82,10 +83,10 @@ def _wanted_memory(config: Config) -> int:
 def _disk(config: Config) -> dict[str, int] | None:
     """Return the size and free space of the data directory's file system, or ``None`` if they cannot be read."""
     try:
-        found = os.statvfs(config.storage.data_dir)
+        stats = os.statvfs(config.storage.data_dir)
     except OSError:
         return None
-    sizes = {"free_bytes": found.f_bavail * found.f_frsize, "total_bytes": found.f_blocks * found.f_frsize}
+    sizes = {"free_bytes": stats.f_bavail * stats.f_frsize, "total_bytes": stats.f_blocks * stats.f_frsize}
     return {**sizes, "reserve_bytes": config.storage.reserve_bytes, "segment_bytes": config.storage.segment_bytes}
 
 
@@ -100,8 +101,14 @@ def _certificates(config: Config) -> Iterable[dict[str, Any]]:
                 yield {"for": used_for, "file": path, "ends_s": None, "error": str(error)}
 
 
+def _client_transport(config: Config) -> str:
+    if config.http.tls_certificate:
+        return "https"
+    return "loopback" if is_loopback(config.http.host) else "http"
+
+
 def _who_may_use_dev(config: Config) -> str:
     """Return which clients can use the documented development token: ``nobody``, ``this machine`` or ``everybody``."""
-    if all(one.sha256 != token_hash(DEV_TOKEN) for one in config.auth.tokens):
+    if all(token.sha256 != token_hash(DEV_TOKEN) for token in config.auth.tokens):
         return "nobody"
     return "this machine" if config.dev_is_local or is_loopback(config.http.host) else "everybody"

@@ -1,7 +1,7 @@
 """Tracks the addresses of the other nodes, and asks peers for any that the configuration and the log do not give.
 
 While a node is down, a new node may be added and become leader. The returning node finds that leader in neither its
-configuration nor its log, so it would refuse the leader's connections, and no other node would send it the entries that name
+configuration nor its log, so it would reject the leader's connections, and no other node would send it the entries that name
 the leader. A node that has no leader, or lacks a member's address, therefore sends its peers a ``MembersQuery``.
 
 A reply is used only to open connections and to explain why there is no leader; the log alone determines which nodes vote.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from typing import Final
 
 import attrs
@@ -39,7 +39,7 @@ from ayder.raft.membership import MemberAddress, Membership
 from ayder.raft.messages import InstallSnapshot, MembersQuery, MembersReply, Message, PeerReport
 from ayder.raft.peers.frames import ProtocolError
 from ayder.raft.peers.handshake import FIRST_WITH_REPORTS
-from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerTls
+from ayder.raft.peers.network import PeerLimits, PeerNetwork, PeerStatus, PeerTls
 from ayder.raft.raft_log import RaftLog
 from ayder.storage.capabilities import has_segment_files
 from ayder.storage.interface import LogStore
@@ -53,8 +53,8 @@ logger = logging.getLogger("ayder.node")
 class MemberDirectory:
     """A node's peer network and the addresses that it uses.
 
-    ``endpoint`` is ``None`` for a standalone node. ``kept`` lists the other members
-    for a node whose log no longer names any. Raises ``OSError`` if a certificate cannot be used.
+    ``endpoint`` is ``None`` for a standalone node. ``saved_addresses`` come from the ``member`` file, and are used only if
+    the node has lost its log. Raises ``OSError`` if a certificate cannot be used.
     """
 
     def __init__(
@@ -65,7 +65,7 @@ class MemberDirectory:
         store: LogStore,
         erased: ErasedRecords,
         endpoint: PeerEndpoint | None,
-        kept: tuple[MemberAddress, ...] = (),
+        saved_addresses: tuple[MemberAddress, ...] = (),
     ) -> None:
         self._config = config
         self._state = state
@@ -76,9 +76,9 @@ class MemberDirectory:
         """The endpoint on which this node listens for peers, or ``None`` while it is standalone."""
         self.foreign_cluster: Callable[[NodeId, bytes], None] = lambda _peer, _cluster_id: None
         """Called when a peer addresses this node by its id but has a different cluster id."""
-        self._kept = kept
+        self._saved_addresses = saved_addresses
         self._takes_snapshots = has_segment_files(store)
-        self._refused_snapshot_at: LogIndex | None = None
+        self._rejected_snapshot_at: LogIndex | None = None
         """This log's last index when a leader last offered a snapshot that the log store cannot install, or ``None``."""
         self._newest_reply: MembersReply | None = None
         """The newest membership reported by a peer, with the addresses from all replies about that membership, or ``None``."""
@@ -95,9 +95,9 @@ class MemberDirectory:
 
     def new_network(self, endpoint: PeerEndpoint) -> PeerNetwork:
         """Create a peer network with no peers yet. Raises ``OSError`` or ``ValueError``, as ``PeerNetwork`` does."""
-        config, driver = self._config, self._driver
+        driver = self._driver
         return PeerNetwork(
-            node_id=config.raft.node_id,
+            node_id=self._config.raft.node_id,
             cluster_id=bytes.fromhex(self._store.cluster_id),
             addresses={},
             bind=endpoint.bind,
@@ -122,8 +122,11 @@ class MemberDirectory:
 
     def erased_by_peers(self) -> dict[NodeId, LogIndex]:
         """Return the log index up to which each peer reports that it has completed erasures."""
-        peers = {} if self.network is None else self.network.status().peers
-        return {name: status.erased_index for name, status in peers.items()}
+        return {name: status.erased_index for name, status in self.peer_status().items()}
+
+    def peer_status(self) -> Mapping[NodeId, PeerStatus]:
+        """Return the status of each peer connection. Empty for a standalone node."""
+        return {} if self.network is None else self.network.status().peers
 
     def _cannot_reach(self, peer: NodeId) -> None:
         self._driver.consensus.rollback.cannot_reach(peer)
@@ -143,44 +146,42 @@ class MemberDirectory:
 
     def renew(self) -> None:
         """Recompute the peer addresses and client URLs after a membership change or a peer's ``MembersReply``."""
-        config, consensus = self._config, self._driver.consensus
-        *before, membership = consensus.possible_memberships
+        *older, membership = self._driver.consensus.possible_memberships
         # A leader that removes itself needs responses from the others until the change is committed.
-        leaving = [one for older in before for one in older.addresses if one.node_id not in membership.members]
+        leaving = [address for old in older for address in old.addresses if address.node_id not in membership.members]
         self._knows_leaving = bool(leaving)
-        told = (*leaving, *self._told_addresses())
-        self.client_urls = client_urls(config, membership, told)
+        fallback = (*leaving, *self._learned_addresses())
+        self.client_urls = client_urls(self._config, membership, fallback)
         if self.network is not None:
-            self.network.set_addresses(peer_addresses(config, membership, told))
+            self.network.set_addresses(peer_addresses(self._config, membership, fallback))
 
-    def _told_addresses(self) -> tuple[MemberAddress, ...]:
+    def _learned_addresses(self) -> tuple[MemberAddress, ...]:
         """Return the member addresses learned from peers or, for a node without a log, from the ``member`` file.
 
         If the peers' information is no newer than this node's log, only addresses of current members are included.
         """
         reply, members = self._newest_reply, self._driver.consensus.membership.members
         if reply is None:
-            return () if members else self._kept
-        return tuple(one for one in reply.membership.addresses if self._is_newer_than_log(reply) or one.node_id in members)
-
-    def _is_newer_than_log(self, reply: MembersReply) -> bool:
-        return reply.index > self._state.membership_index
+            return () if members else self._saved_addresses
+        if reply.index > self._state.membership_index:
+            return reply.membership.addresses
+        return tuple(address for address in reply.membership.addresses if address.node_id in members)
 
     def reasons(self) -> list[str]:
         """Return the known reasons why this node has no leader, for ``/ready``."""
         removal = self.removal()
         if removal is not None:
             return [removal.message]
-        status = self.network.status().peers if self.network is not None else {}
-        refusals = [f"{name} refuses this node: {one.refusal}" for name, one in sorted(status.items()) if one.refusal]
-        connected = [name for name, one in status.items() if one.connected and one.connected_to_us]
+        peers = self.peer_status()
+        reasons = [f"{name} refuses this node: {peer.refusal}" for name, peer in sorted(peers.items()) if peer.refusal]
+        connected = [name for name, peer in peers.items() if peer.connected and peer.connected_to_us]
         consensus = self._driver.consensus
         if unrelated := ", ".join(sorted(consensus.rollback.unrelated.intersection(connected))):
-            refusals.append(
+            reasons.append(
                 f"the logs of this node and of {unrelated} belong to different histories, so they do not vote for each other: "
                 "`ayder docs operations/lost-disk`"
             )
-        return refusals or missing_quorum(consensus, connected)
+        return reasons or missing_quorum(consensus, connected)
 
     def removal(self) -> AyderError | None:
         """Return the error to send to clients if this node knows that it was removed from the cluster, or else ``None``.
@@ -194,15 +195,15 @@ class MemberDirectory:
         if reply.index < self._state.membership_index or consensus.node_id in reply.membership.members:
             return None
         urls, members = self.client_urls, reply.membership.members
-        told = [reply.sender] if reply.sender in members else []  # prefer the sender, which is known to be up
-        where = next((urls[name] for name in (*told, *members) if name in urls), None)
-        text = f"this node was removed from the cluster, according to {reply.sender}; send requests to {where or 'another node'}"
-        return AyderError(ErrorCode.REMOVED, text, member_url=where)
+        preferred = [reply.sender] if reply.sender in members else []  # the sender is known to be up
+        url = next((urls[name] for name in (*preferred, *members) if name in urls), None)
+        text = f"this node was removed from the cluster, according to {reply.sender}; send requests to {url or 'another node'}"
+        return AyderError(ErrorCode.REMOVED, text, member_url=url)
 
     @property
     def needs_snapshot(self) -> bool:
         """Whether this node can catch up only from a snapshot, which its log store cannot install."""
-        return self._refused_snapshot_at == self._driver.consensus.last_index
+        return self._rejected_snapshot_at == self._driver.consensus.last_index
 
     # -- messages -------------------------------------------------------------------------------------------------
     def receive(self, peer: NodeId, message: Message) -> Callable[[], Awaitable[None]] | None:
@@ -212,7 +213,7 @@ class MemberDirectory:
         elif isinstance(message, MembersReply):
             self._learn(message)
         elif not self._takes_snapshots and isinstance(message, InstallSnapshot):
-            self._refused_snapshot_at = self._driver.consensus.last_index
+            self._rejected_snapshot_at = self._driver.consensus.last_index
         elif isinstance(message, PeerReport):
             assert self.network is not None
             self.network.reported(message)
@@ -230,10 +231,10 @@ class MemberDirectory:
 
     def _learn(self, message: MembersReply) -> None:
         assert self.endpoint is not None
-        for one in message.membership.addresses:
-            if not may_connect(self.endpoint, one):
+        for address in message.membership.addresses:
+            if not may_connect(self.endpoint, address):
                 raise ProtocolError(
-                    f"the peer gave {one.advertise_addr} as the address of {one.node_id}, which is invalid or, without "
+                    f"the peer gave {address.advertise_addr} as the address of {address.node_id}, which is invalid or, without "
                     "TLS, not a loopback address"
                 )
         before = self._newest_reply
@@ -250,7 +251,8 @@ class MemberDirectory:
 
         Runs until cancelled.
         """
-        consensus = self._driver.consensus
+        network, consensus = self.network, self._driver.consensus
+        assert network is not None
         report_at = 0.0
         while True:
             await trio.sleep_until(next_wake(trio.current_time(), _QUERY_INTERVAL_S))
@@ -260,55 +262,39 @@ class MemberDirectory:
                 self.renew()
             if trio.current_time() >= report_at:
                 report_at = next_wake(trio.current_time(), _REPORT_INTERVAL_S)
-                self._report()
-            if not consensus.hears_leader or self._lacks_addresses():
-                self._ask()
-
-    def _report(self) -> None:
-        assert self.network is not None
-        for name in self.network.peers:
-            self.network.send(name, self._driver.consensus.report_to(name))
+                for name in network.peers:
+                    network.send(name, consensus.report_to(name))
+            knows_all_addresses = {consensus.node_id, *network.peers}.issuperset(consensus.membership.members)
+            if not (consensus.hears_leader and knows_all_addresses):
+                for name in network.peers:
+                    network.send(name, MembersQuery(consensus.current_term, consensus.node_id))
 
     def _detect_duplicates(self) -> None:
         """Suspend this node's vote while any peer is connected to another process with the same node id."""
-        assert self.network is not None
-        refusing = frozenset(name for name, one in self.network.status().peers.items() if one.has_duplicate)
-        self._driver.consensus.rollback.refused_by = refusing
+        rejecting = frozenset(name for name, peer in self.peer_status().items() if peer.has_duplicate)
+        self._driver.consensus.rollback.refused_by = rejecting
 
     def _log_findings(self) -> None:
         """Log each detected loss of acknowledged data, on this node or in the cluster, once."""
         consensus = self._driver.consensus
-        together = (
-            "a majority of the nodes were started on stale data directories; all nodes continue from the most complete "
-            "log among them"
-        )
-        findings = (
-            stale_directory_message(consensus) if consensus.rollback.reason else "",
-            together if consensus.repair.resumes_after_restore else "",
-            consensus.rollback.contradiction,
-        )
-        for finding in findings:
+        findings = []
+        if consensus.rollback.reason:
+            findings.append(stale_directory_message(consensus))
+        if consensus.repair.resumes_after_restore:
+            findings.append(
+                "a majority of the nodes were started on stale data directories; all nodes continue from the most complete "
+                "log among them"
+            )
+        for finding in (*findings, consensus.rollback.contradiction):
             if finding and finding not in self._logged:
                 self._logged.add(finding)
                 logger.error("this node or the cluster has lost acknowledged data", extra={"reason": finding})
 
-    def _ask(self) -> None:
-        assert self.network is not None
-        consensus = self._driver.consensus
-        for name in self.network.peers:
-            self.network.send(name, MembersQuery(consensus.current_term, consensus.node_id))
-
-    def _lacks_addresses(self) -> bool:
-        """Return whether the address of any member is unknown."""
-        assert self.network is not None
-        consensus = self._driver.consensus
-        return not {consensus.node_id, *self.network.peers}.issuperset(consensus.membership.members)
-
 
 def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
-    """Read a few entries from disk and keep them as marks, by which unrelated logs are detected (``raft/history.py``).
+    """Add three stored entries to ``log.history``, which members compare to detect unrelated logs (``raft/history.py``).
 
-    The entries are the oldest one, the first of the last term, and the newest one.
+    The entries are the oldest one, the first of the last term, and the newest one. A no-op is replaced by a following entry.
     """
     before_last_term, _ = log.last_not_after(log.last_index, log.last_term - 1)
     for first in {log.first_index, max(log.first_index, before_last_term + 1), max(log.first_index, log.last_index)}:
@@ -321,7 +307,8 @@ def _mark_stored_entries(log: RaftLog, store: LogStore) -> None:
                     break
 
 
-def _merged(known: Membership, told: Membership) -> Membership:
-    """Return the membership ``told``, adding any addresses of its members that only ``known`` has."""
-    addresses = {one.node_id: one for one in (*known.addresses, *told.addresses) if one.node_id in told.members}
-    return attrs.evolve(told, addresses=tuple(addresses.values()))
+def _merged(known: Membership, reported: Membership) -> Membership:
+    """Return the membership ``reported``, adding any addresses of its members that only ``known`` has."""
+    candidates = (*known.addresses, *reported.addresses)
+    addresses = {address.node_id: address for address in candidates if address.node_id in reported.members}
+    return attrs.evolve(reported, addresses=tuple(addresses.values()))

@@ -74,29 +74,26 @@ def require_same_founders(config: Config, recorded: str, membership_known: bool)
     Raises ``CorruptLog`` if the list has changed. Once the log has a membership entry (``membership_known``),
     ``cluster.nodes`` only supplies addresses and may change.
     """
-    now = ",".join(sorted(founders(config)))
-    if recorded == config.raft.node_id and recorded != now and not membership_known:
+    configured = ",".join(sorted(founders(config)))
+    if not recorded or recorded == configured or membership_known:
+        return recorded or configured
+    if recorded == config.raft.node_id:
         raise CorruptLog(
             f"this data directory belongs to the standalone node {recorded}, but cluster.nodes lists "
-            f"{now or 'no nodes'}: nodes with empty disks would never elect a leader. {CONVERSION_ADVICE}"
+            f"{configured or 'no nodes'}: nodes with empty disks would never elect a leader. {CONVERSION_ADVICE}"
         )
-    if recorded and recorded != now and not membership_known:
-        raise CorruptLog(
-            f"cluster.nodes lists {now or 'no nodes'}, but it listed {recorded} when this data directory was created. "
-            "Voters cannot be changed by editing the configuration. Restore the previous list, then use POST "
-            "/ha/membership/add, promote and remove"
-        )
-    return recorded or now
+    raise CorruptLog(
+        f"cluster.nodes lists {configured or 'no nodes'}, but it listed {recorded} when this data directory was created. "
+        "Voters cannot be changed by editing the configuration. Restore the previous list, then use POST "
+        "/ha/membership/add, promote and remove"
+    )
 
 
 def newest_membership(checkpointed: bytes, memberships: Sequence[tuple[LogIndex, Membership]]) -> Membership | None:
     """Return the last of ``memberships``, or else the checkpoint's encoded membership, or ``None`` if there is neither."""
-    return memberships[-1][1] if memberships else Membership.decode(checkpointed) if checkpointed else None
-
-
-def others_in(config: Config, known: Membership | None) -> bool:
-    """Return whether the membership ``known`` exists and consists of anything other than just this node."""
-    return known is not None and set(known.members) != {config.raft.node_id}
+    if memberships:
+        return memberships[-1][1]
+    return Membership.decode(checkpointed) if checkpointed else None
 
 
 def require_standalone(config: Config, recorded: str, known: Membership | None) -> str:
@@ -127,13 +124,13 @@ def check_identity(
     log: LogStore,
     checkpointed: bytes,
     memberships: Sequence[tuple[LogIndex, Membership]],
-    kept: MemberFile | None = None,
+    member_file: MemberFile | None = None,
 ) -> bool:
     """Check that the log belongs to the configured node, and return whether that node is a cluster member.
 
     The cluster's initial members are also recorded in the log store. ``checkpointed`` is the encoded membership from the
-    checkpoint (empty if there is none), ``memberships`` are the membership entries after the checkpoint, and ``kept`` is the
-    ``member`` file. Raises ``CorruptLog`` or ``StoragePoisoned``.
+    checkpoint (empty if there is none), and ``memberships`` are the membership entries after the checkpoint. Raises
+    ``CorruptLog`` or ``StoragePoisoned``.
     """
     if not serves_member(log):
         return is_member(config)  # this log store records no founders and never served a member
@@ -141,8 +138,10 @@ def check_identity(
     if is_member(config):
         log.record_founders(require_same_founders(config, log.founders, known is not None))
         return True
-    if kept is not None and (others_in(config, known) or (known is None and kept.others_vote)):
-        return True
+    if member_file is not None:
+        has_others = member_file.others_vote if known is None else set(known.members) != {config.raft.node_id}
+        if has_others:
+            return True
     log.record_founders(require_standalone(config, log.founders, known))
     return False
 
@@ -156,10 +155,10 @@ def may_have_memberships(config: Config, log: LogStore) -> bool:
 # -- addresses ------------------------------------------------------------------------------------------------------
 def parse_address(value: str) -> Address:
     """Parse ``host:port`` or ``[IPv6]:port``. Raises ``ValueError``."""
-    found = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9][A-Za-z0-9._-]{0,252})):([0-9]{1,5})", value)
-    if found is None or not 0 < int(found[3]) < 65536:
+    match = re.fullmatch(r"(?:\[([0-9A-Fa-f:.]+)\]|([A-Za-z0-9][A-Za-z0-9._-]{0,252})):([0-9]{1,5})", value)
+    if match is None or not 0 < int(match[3]) < 65536:
         raise ValueError(f"expected host:port, got {value!r}")
-    return found[1] or found[2], int(found[3])
+    return match[1] or match[2], int(match[3])
 
 
 def bind_address(config: Config) -> Address:
@@ -171,44 +170,44 @@ def bind_address(config: Config) -> Address:
     return own.host, own.raft_port
 
 
-def peer_endpoint(config: Config, kept: MemberFile | None = None) -> PeerEndpoint | None:
+def peer_endpoint(config: Config, member_file: MemberFile | None = None) -> PeerEndpoint | None:
     """Return this node's peer endpoint, or ``None`` if neither the configuration nor the ``member`` file gives one."""
     cluster = config.cluster
     tls = TlsFiles(cluster.tls_ca, cluster.tls_certificate, cluster.tls_key) if cluster.tls_ca else None
-    if tls is None and kept is not None and kept.tls_ca:
-        tls = TlsFiles(kept.tls_ca, kept.tls_certificate, kept.tls_key)
+    if tls is None and member_file is not None and member_file.tls_ca:
+        tls = TlsFiles(member_file.tls_ca, member_file.tls_certificate, member_file.tls_key)
     if cluster.nodes:
         return PeerEndpoint(bind_address(config), tls)
-    return None if kept is None else PeerEndpoint(parse_address(kept.advertise_addr), tls)
+    return None if member_file is None else PeerEndpoint(parse_address(member_file.advertise_addr), tls)
 
 
-def saved_addresses(kept: MemberFile | None) -> tuple[MemberAddress, ...]:
+def saved_addresses(member_file: MemberFile | None) -> tuple[MemberAddress, ...]:
     """Return the other members' addresses from the ``member`` file, for a node that has lost its log."""
-    others = () if kept is None else kept.others
-    return tuple(MemberAddress(one.node_id, one.advertise_addr, one.http_url) for one in others)
+    others = () if member_file is None else member_file.others
+    return tuple(MemberAddress(other.node_id, other.advertise_addr, other.http_url) for other in others)
 
 
-def peer_addresses(config: Config, membership: Membership, told: Sequence[MemberAddress] = ()) -> dict[NodeId, Address]:
-    """Return the other nodes' peer addresses: from the configuration, else the log, else those learned from peers (``told``)."""
-    found = {one.node_id: parse_address(one.advertise_addr) for one in (*told, *membership.addresses)}
-    found |= {member.id: (member.host, member.raft_port) for member in config.cluster.nodes}
-    found.pop(config.raft.node_id, None)
-    return found
+def peer_addresses(config: Config, membership: Membership, fallback: Sequence[MemberAddress] = ()) -> dict[NodeId, Address]:
+    """Return the other nodes' peer addresses, each from the configuration, else from ``membership``, else from ``fallback``."""
+    addresses = {member.node_id: parse_address(member.advertise_addr) for member in (*fallback, *membership.addresses)}
+    addresses |= {member.id: (member.host, member.raft_port) for member in config.cluster.nodes}
+    addresses.pop(config.raft.node_id, None)
+    return addresses
 
 
-def client_urls(config: Config, membership: Membership, told: Sequence[MemberAddress] = ()) -> dict[NodeId, str]:
-    """Return each node's client URL, by node id.
+def client_urls(config: Config, membership: Membership, fallback: Sequence[MemberAddress] = ()) -> dict[NodeId, str]:
+    """Return each node's client URL, by node id. ``fallback`` supplies those that ``membership`` lacks.
 
     A URL set explicitly in the configuration overrides the one in the log. A URL derived from the configured host and port
     does not.
     """
-    found = {one.node_id: one.http_url for one in (*told, *membership.addresses)}
-    return found | {one.id: one.client_url for one in config.cluster.nodes if one.http_url or one.id not in found}
+    urls = {member.node_id: member.http_url for member in (*fallback, *membership.addresses)}
+    return urls | {member.id: member.client_url for member in config.cluster.nodes if member.http_url or member.id not in urls}
 
 
 def with_known_addresses(config: Config, membership: Membership) -> Membership:
     """Return ``membership`` with the addresses from this node's configuration filled in."""
-    addresses = {one.node_id: one for one in membership.addresses}
+    addresses = {address.node_id: address for address in membership.addresses}
     for member in config.cluster.nodes:
         if member.id in membership.members:
             address = f"{bracketed(member.host)}:{member.raft_port}"
@@ -216,10 +215,10 @@ def with_known_addresses(config: Config, membership: Membership) -> Membership:
     return attrs.evolve(membership, addresses=tuple(addresses.values()))
 
 
-def may_connect(endpoint: PeerEndpoint, told: MemberAddress) -> bool:
+def may_connect(endpoint: PeerEndpoint, address: MemberAddress) -> bool:
     """Return whether this node may connect to an address reported by a peer. Without TLS, only loopback is allowed."""
     try:
-        host, _ = parse_address(told.advertise_addr)
+        host, _ = parse_address(address.advertise_addr)
     except ValueError:
         return False
     return endpoint.tls is not None or is_loopback(host)
@@ -231,10 +230,11 @@ def member_address(node_id: NodeId, advertise_addr: str, http_addr: str | None, 
     ``http_addr`` is ``host:port`` or a URL. It defaults to the port after the peer port.
     """
     host, port = parse_address(advertise_addr)
-    given = http_addr or f"{bracketed(host)}:{port + 1}"
-    found = re.fullmatch(r"(https?)://(.+)", given)
-    client_host, client_port = parse_address(found[2] if found else given)
-    url = f"{found[1] if found else scheme}://{bracketed(client_host)}:{client_port}"
+    http_addr = http_addr or f"{bracketed(host)}:{port + 1}"
+    if match := re.fullmatch(r"(https?)://(.+)", http_addr):
+        scheme, http_addr = match[1], match[2]
+    client_host, client_port = parse_address(http_addr)
+    url = f"{scheme}://{bracketed(client_host)}:{client_port}"
     return MemberAddress(node_id, f"{bracketed(host)}:{port}", url, priority)
 
 
@@ -247,47 +247,41 @@ def stale_directory_message(consensus: Consensus) -> str:
 
 def damage_reasons(consensus: Consensus) -> list[str]:
     """Return the reasons why this member cannot vote, for ``/ready``. The list is empty for an intact node."""
+    reason = _damage_reason(consensus)
+    return [reason] if reason else []
+
+
+def _damage_reason(consensus: Consensus) -> str:
     check = consensus.rollback
     if check.has_other_history:
-        unrelated = (
+        return (
             f"{check.contradiction}, for example because the cluster was bootstrapped again on empty disks or restored "
             "from different sources. This node keeps its data but does not participate in the cluster (reads with "
             "consistency=local still work here). Decide which history to keep: `ayder docs operations/lost-disk`"
         )
-        return [unrelated]
     if check.contradiction:
-        lost = (
+        return (
             f"{check.contradiction}: the cluster lost entries that it had acknowledged. This node keeps its data but "
             "does not participate in the cluster. Save the data that the other nodes lack (reads with "
             "consistency=local still work here), then restart this node on an empty data directory"
         )
-        return [lost]
     if check.refused_by:
-        refusing = ", ".join(sorted(check.refused_by))
-        return [
-            (
-                f"another process runs as {consensus.node_id}, according to {refusing}. One of the two was started on a "
-                "copy of the data directory: stop that one"
-            )
-        ]
+        return (
+            f"another process runs as {consensus.node_id}, according to {', '.join(sorted(check.refused_by))}. One of the two "
+            "was started on a copy of the data directory: stop that one"
+        )
     if not consensus.damaged:
-        return []
+        return ""
     if consensus.is_stale:
-        return [
-            (
-                f"{stale_directory_message(consensus)} It cannot vote until it has been repaired by a leader that has a "
-                "majority of the other nodes"
-            )
-        ]
+        return (
+            f"{stale_directory_message(consensus)} It cannot vote until it has been repaired by a leader that has a "
+            "majority of the other nodes"
+        )
     if consensus.hears_leader:
-        return ["this node lost data and is being repaired by the leader"]
+        return "this node lost data and is being repaired by the leader"
+    reason = "this node's disk is new or has lost data, so it cannot vote until the other nodes elect a leader that repairs it"
     missing = ", ".join(consensus.repair.unheard_founders)
     has_begun = any(report.term or report.last_index for report in consensus.memory.reports.values())
-    may_be_first_start = consensus.is_blank and missing and not has_begun
-    founding = f". If this is the first start of the cluster, it is waiting to hear from {missing}" if may_be_first_start else ""
-    return [
-        (
-            "this node's disk is new or has lost data, so it cannot vote until the other nodes elect a leader that repairs "
-            f"it{founding}"
-        )
-    ]
+    if consensus.is_blank and missing and not has_begun:
+        reason += f". If this is the first start of the cluster, it is waiting to hear from {missing}"
+    return reason

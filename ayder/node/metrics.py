@@ -9,8 +9,9 @@ In every histogram ``+Inf`` equals ``_count``, and counters never decrease while
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from typing import Final
+from typing import Final, NamedTuple
 
 import attrs
 from prometheus_client import CollectorRegistry, ProcessCollector, generate_latest
@@ -18,7 +19,6 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, Histo
 from prometheus_client.registry import Collector
 
 from ayder.node.histogram import Histogram
-from ayder.node.labelled_metrics import LABELLED, Series
 
 CONTENT_TYPE: Final = b"text/plain; version=0.0.4; charset=utf-8"
 MAX_LABELS: Final = 1000
@@ -33,6 +33,9 @@ SIZE_BOUNDS: Final = tuple(float(1 << power) for power in range(8, 25, 2))
 """Size buckets in bytes, from 256 B to 16 MiB."""
 
 _PRODUCE_ROUTES: Final = frozenset({"/broker/topics/{topic}/produce", "/broker/topics/{topic}/produce-ndjson"})
+
+Series = Mapping[tuple[str, ...], float]
+"""A metric's values by label values."""
 
 
 @attrs.frozen(slots=True)
@@ -206,6 +209,30 @@ COUNTERS: Final[dict[str, str]] = {
 """Help text for each unlabelled counter. The exported name ends in ``_total``."""
 
 
+class LabelledMetric(NamedTuple):
+    """A counter or gauge with labels. The exported name of a counter ends in ``_total``."""
+
+    help: str
+    labels: tuple[str, ...]
+    is_counter: bool = True
+
+
+LABELLED: Final = {
+    "ayder_background_failures": LabelledMetric("Unexpected exceptions in background work that the node survived", ("task",)),
+    "ayder_group_lag_seconds": LabelledMetric(
+        "Age of the oldest record that a group has not processed", ("group", "topic"), is_counter=False
+    ),
+    "ayder_group_removed_records": LabelledMetric("Records deleted before a group had committed them", ("group", "topic")),
+    "ayder_webhook_events": LabelledMetric("Events accepted by inbound webhooks", ("hook", "result")),
+    "ayder_webhook_rejections": LabelledMetric("Requests to inbound webhooks that got an error", ("hook", "reason")),
+    "ayder_webhook_deliveries": LabelledMetric("Requests of outbound webhooks", ("topic", "group", "result")),
+    "ayder_webhook_failing": LabelledMetric(
+        "1 while an outbound webhook cannot deliver (leader only)", ("topic", "group"), is_counter=False
+    ),
+}
+"""The metrics whose series a component supplies at each scrape (``Metrics.supply_series``)."""
+
+
 class Metrics:
     """A node's counters. All methods except ``render`` are called on the event loop and must be fast."""
 
@@ -214,6 +241,7 @@ class Metrics:
         self._append = Histogram(LATENCY_BOUNDS)
         self._block_bytes = Histogram(SIZE_BOUNDS)
         self._out: dict[int, list[int]] = {}
+        """``[records, bytes]`` read from each topic, by topic id. Topics beyond ``_MAX_TRACKED_TOPICS`` share the id 0."""
         self._suppliers: dict[str, Callable[[], float]] = {}
         self._series_suppliers: dict[str, Callable[[], Series]] = {}
         self._process = ProcessCollector(registry=None)
@@ -256,9 +284,9 @@ class Metrics:
 
     def responses_by_class(self) -> dict[int, int]:
         """Return response counts keyed by the first digit of the status code."""
-        by_class: dict[int, int] = {}
+        by_class: Counter[int] = Counter()
         for (_, status), histogram in self._requests.items():
-            by_class[status // 100] = by_class.get(status // 100, 0) + histogram.count
+            by_class[status // 100] += histogram.count
         return by_class
 
     def durable_produces(self) -> Histogram:
@@ -315,9 +343,8 @@ def bounded(values: dict[str, TopicTraffic]) -> dict[str, TopicTraffic]:
     if len(values) <= MAX_LABELS:
         return values
     names = list(values)
-    kept = {name: values[name] for name in names[:MAX_LABELS]}
-    kept[OTHER] = sum((values[name] for name in names[MAX_LABELS:]), TopicTraffic())
-    return kept
+    rest = sum((values[name] for name in names[MAX_LABELS:]), TopicTraffic())
+    return {name: values[name] for name in names[:MAX_LABELS]} | {OTHER: rest}
 
 
 class _Families(Collector):
@@ -342,27 +369,27 @@ class _Families(Collector):
         yield from self._queues()
         for name, series in self._sample.series.items():
             metric = LABELLED[name]
-            family = (CounterMetricFamily if metric.is_counter else GaugeMetricFamily)(name, metric.help, labels=metric.labels)
+            family_class = CounterMetricFamily if metric.is_counter else GaugeMetricFamily
+            family = family_class(name, metric.help, labels=metric.labels)
             for labels, value in series.items():
                 family.add_metric(labels, value)
             yield family
 
     def _http(self) -> Iterator[Metric]:
-        requests = self._sample.requests
         by_route = CounterMetricFamily("ayder_http_route_requests", "Responses by route and status", labels=("route", "status"))
-        by_class: dict[str, int] = {}
+        by_class: Counter[str] = Counter()
         latency: dict[str, Histogram] = {}
-        for (route, status), histogram in requests.items():
+        for (route, status), histogram in self._sample.requests.items():
             count = histogram.count
             by_route.add_metric((route, str(status)), count)
-            by_class[_code(status)] = by_class.get(_code(status), 0) + count
+            by_class[_code(status)] += count
             latency.setdefault(route, Histogram(LATENCY_BOUNDS)).add(histogram)
         yield CounterMetricFamily("ayder_http_requests", "Requests completed", value=sum(by_class.values()))
         responses = CounterMetricFamily(
             "ayder_http_responses", "Responses by status class; each is counted once", labels=("code",)
         )
         for code in ("2xx", "3xx", "4xx", "401", "429", "5xx", "503"):
-            responses.add_metric((code,), by_class.get(code, 0))
+            responses.add_metric((code,), by_class[code])
         yield responses
         yield by_route
         seconds = HistogramMetricFamily(
@@ -455,6 +482,7 @@ def _durable(requests: Mapping[tuple[str, int], Histogram]) -> Histogram:
 
 
 def _code(status: int) -> str:
+    """Return the ``code`` label of a response: its status class, or the status itself for three that are counted apart."""
     return str(status) if status in (401, 429, 503) else f"{status // 100}xx"
 
 

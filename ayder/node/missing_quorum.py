@@ -26,7 +26,8 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     unreachable = [name for name in voters if name != own and name not in connected]
     known = {**consensus.memory.reports, own: consensus.report_to(own)}
     reports = [known[name] for name in voters if name in known and name not in unreachable]
-    if consensus.is_blank and not any(report.term or report.last_index for report in reports):
+    is_first_election = consensus.is_blank and not any(report.term or report.last_index for report in reports)
+    if is_first_election:
         awaited = [name for name in unreachable if consensus.damaged or name in consensus.awaited_founders]
         if awaited:
             return [f"the first election needs every node in cluster.nodes; start or reconnect {', '.join(awaited)}"]
@@ -35,8 +36,11 @@ def missing_quorum(consensus: Consensus, connected: Collection[NodeId]) -> list[
     damaged = [report.sender for report in reports if report.damaged]
     if membership.has_quorum([name for name in voters if name not in unreachable and name not in damaged]):
         return []
-    problems = [f"{', '.join(unreachable)} cannot be reached"] if unreachable else []
-    problems += [f"{', '.join(damaged)} lost data and cannot vote until repaired"] if damaged else []
+    problems = []
+    if unreachable:
+        problems.append(f"{', '.join(unreachable)} cannot be reached")
+    if damaged:
+        problems.append(f"{', '.join(damaged)} lost data and cannot vote until repaired")
     cause = f"no majority of the {len(voters)} voters is available: {'; '.join(problems)}"
     # Stale copies regain their vote without a repair once every voter is present (``raft/restore_agreement.py``).
     only_stale_copies = all(report.copied for report in reports if report.damaged)

@@ -204,8 +204,7 @@ class Node:
 
     def peer_status(self) -> Mapping[str, PeerStatus]:
         """Return the status of each peer connection by node id. Empty for a standalone node."""
-        network = self.members.network
-        return {} if network is None else network.status().peers
+        return self.members.peer_status()
 
     def begin_stop(self) -> None:
         """Reject new work from now on, and close event streams and long polls."""
@@ -263,12 +262,12 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
         broker = Broker(config=config, store=data.log, kv=data.kv, callbacks=supervisor.callbacks)
         versions = await trio.to_thread.run_sync(versions_at_start, config, data)
         start = await trio.to_thread.run_sync(restore_state, config, data, broker.state)
-        directory = config.storage.data_dir if data.log.survives_restart else ""
-        saved = await trio.to_thread.run_sync(load_clock, directory) if directory else None
-        node = _assemble(broker, data, start, saved, supervisor)
+        is_on_disk = data.log.survives_restart
+        saved_clock = await trio.to_thread.run_sync(load_clock, config.storage.data_dir) if is_on_disk else None
+        node = _assemble(broker, data, start, saved_clock, supervisor)
         _connect_components(node, versions)
-        if directory:
-            node.level_raiser.resume(await trio.to_thread.run_sync(load_upgrade, directory))
+        if is_on_disk:
+            node.level_raiser.resume(await trio.to_thread.run_sync(load_upgrade, config.storage.data_dir))
         logger.info(
             "opened",
             extra={
@@ -278,7 +277,7 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
                 "seconds": round(time.perf_counter() - started, 3),
             },
         )
-        if node.snapshots is None and data.log.survives_restart:
+        if node.snapshots is None and is_on_disk:
             logger.warning(
                 "the log store does not support snapshots: backups are unavailable, and a cluster member keeps its whole log",
                 extra={"log_store": config.storage.log},
@@ -318,7 +317,7 @@ def _assemble(
     data_dir = config.storage.data_dir if store.survives_restart else ""
     releases = PeerReleases(state, driver, network, data_dir)
     levels = FeatureLevels(state, proposals, proposer, releases.member_levels, releases.level_raised)
-    clocks = NodeClocks(state, driver, store, levels, clock, network, directory=data_dir, counts_all=counts_all, saved=saved)
+    clocks = NodeClocks(state, driver, store, levels, clock, network, data_dir=data_dir, counts_all=counts_all, saved=saved)
     flusher = KvFlusher(broker, data.exports)
     cleaner = _cleaner(broker, data, start, clock, supervisor, flusher)
     snapshots = _snapshots(broker, data, start, cleaner, flusher, network)
@@ -326,7 +325,7 @@ def _assemble(
     schemas = SchemaRegistry(config, state, driver, proposer, kv, new_token=partial(secrets.token_bytes, 12))
     rocket = _rocket_topics(broker, clock, supervisor)
     idempotency = IdempotencyKeeper(config, state, driver, proposer, levels, clock.now_ms)
-    member_file, on_conversion = data.member_file if start.endpoint else None, (clocks.connected, releases.connected)
+    member_file = data.member_file if start.endpoint else None
     activity, schema_check = broker.group_activity, SchemaCheck(schemas)
     return Node(
         config=config,
@@ -340,7 +339,7 @@ def _assemble(
         metrics=metrics,
         traffic=TrafficRecorder(state, store, broker.produced, metrics),
         members=members,
-        conversion=ClusterConversion(config, driver, store, members, snapshots, member_file, on_conversion, supervisor),
+        conversion=ClusterConversion(config, driver, store, members, snapshots, member_file, supervisor),
         eraser=_eraser(broker, cleaner, levels, members, data_dir),
         clocks=clocks,
         releases=releases,
@@ -455,6 +454,7 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
     node.kv.idempotency_window = node.idempotency.kv_window
     node.kv.was_erased = broker.erased.includes_kv_key
     node.releases.assume(peer_versions)
+    node.conversion.network_listeners += [node.clocks.connected, node.releases.connected]
 
     driver.entry_received = node.clocks.entry_received
     driver.role_listeners += [node.role_changed, node.releases.save_soon]
@@ -509,6 +509,7 @@ def _consensus(broker: Broker, data: DataDirectory, start: StartingPoint) -> Con
     election_ticks, heartbeat_ticks = _ticks(config)
     state, voters, log = broker.state, start.founders, data.log
     membership = membership_at(state.membership, voters)
+    checkpoint = SnapshotMeta(state.applied_index, state.applied_term, membership, state.log_time_ms)
     consensus = Consensus(
         node_id=config.raft.node_id,
         voters=voters,
@@ -516,9 +517,7 @@ def _consensus(broker: Broker, data: DataDirectory, start: StartingPoint) -> Con
         election_ticks=election_ticks,
         heartbeat_ticks=heartbeat_ticks,
         spread=random.SystemRandom().randrange,
-        snapshot=SnapshotMeta(state.applied_index, state.applied_term, membership, state.log_time_ms)
-        if state.applied_index
-        else None,
+        snapshot=checkpoint if state.applied_index else None,
         memberships=start.memberships,
         incarnation=log.incarnation,
         damaged=log.damaged,

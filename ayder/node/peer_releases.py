@@ -38,9 +38,10 @@ def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
     This function blocks. Call it before ``restore_state`` records the cluster's initial members in the log store: their
     absence is how it recognises the first start after ``ayder restore --new-cluster``.
     """
-    log, is_first_start = data.log, data.start is not None and data.start.starts == 1
+    log = data.log
     if not log.survives_restart:
         return {}
+    is_first_start = data.start is not None and data.start.starts == 1
     if is_first_start and serves_member(log) and log.last_index and not log.damaged and not log.founders:
         # This is the first start after `restore --new-cluster`. Restored members do not wait to hear from each other, as empty
         # ones do, and none of them has served this cluster with an older release.
@@ -51,15 +52,15 @@ def versions_at_start(config: Config, data: DataDirectory) -> dict[NodeId, int]:
 class PeerReleases:
     """Tracks and saves the peer protocol version, and thus the feature level, that each other member supports.
 
-    ``network`` is ``None`` on a standalone node. Nothing is saved if ``directory`` is empty.
+    ``network`` is ``None`` on a standalone node. Nothing is saved if ``data_dir`` is empty.
     """
 
-    def __init__(self, state: StateMachine, driver: Driver, network: PeerNetwork | None, directory: str = "") -> None:
+    def __init__(self, state: StateMachine, driver: Driver, network: PeerNetwork | None, data_dir: str = "") -> None:
         self._state = state
         self._driver = driver
         self._network = network
         self._versions: dict[NodeId, int] = {}
-        self._directory = directory
+        self._data_dir = data_dir
         self.upgrade: Upgrade | None = None
         """Since when every member has run this release. ``LevelRaiser`` sets it, and it is saved with the versions."""
         self._saved: tuple[dict[NodeId, int], Upgrade | None] = {}, None
@@ -94,7 +95,7 @@ class PeerReleases:
         return self._versions
 
     def level_raised(self, level: int) -> None:
-        """Refuse peers that do not support feature level ``level``, because the log may now hold commands that need it."""
+        """Reject peers that do not support feature level ``level``, because the log may now hold commands that need it."""
         if self._network is not None:
             self._network.oldest_version = max(self._network.oldest_version, _VERSION_OF_LEVEL_0 + level)
 
@@ -104,12 +105,12 @@ class PeerReleases:
 
     async def run(self) -> None:
         """Save the members' protocol versions whenever they change, until cancelled."""
-        while self._directory:
+        while self._data_dir:
             self._save_due = trio.Event()
             versions, upgrade = self._current_versions(), self.upgrade
             if (versions, upgrade) != self._saved:
                 try:
-                    await trio.to_thread.run_sync(partial(save_peer_versions, self._directory, versions, upgrade=upgrade))
+                    await trio.to_thread.run_sync(partial(save_peer_versions, self._data_dir, versions, upgrade=upgrade))
                     self._saved = versions, upgrade
                 except OSError as error:
                     logger.debug("cannot save the members' protocol versions; retrying", extra={"reason": str(error)})

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -37,8 +37,8 @@ from ayder.model.entries import EntryKind, HardState, LogEntry
 from ayder.model.errors import CorruptLog
 from ayder.node.archiving import open_archive
 from ayder.node.restore import EXPIRY_NOTICE, MEMBER_NOTICE, identity_for
+from ayder.node.restore_directory import open_restored_log, without_members
 from ayder.node.verify import Findings, verify_files
-from ayder.storage.backends import log_store_backend
 from ayder.storage.directory_lock import LOCK_FILE
 from ayder.storage.files import REAL_FILES, TEMPORARY_SUFFIX, Files, read_file
 from ayder.storage.interface import LogStore
@@ -99,7 +99,7 @@ def restore_from_archive(
     while True:
         histories = Histories(archived)  # listed again for each attempt: an erasure may have rewritten the failed snapshot
         point = find_restore_point(histories, until_ms, history)
-        snapshot = next((one for one in point.snapshots if one not in damages), None)
+        snapshot = next((candidate for candidate in point.snapshots if candidate not in damages), None)
         if snapshot is None:
             raise CorruptLog("; ".join(list(damages.values())[:3]))
         request = _RestoreRequest(config, new_cluster, incarnation, on_progress, EntryMasks(erasures.erasures), histories, point)
@@ -123,43 +123,41 @@ def _restore(archived: ArchiveCatalog, snapshot: SnapshotRef, request: _RestoreR
     except (CorruptLog, MissingObject) as damage:
         raise _DamagedSnapshot(str(damage)) from damage
     identity = identity_for(manifest.backup, request.config, request.new_cluster, request.incarnation)
-    state = without_membership if request.new_cluster else bytes
+    rewrite_state = without_membership if request.new_cluster else bytes
     was_there = os.path.isdir(directory)
     files = ArchivedSet(archived, manifest, str(snapshot), request.on_progress)
     history = request.point.history
-    end = LogEnd(
-        manifest.last_entry, snapshot.name.timestamp_ms, max(history.end.index, history.head.index if history.head else 0)
-    )
-    if identity.damaged and any(one.keys for one in request.erased.erasures):
+    newest_index = max(history.end.index, history.head.index if history.head else 0)
+    end = LogEnd(manifest.last_entry, snapshot.name.timestamp_ms, newest_index)
+    rejoins_cluster = identity.damaged
+    if rejoins_cluster and any(erasure.keys for erasure in request.erased.erasures):
         # The running cluster's log uses the original names of erased KV keys, which may already be masked in the archive.
         raise CorruptLog(
             "a member cannot be restored while keys are being erased from the archive: retry when the erasure has "
             "finished, or start this member on an empty disk"
         )
-    rest = _LogAppender(archived, snapshot, end, identity, request)
+    appender = _LogAppender(archived, snapshot, end, identity, request)
     is_done = False
     try:
-        restore_archive(files, directory, identity, state, finish=rest.add)
+        restore_archive(files, directory, identity, rewrite_state, finish=appender.add)
         is_done = True
     except (CorruptLog, MissingObject) as damage:
-        if not rest.begun:
+        if not appender.begun:
             raise _DamagedSnapshot(str(damage)) from damage
         raise
     finally:
         if files.begun and not is_done:  # otherwise the directory is untouched and may hold another node's data
             _clear(directory, was_there=was_there)
-    end = rest.end
     source = f"archive of node {manifest.backup.node_id!r}: snapshot at entry {snapshot.name.index}"
-    rest.findings.report.insert(0, f"{source}, log up to entry {end.last_entry.index} of {time_text(end.timestamp_ms)}")
+    report = [f"{source}, log up to entry {end.last_entry.index} of {time_text(end.timestamp_ms)}"]
     if count := len(request.erased.erasures):
-        rest.findings.report.insert(
-            1, f"applied {count} erasures that are still pending in the archive; their data was not restored"
-        )
-    if identity.damaged:
-        rest.findings.report.append(MEMBER_NOTICE)
+        report.append(f"applied {count} erasures that are still pending in the archive; their data was not restored")
+    report += appender.findings.report
+    if rejoins_cluster:
+        report.append(MEMBER_NOTICE)
     elif request.point.log_time_ms is not None:
-        rest.findings.report.append(EXPIRY_NOTICE)
-    return rest.findings
+        report.append(EXPIRY_NOTICE)
+    return Findings(report)
 
 
 def _clear(directory: str, *, was_there: bool) -> None:
@@ -174,7 +172,11 @@ def _clear(directory: str, *, was_there: bool) -> None:
 
 @attrs.define
 class _LogAppender:
-    """Appends the archived log entries that follow a restored snapshot."""
+    """Appends the archived log entries that follow a restored snapshot, and advances ``end`` to the last of them.
+
+    Erased data must not come back. Erasures that are still pending in the archive are applied to the files and entries. A
+    continuous query may also hold erased rows in its state, so if there are queries, later erasures are appended to the log.
+    """
 
     archived: ArchiveCatalog
     snapshot: SnapshotRef
@@ -191,34 +193,25 @@ class _LogAppender:
         # A member receives later erasures from its running cluster, and its log must not diverge from the cluster's.
         is_latest = until_ms is None and len(self.request.histories.all) == 1 and not self.request.erased.erasures
         may_erase = not (self.identity.damaged or is_latest)
-        has_queries = may_erase and self._copy_has_queries()
+        has_queries = may_erase and self._snapshot_has_queries()
         if self.request.erased.erasures:
             self._erase_files(f"{config.storage.data_dir}/")
-        backend = log_store_backend(config.storage.log)
-        log = backend.store.open(
-            Path(config.storage.data_dir) / LOG,
-            backend.make_options(attrs.asdict(config.storage)),
-            monotonic_ns=time.monotonic_ns,
-            node_id=self.identity.node_id,
-            cluster_id=self.identity.cluster_id,
-            incarnation=0,
-        )
-        try:
+        with closing(open_restored_log(config.storage.log, config, self.identity)) as log:
             for entries in _batched(entries_after(self.archived, self.snapshot, self.end, until_ms, self._without_erased)):
-                self.request.on_progress(sum(len(one.payload) for one in entries))
-                kept = [_without_members(one) for one in entries] if self.request.new_cluster else entries
-                log.append(kept, HardState(entries[-1].term, None))
-                has_queries = has_queries or (may_erase and any(map(_creates_query, entries)))
+                self.request.on_progress(sum(len(entry.payload) for entry in entries))
+                to_append = [without_members(entry) for entry in entries] if self.request.new_cluster else entries
+                log.append(to_append, HardState(entries[-1].term, None))
+                if may_erase and not has_queries:
+                    has_queries = any(map(_creates_query, entries))
             self._require_complete()
             notes = self._repeat_later_erasures(log) if has_queries else []
-        finally:
-            log.close()
         self.findings = verify_files(config.storage.data_dir)
         if self.findings.damages:
             raise CorruptLog("the archived data is damaged: " + "; ".join(self.findings.damages[:3]))
         self.findings.report += notes
 
     def _require_complete(self) -> None:
+        """Raise ``CorruptLog`` if damage ended the log before the requested point. Also corrects ``end.timestamp_ms``."""
         end, point = self.end, self.request.point
         is_short = end.damage and (point.log_time_ms is None or end.last_entry.log_time_ms < point.log_time_ms)
         if is_short or point.log_time_ms is not None:  # a log object has only the clock correction from when it was written
@@ -230,7 +223,7 @@ class _LogAppender:
             )
             raise CorruptLog(f"{end.damage}. {offer}" if end.last_entry.log_time_ms else end.damage)
 
-    def _copy_has_queries(self) -> bool:
+    def _snapshot_has_queries(self) -> bool:
         path = f"{self.request.config.storage.data_dir}/{CHECKPOINTS}/{checkpoint_name(self.snapshot.name.index)}"
         return bool(decode_image(read_checkpoint(read_file(REAL_FILES, path))[1]).streams)
 
@@ -240,7 +233,11 @@ class _LogAppender:
         later = LaterErasures(point.history, end.last_entry, end.timestamp_ms)
         later.add(self.request.erased.erasures)
         for history in self.request.histories.all:
-            if point.log_time_ms is not None if history is point.history else history.written_ms > end.timestamp_ms:
+            if history is point.history:
+                has_later_entries = point.log_time_ms is not None
+            else:
+                has_later_entries = history.written_ms > end.timestamp_ms
+            if has_later_entries:
                 later.search(history)
         notes = [
             f"could not search for later erasures, so repeat any recent erasures on the restored node: {damage}"
@@ -252,6 +249,7 @@ class _LogAppender:
         return notes
 
     def _erase_files(self, root: str) -> None:
+        """Apply the pending erasures to the restored sealed segments and checkpoint files under ``root``."""
         mask = self.request.erased.of(self.snapshot.history_id, self.end.timestamp_ms - self.end.last_entry.log_time_ms)
 
         replaced = []
@@ -271,17 +269,13 @@ class _LogAppender:
         for folder in (LOG, CHECKPOINTS):
             REAL_FILES.fsync_dir(root + folder)
 
-    def _without_erased(self, found: LogObject) -> LogObject:
-        return self.request.erased.without(self.snapshot.history_id, found) if self.request.erased.erasures else found
+    def _without_erased(self, log_object: LogObject) -> LogObject:
+        erased = self.request.erased
+        return erased.without(self.snapshot.history_id, log_object) if erased.erasures else log_object
 
 
 def _creates_query(entry: LogEntry) -> bool:
     return entry.kind is EntryKind.BLOCK and any(isinstance(command, PutStream) for *_, command in decode_block(entry.payload))
-
-
-def _without_members(entry: LogEntry) -> LogEntry:
-    """Turn a membership entry into a no-op, because a new cluster takes its members from the configuration."""
-    return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
 
 
 def _batched(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
@@ -290,7 +284,7 @@ def _batched(blocks: Iterable[list[LogEntry]]) -> Iterator[list[LogEntry]]:
     size = 0
     for entries in blocks:
         joined += entries
-        size += sum(len(one.payload) for one in entries)
+        size += sum(len(entry.payload) for entry in entries)
         if size >= _APPEND_BYTES:
             yield joined
             joined, size = [], 0

@@ -78,28 +78,29 @@ def _restore_directory(path: str, config: Config, new_cluster: bool, incarnation
 
 
 def _founder_identity(config: Config, incarnation: int, old_cluster_id: str) -> MetaState:
-    member, own = members.is_member(config), members.cluster_id(config).hex()
-    if member and own == old_cluster_id:
+    """Return the identity of an initial member of a new cluster. Raises ``WrongIdentity`` if the cluster id is unchanged."""
+    is_member, configured_id = members.is_member(config), members.cluster_id(config).hex()
+    if is_member and configured_id == old_cluster_id:
         raise WrongIdentity(
             f"cluster.name is {config.cluster.name!r}, the same as in the cluster that the data comes from. Give the "
             "new cluster another name, so that nodes of the old cluster cannot connect to it"
         )
-    return MetaState(config.raft.node_id, own if member else os.urandom(16).hex(), incarnation)
+    return MetaState(config.raft.node_id, configured_id if is_member else os.urandom(16).hex(), incarnation)
 
 
 def identity_for(manifest: BackupManifest, config: Config, new_cluster: bool, incarnation: int) -> MetaState:
     """Return the identity for a node restored from the backup with this manifest. Raises ``WrongIdentity``."""
     if new_cluster:
         return _founder_identity(config, incarnation, manifest.cluster_id)
-    member, own = members.is_member(config), members.cluster_id(config).hex()
-    if manifest.clustered and not member:
+    is_member = members.is_member(config)
+    if manifest.clustered and not is_member:
         raise WrongIdentity(
             "this is a backup of a cluster, but this node is configured as standalone: list the members in cluster.nodes, "
             "or use --new-cluster"
         )
-    if member and own != manifest.cluster_id:
+    if is_member and members.cluster_id(config).hex() != manifest.cluster_id:
         raise WrongIdentity(
             f"this is not a backup of cluster {config.cluster.name!r}: set cluster.name to the name of the original "
             "cluster, or use --new-cluster"
         )
-    return MetaState(config.raft.node_id, manifest.cluster_id, incarnation, damaged=member)
+    return MetaState(config.raft.node_id, manifest.cluster_id, incarnation, damaged=is_member)

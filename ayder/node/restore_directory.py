@@ -30,6 +30,7 @@ from ayder.model.errors import CorruptLog, LostBytes
 from ayder.node.verify import Findings
 from ayder.storage.backends import log_store_backend
 from ayder.storage.files import Poison
+from ayder.storage.interface import LogStore
 from ayder.storage.meta import DROPPED_FILE, MetaState
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.snapshots.checkpoints import FileCheckpointStore, checkpoint_name
@@ -38,8 +39,6 @@ from ayder.storage.snapshots.restore import restore_archive
 from ayder.storage.snapshots.snapshot_set import CHECKPOINTS, LOG, Manifest, Part
 from ayder.storage.snapshots.stopped_directory import DirectorySet, StoppedLog, locked_for_reading, open_stopped_log
 from ayder.storage.start_record import StartFile
-
-_ALL_COMMITTED = "only writes whose response was lost; every entry was committed"
 
 
 @attrs.frozen
@@ -146,8 +145,15 @@ def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identit
 
     The entries are encoded again instead of being copied, because their checksums depend on the cluster id.
     """
-    backend = log_store_backend("aof")  # the format of the copied files
-    log = backend.store.open(
+    with closing(open_restored_log("aof", config, identity)) as log:  # "aof" is the format of the copied files
+        for entries in source.entries_after(after):
+            log.append([without_members(entry) for entry in entries], HardState(entries[-1].term, None))
+
+
+def open_restored_log(store_name: str, config: Config, identity: MetaState) -> LogStore:
+    """Open the log in the data directory that a restore is filling, in order to append the remaining entries."""
+    backend = log_store_backend(store_name)
+    return backend.store.open(
         Path(config.storage.data_dir) / LOG,
         backend.make_options(attrs.asdict(config.storage)),
         monotonic_ns=time.monotonic_ns,
@@ -155,12 +161,10 @@ def _append_entries(source: StoppedLog, after: LogIndex, config: Config, identit
         cluster_id=identity.cluster_id,
         incarnation=0,
     )
-    with closing(log):
-        for entries in source.entries_after(after):
-            log.append([_without_members(entry) for entry in entries], HardState(entries[-1].term, None))
 
 
-def _without_members(entry: LogEntry) -> LogEntry:
+def without_members(entry: LogEntry) -> LogEntry:
+    """Turn a membership entry into a no-op, because a new cluster takes its members from the configuration."""
     return attrs.evolve(entry, kind=EntryKind.NOOP, payload=b"") if entry.kind is EntryKind.MEMBERSHIP else entry
 
 
@@ -175,8 +179,10 @@ def _report(source: str, log: StoppedLog, start: _Position) -> list[str]:
     if log.meta.damaged:
         lines.append("may be missing: older writes too, because this node had lost data and was not fully repaired yet")
     committed = max(start.index, _recorded_commit(source, log))
-    doubtful = f"writes in entries {committed + 1} to {end.index}, which this node had not recorded as committed"
-    lines.append(f"may be present although never acknowledged: {doubtful if committed < end.index else _ALL_COMMITTED}")
+    doubtful = "only writes whose response was lost; every entry was committed"
+    if committed < end.index:
+        doubtful = f"writes in entries {committed + 1} to {end.index}, which this node had not recorded as committed"
+    lines.append(f"may be present although never acknowledged: {doubtful}")
     return lines
 
 
@@ -188,8 +194,9 @@ def _last_entry(log: StoppedLog, start: _Position) -> _Position:
     """
     end, correction_ms = start, start.correction_ms
     for entries in log.entries_after(start.index):
-        for entry in entries:
-            for *_, command in decode_block(entry.payload) if entry.kind is EntryKind.BLOCK else ():
+        blocks = [entry.payload for entry in entries if entry.kind is EntryKind.BLOCK]
+        for block in blocks:
+            for *_, command in decode_block(block):
                 if isinstance(command, CorrectClock):
                     correction_ms = command.correction_ms
         end = _Position(entries[-1].index, entries[-1].term, entries[-1].log_time_ms, correction_ms)

@@ -13,6 +13,8 @@ from contextlib import asynccontextmanager
 from functools import partial
 from typing import Protocol
 
+import attrs
+
 from ayder.broker.broker import Broker
 from ayder.broker.log_cleaner import LogCleaner
 from ayder.broker.state.checkpoint import decode_image
@@ -50,34 +52,29 @@ class SnapshotCompanion(Protocol):
         """Switch to the prepared data. Called on the event loop after the log is replaced and before later entries apply."""
 
 
+@attrs.define(eq=False, slots=False, kw_only=True)
 class NodeSnapshots:
-    """Creates this node's snapshots and installs received ones, as the ``SnapshotHolder`` for Raft.
+    """Creates this node's snapshots and installs received ones.
 
-    ``founders`` are the initial members, who vote until the log has a membership entry.
+    It implements ``raft/snapshot_stream.py:SnapshotHolder``, which documents the steps of an installation: ``prepare``, and
+    then ``install`` and ``installed`` within ``exclusive``.
     """
 
-    def __init__(
-        self,
-        *,
-        broker: Broker,
-        cleaner: LogCleaner,
-        store: SnapshotLogStore,
-        checkpoints: CheckpointStore,
-        data_directory: str,
-        founders: tuple[str, ...],
-        companions: Sequence[SnapshotCompanion] = (),
-    ) -> None:
-        self._broker = broker
-        self._cleaner = cleaner
-        self._store = store
-        self._checkpoints = checkpoints
-        self._data_directory = data_directory
-        self._founders = founders
-        self._sets = SnapshotSets(data_directory)
-        self._prepared: StateMachine | None = None
-        """The decoded state of the snapshot that is being installed."""
-        self.companions = list(companions)
-        """The parts of the state that add their own files to every snapshot."""
+    _broker: Broker
+    _cleaner: LogCleaner
+    _store: SnapshotLogStore
+    _checkpoints: CheckpointStore
+    _data_directory: str
+    _founders: tuple[str, ...]
+    """The initial members, who vote until the log has a membership entry."""
+    companions: list[SnapshotCompanion] = attrs.field(factory=list)
+    """The parts of the state that add their own files to every snapshot."""
+    _sets: SnapshotSets = attrs.field(init=False)
+    _prepared: StateMachine | None = attrs.field(default=None, init=False)
+    """The decoded state of the snapshot that is being installed."""
+
+    def __attrs_post_init__(self) -> None:
+        self._sets = SnapshotSets(self._data_directory)
 
     def exchange(self, network: Network, incoming: IncomingSet) -> SnapshotStreams:
         """Start exchanging snapshots with peers. If the driver is already running, the caller must run the returned object."""
@@ -190,7 +187,7 @@ def stream_snapshots(
         checkpoints=checkpoints,
         data_directory=directory,
         founders=founders,
-        companions=companions,
+        companions=list(companions),
     )
     if network is not None:
         holder.exchange(network, IncomingSet(directory))

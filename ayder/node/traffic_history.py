@@ -61,14 +61,14 @@ class TrafficHistory:
     """Traffic statistics for the most recent ten-second intervals. Times are in seconds on a monotonic clock."""
 
     def __init__(self) -> None:
-        self._kept: deque[tuple[float, IntervalStats]] = deque(maxlen=MAX_INTERVALS)
+        self._intervals: deque[tuple[float, IntervalStats]] = deque(maxlen=MAX_INTERVALS)
         self._last: tuple[float, Totals] | None = None
 
     def observe(self, now_s: float, totals: Totals) -> None:
         """Record an interval from the difference between ``totals`` and those of the previous call."""
         if self._last is not None and now_s > self._last[0]:
             before_s, before = self._last
-            self._kept.append((now_s, _interval_stats(before, totals, now_s - before_s)))
+            self._intervals.append((now_s, _interval_stats(before, totals, now_s - before_s)))
         self._last = now_s, totals
 
     def columns(self, now_s: float, now_ms: int) -> dict[str, list[float | None]]:
@@ -77,8 +77,8 @@ class TrafficHistory:
         ``now_ms`` is the wall-clock time at ``now_s``. All end times are derived from it, so a clock change leaves no gap.
         """
         names = [field.name for field in attrs.fields(IntervalStats)]
-        times: list[float | None] = [now_ms - round((now_s - at_s) * 1000) for at_s, _ in self._kept]
-        return {"time_ms": times} | {name: [getattr(one, name) for _, one in self._kept] for name in names}
+        times: list[float | None] = [now_ms - round((now_s - at_s) * 1000) for at_s, _ in self._intervals]
+        return {"time_ms": times} | {name: [getattr(stats, name) for _, stats in self._intervals] for name in names}
 
 
 def _interval_stats(before: Totals, now: Totals, seconds: float) -> IntervalStats:

@@ -44,12 +44,15 @@ class TrafficRecorder:
         return round(max((self._loop_share(), *self._loop_shares)), 2)
 
     def _sample(self) -> tuple[float, float, int]:
+        """Return the monotonic time, the event loop's CPU time and the number of responses so far."""
         return time.monotonic(), time.thread_time(), sum(self._metrics.responses_by_class().values())
 
     def _loop_share(self) -> float:
         """Return the event loop's share of a CPU in the current interval, or 0 if that is too short or has little traffic."""
         seconds, cpu_s, requests = (now - before for now, before in zip(self._sample(), self._last_sample, strict=True))
-        return cpu_s / seconds if seconds >= 1 and requests >= _MIN_REQUESTS_PER_S * seconds else 0.0
+        if seconds < 1 or requests < _MIN_REQUESTS_PER_S * seconds:
+            return 0.0
+        return cpu_s / seconds
 
     def _totals(self) -> Totals:
         metrics = self._metrics

@@ -17,7 +17,7 @@ from ayder.broker.state.checkpoint import decode_image
 from ayder.kv.exports import ExportReader
 from ayder.model.entries import LogIndex
 from ayder.model.errors import CorruptLog
-from ayder.storage.files import Files
+from ayder.storage.files import Files, read_file
 from ayder.storage.meta import DroppedSegments
 from ayder.storage.read_only import ReadOnlyFiles
 from ayder.storage.segments import verification
@@ -44,10 +44,8 @@ def verify(path: str) -> Findings:
 
     Raises ``CorruptLog`` if damage prevents further reading, ``DirectoryInUse`` or ``OSError``.
     """
-    return verify_directory(path) if os.path.isdir(path) else _verify_archive_at(path)
-
-
-def _verify_archive_at(path: str) -> Findings:
+    if os.path.isdir(path):
+        return verify_directory(path)
     with closing(Archive(path)) as archive:
         return verify_archive(archive)
 
@@ -86,7 +84,9 @@ def verify_files(path: str) -> Findings:
     """Verify the files of a data directory that the caller has locked. Raises ``CorruptLog`` or ``OSError``."""
     files, findings = ReadOnlyFiles(), Findings()
     last = _check_log(path, findings)
-    for name in sorted(files.listdir(f"{path}/{CHECKPOINTS}") if os.path.isdir(f"{path}/{CHECKPOINTS}") else ()):
+    if not os.path.isdir(f"{path}/{CHECKPOINTS}"):
+        return findings
+    for name in sorted(files.listdir(f"{path}/{CHECKPOINTS}")):
         if name.endswith(".ckp"):
             checkpoint_index = _check_checkpoint(files, f"{path}/{CHECKPOINTS}/{name}", findings)
             if checkpoint_index is not None and checkpoint_index > last:
@@ -97,18 +97,10 @@ def verify_files(path: str) -> Findings:
 
 
 # -- individual checks ------------------------------------------------------------------------------------------------
-def _read(files: Files, path: str) -> bytes:
-    fd = files.open(path, write=False)
-    try:
-        return files.pread(fd, files.size(fd), 0)
-    finally:
-        files.close(fd)
-
-
 def _check_checkpoint(files: Files, path: str, findings: Findings) -> LogIndex | None:
     """Verify a checkpoint and return its index, or ``None`` if it cannot be decoded."""
     try:
-        index, state = read_checkpoint(_read(files, path))
+        index, state = read_checkpoint(read_file(files, path))
         image = decode_image(state)
     except CorruptLog as error:
         findings.damages.append(f"{path}: {error}")
@@ -162,7 +154,7 @@ def _check_sealed_log(files: Files, manifest: Manifest, findings: Findings) -> N
         if before is not None and first == trailer.segment_id and before.chain_out != trailer.chain_in:
             findings.damages.append(f"{segment.name} does not continue the segment before it")
         before = trailer
-    last = 0 if before is None else before.last_index or before.first_index - 1
+    last = 0 if before is None else before.end_index
     if last != manifest.index:
         findings.damages.append(f"the segments end at entry {last}, but the checkpoint is at entry {manifest.index}")
     findings.report.append(f"{LOG}: {len(manifest.segments)} sealed segments, last entry {last}")

@@ -11,16 +11,19 @@ from ayder.schemas.value_check import SchemaCheck
 
 
 async def destination(state: StateMachine, schema_check: SchemaCheck, name: str, definition: Definition) -> int:
-    """Return the uid of the partition. Raises ``AyderError`` if the topic is missing or would reject the record.
+    """Return the uid of the partition to which the schedule ``name`` produces.
+
+    Raises ``AyderError`` if the topic is missing or would reject the record.
 
     The topic is looked up by name each time, so a schedule follows a topic that was deleted and recreated. Without a key, the
     schedule's name chooses the partition, so that its occurrences stay in order.
     """
-    topic, checked_by = state.catalogue.require(definition.topic), None
-    while topic.schema is not None and topic.schema != checked_by:
-        checked_by = topic.schema
-        await schema_check.check_all(checked_by, [definition.value])
-        topic = state.catalogue.require(definition.topic)
+    topic = state.catalogue.require(definition.topic)
+    checked_schema = None
+    while topic.schema is not None and topic.schema != checked_schema:
+        checked_schema = topic.schema
+        await schema_check.check_all(checked_schema, [definition.value])
+        topic = state.catalogue.require(definition.topic)  # it may have changed during the check
     if topic.storage == ROCKET:
         raise AyderError(
             ErrorCode.NOT_SUPPORTED,

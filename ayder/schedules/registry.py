@@ -45,7 +45,7 @@ class PutResult(NamedTuple):
 
 
 class Schedules:
-    """One node's schedules. ``now_ms`` returns the timestamp that a record would get now."""
+    """One node's schedules, store and scheduler. ``now_ms`` returns the timestamp that a record would get now."""
 
     def __init__(
         self,
@@ -93,7 +93,7 @@ class Schedules:
                     return PutResult(schedule, created=old is None, changed=True)
 
     async def _confirm_leadership(self) -> None:
-        """Make sure that an answer which needs no write, such as "unchanged", does not come from a deposed leader."""
+        """Make sure that a response which needs no write, such as "unchanged", does not come from a deposed leader."""
         if not self._driver.alone:
             await self._proposer.read_barrier()
 
@@ -145,7 +145,10 @@ class Schedules:
         return None
 
     async def delete_for_erasure(self, topic_ids: Collection[int], keys: Collection[bytes]) -> dict[bytes, LogIndex]:
-        """Delete the schedules that would produce erased keys again, and return the log index of each deleted KV key."""
+        """Delete the schedules that produce to one of these topics with one of these record keys, which are being erased.
+
+        Returns the log index of each deletion, by the KV key under which the schedule was stored.
+        """
         topics = self._state.catalogue.by_id
         topic_names = {topics[topic_id].name for topic_id in topic_ids if topic_id in topics}
         erased_keys, deleted = set(keys) - {b""}, {}

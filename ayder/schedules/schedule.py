@@ -108,7 +108,10 @@ def define(definition: Definition, old: Schedule | None, now_ms: int) -> Schedul
 
 
 def advance(schedule: Schedule, now_ms: int, limit: int) -> Step:
-    """Advance a schedule that is due by at most ``limit`` produced occurrences. Raises ``ValueError`` like ``define``."""
+    """Return the next step of a due schedule: at most ``limit`` occurrences to produce, and its progress after them.
+
+    Raises ``ValueError`` if the timing is invalid.
+    """
     definition = schedule.definition
     if schedule.is_ahead_of_clock(now_ms):
         return Step(replace(schedule, next_ms=definition.first_after(now_ms), planned_at_ms=now_ms), [], 0)
@@ -117,7 +120,7 @@ def advance(schedule: Schedule, now_ms: int, limit: int) -> Step:
     oldest_ms = now_ms - definition.catch_up_ms
     if first_ms < oldest_ms:
         first_ms = next(timing.after(oldest_ms - 1))
-        if first_ms > now_ms:
+        if first_ms > now_ms:  # all are too late, but the latest is produced anyway
             first_ms = latest_occurrence(timing, schedule.next_ms, now_ms)
         if first_ms > schedule.next_ms:
             missed = 1 + timing.count(schedule.next_ms, first_ms)

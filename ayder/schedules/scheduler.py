@@ -1,6 +1,6 @@
 """The leader's task that fires schedules when they are due.
 
-The KV store holds the truth (``store.py``); the scheduler only remembers when to look at each schedule. It reads them all when
+Schedules are kept in the KV store (``store.py``); the scheduler only remembers when each one is due. It reads them all when
 this node becomes the leader or timestamps are corrected. After that it reads only those that are due or were written, so
 schedules that are not due cost nothing. Each schedule is in one of these states:
 
@@ -9,10 +9,10 @@ schedules that are not due cost nothing. Each schedule is in one of these states
 * **changed**: its key may have been written. It is read again and becomes *waiting*, or is forgotten if it was deleted.
 * **failing**: it cannot fire, for example because its topic is gone. It becomes *changed* once a second, and keeps its entry in
   ``problems`` until it fires or is replaced. Its stored progress does not move, so it catches up afterwards.
-* **held**: a request is replacing or deleting it. It does not fire, because its transactions could keep defeating the
-  request's condition. It becomes *changed* when the request ends.
+* **held**: a request is replacing or deleting it. It does not fire, because each firing would make the request's conditional
+  write fail. It becomes *changed* when the request ends.
 
-No mistake in this bookkeeping can repeat an occurrence, because each transaction is conditional on the version that was read.
+No error in this bookkeeping can repeat an occurrence, because each transaction is conditional on the version that was read.
 """
 
 from __future__ import annotations
@@ -52,40 +52,34 @@ _MAX_TRANSACTION_BYTES: Final = 64 << 10
 
 @attrs.define
 class Totals:
-    """What this process has done since it started."""
+    """The counters that are exported as metrics, since this process started."""
 
     occurrences: int = 0
     missed: int = 0
     failures: int = 0
 
 
+@attrs.define(eq=False, slots=False)
 class Scheduler:
-    """Fires the schedules while this node leads. ``now_ms`` returns the timestamp that a record would get now."""
+    """Fires the schedules while this node is the leader."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        driver: Driver,
-        proposer: Proposer,
-        store: ScheduleStore,
-        schema_check: SchemaCheck,
-        now_ms: Callable[[], int],
-        supervisor: Supervisor,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._proposer = proposer
-        self._store = store
-        self._schema_check = schema_check
-        self._now_ms = now_ms
-        self._supervisor = supervisor
+    _state: StateMachine
+    _driver: Driver
+    _proposer: Proposer
+    _store: ScheduleStore
+    _schema_check: SchemaCheck
+    _now_ms: Callable[[], int]
+    """Returns the timestamp that a record would get now."""
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self.totals = Totals()
         self.problems: dict[str, str] = {}
         """Why each failing schedule cannot fire, by name."""
         self._due_ms: dict[str, int] = {}
         """When each schedule is due, whatever its state."""
         self._heap: list[tuple[int, str]] = []
-        """The waiting schedules. An entry whose time differs from ``_due_ms`` is outdated."""
+        """The waiting schedules, as (due time, name). An entry whose time differs from ``_due_ms`` is outdated."""
         self._firing: set[str] = set()
         self._changed: set[str] = set()
         self._held: list[str] = []
@@ -117,7 +111,7 @@ class Scheduler:
 
     # -- notifications --------------------------------------------------------------------------------------------
     def wake(self) -> None:
-        """Make the task look at its state now."""
+        """Make ``run`` check for changed and due schedules now."""
         self._woken.set()
 
     def written(self, name: str, error: AyderError | None) -> None:
@@ -155,19 +149,18 @@ class Scheduler:
                     collection.clear()
             await self._sleep_until(next_wake(trio.current_time(), _CHECK_INTERVAL_S))
 
-    def _standing(self) -> tuple[bool, int, int]:
-        """Return the values on which the remembered due times depend."""
-        driver = self._driver
-        return driver.ready, driver.consensus.current_term, self._state.timestamps.correction_ms
+    def _plan_basis(self) -> tuple[bool, int, int]:
+        """Return this node's leadership, term and timestamp correction. If any changes, all schedules must be read again."""
+        return self._driver.ready, self._driver.consensus.current_term, self._state.timestamps.correction_ms
 
     async def _lead(self) -> None:
         """Read all schedules, and fire them until leadership changes or timestamps are corrected."""
-        standing = self._standing()
+        basis = self._plan_basis()
         self._firing.clear()
         self._changed.update(self._due_ms)  # another leader may have deleted some
         self._changed.update(await self._store.names())
         check_at = next_wake(trio.current_time(), _CHECK_INTERVAL_S)
-        while self._standing() == standing:
+        while self._plan_basis() == basis:
             if trio.current_time() >= check_at:
                 self._changed.update(self.problems)
                 check_at = next_wake(trio.current_time(), _CHECK_INTERVAL_S)
@@ -199,6 +192,7 @@ class Scheduler:
                 await time_slice.next()
 
     def _track(self, name: str) -> None:
+        """Read a changed schedule and make it wait for its due time, or forget it if it was deleted."""
         stored = self._store.get(name)
         if stored is None:
             self._due_ms.pop(name, None)
@@ -210,7 +204,7 @@ class Scheduler:
             self.problems.pop(name, None)
         heapq.heappush(self._heap, (due_ms, name))
         if len(self._heap) > 2 * len(self._due_ms) + _MAX_FIRING:  # repeated requests leave entries behind
-            self._heap = sorted({entry for entry in self._heap if self._due_ms.get(entry[1]) == entry[0]})
+            self._heap = sorted({(at_ms, waiting) for at_ms, waiting in self._heap if self._due_ms.get(waiting) == at_ms})
 
     # -- firing ---------------------------------------------------------------------------------------------------
     async def _try_to_fire(self, name: str) -> None:
@@ -231,7 +225,8 @@ class Scheduler:
             return
         definition = stored.schedule.definition
         partition_uid = await destination(self._state, self._schema_check, name, definition)
-        step = advance(stored.schedule, now_ms, min(_MAX_OCCURRENCES, _MAX_TRANSACTION_BYTES // (1 + definition.record_bytes)))
+        limit = min(_MAX_OCCURRENCES, _MAX_TRANSACTION_BYTES // (1 + definition.record_bytes))
+        step = advance(stored.schedule, now_ms, limit)
         records = [definition.record(name, occurrence_ms) for occurrence_ms in step.occurrences_ms]
         write = Write(partial(self._fired, name, step))
         self._store.put(Stored(name, step.schedule, stored.version), write, partition_uid, records)

@@ -62,9 +62,9 @@ class Write(CommandWaiter):
         self._finished = finished
 
     def applied(self, result: Any, log_index: int) -> None:
-        refusal = decode_outcome(result.outcome).error if isinstance(result, KvDecided) else None
-        if refusal is not None:
-            self.failed(refusal)
+        error = decode_outcome(result.outcome).error if isinstance(result, KvDecided) else None
+        if error is not None:
+            self.failed(error)
             return
         super().applied(result, log_index)
         self._finished(None)
@@ -98,7 +98,7 @@ class ScheduleStore:
         return None if entry is None else _decoded(entry)
 
     async def page(self, after: str, limit: int = _PAGE_KEYS) -> tuple[list[Stored], str | None]:
-        """Return a few schedules whose names sort after ``after``, and the name to continue after or ``None`` at the end."""
+        """Return a page of the schedules whose names sort after ``after``, and ``after`` for the next page, if there is one."""
         await trio.lowlevel.checkpoint()
         with self._reading():
             page = self._kv.store.page(_PREFIX, key_of(after), min(limit, _PAGE_KEYS), _PAGE_BYTES)
@@ -116,7 +116,7 @@ class ScheduleStore:
 
     @contextmanager
     def _reading(self) -> Iterator[None]:
-        """Refuse to read a damaged store, which may lack keys."""
+        """Raise ``AyderError`` if the KV store is damaged, because it may then lack keys."""
         store = self._kv.store
         try:
             if store.damage:
@@ -131,7 +131,7 @@ class ScheduleStore:
         body = encode_put(key, encode_schedule(stored.schedule), ANY_VERSION, 0)
         self._kv.check_capacity(len(body))
         operations: list[Operation] = [KeyChange(key, KV_PUT, body, stored.version)]
-        operations += [Append(partition_uid, place, None) for place in range(len(records))]
+        operations += [Append(partition_uid, position, None) for position in range(len(records))]
         runs, size_bytes = [], len(body) + _OVERHEAD_BYTES
         if records:
             run = encode_records(topic_of(partition_uid), partition_of(partition_uid), records)

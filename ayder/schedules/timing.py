@@ -2,7 +2,7 @@
 
 Daylight saving time is treated as in Debian's cron. An expression with a *fixed time*, in which neither the minute nor the
 hour starts with ``*``, follows the local calendar: a skipped time occurs at the end of the gap, and a repeated time occurs
-only the first time. Any other expression matches whatever the local clock shows, so it keeps its rhythm through both changes.
+only the first time. Any other expression matches whatever the local clock shows, so its interval is unaffected by either change.
 """
 
 from __future__ import annotations

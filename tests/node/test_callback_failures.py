@@ -129,7 +129,7 @@ async def test_an_acknowledgement(route, monkeypatch):
     async with running() as client:
         await client.post("/broker/topics", {"name": "t", "partitions": 1})
         await client.produce("t", *[b"x"] * 20)
-        receipts = [one["receipt"] for one in (await client.post(f"{QUEUE}/receive?limit=3"))["messages"]]
+        receipts = [message["receipt"] for message in (await client.post(f"{QUEUE}/receive?limit=3"))["messages"]]
         owner, field = (single_records.SingleAck, "receipts") if route == "ack" else (single_records._SingleReceive, "ack")
         fail_once(monkeypatch, owner, "acknowledged")
         await assert_one_fails(client, [("POST", f"{QUEUE}/{route}", {field: [receipt]}) for receipt in receipts])

@@ -20,7 +20,7 @@ def a_new_member(directory: Path) -> NodeClocks:
     consensus: Any = SimpleNamespace(last_time_ms=0)
     driver: Any = SimpleNamespace(consensus=consensus, alone=False)
     clock, counts_all = start_log_clock(None, 0)
-    return NodeClocks(None, driver, None, None, clock, None, directory=str(directory), counts_all=counts_all)
+    return NodeClocks(None, driver, None, None, clock, None, data_dir=str(directory), counts_all=counts_all)
 
 
 async def test_log_time_from_the_wall_clock_alone_is_not_saved(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -159,7 +159,7 @@ async def test_keys_survive_a_restart_and_a_backup_and_are_cleaned_up_after_it(t
 
 
 @pytest.mark.usefixtures("policy")
-async def test_a_node_that_installed_a_snapshot_answers_retries_as_the_leader(tmp_path):
+async def test_a_node_that_installed_a_snapshot_handles_retries_like_the_leader(tmp_path):
     settings = {**SETTINGS, **WINDOW, "storage__segment_blocks": 50, "raft__election_timeout_ms": 200}
     async with three_nodes(tmp_path, **settings) as cluster:
         absent = name_of(cluster.followers[0])
@@ -222,7 +222,7 @@ async def test_a_key_that_expired_while_the_log_was_idle_does_not_choose_among_t
         assert await send(b"0") == partition_for_key(b"a", 5) != 0
 
 
-async def test_a_rocket_topic_frees_forgotten_keys_before_it_refuses_a_new_one(policy, monkeypatch):
+async def test_a_rocket_topic_frees_forgotten_keys_before_it_rejects_a_new_one(policy, monkeypatch):
     clocks, policy["memory_bytes"] = Clocks().use(monkeypatch), ENTRIES * idempotency.KEY_BYTES
     async with running(**WINDOW, topics__retention_check_ms=3_600_000) as client:
         await client.post("/broker/topics", {"name": "fast", "storage": "rocket"})
@@ -232,7 +232,7 @@ async def test_a_rocket_topic_frees_forgotten_keys_before_it_refuses_a_new_one(p
         await write(client, "rocket", "new")
 
 
-async def test_ack_leader_reports_the_refusal_and_true_offsets_after_it(policy):
+async def test_ack_leader_reports_the_rejection_and_true_offsets_after_it(policy):
     policy["memory_bytes"] = ENTRIES * idempotency.KEY_BYTES
     responses = []
 
@@ -245,7 +245,9 @@ async def test_ack_leader_reports_the_refusal_and_true_offsets_after_it(policy):
             for number in range(10):
                 nursery.start_soon(send, {b"idempotency-key": b"%d" % number} if number % 2 else {})
     assert sorted(response.status for response in responses) == [200] * 5 + [429] * 5
-    assert sorted(one.json()["offset"] for one in responses if one.status == 200) == list(range(2 * ENTRIES, 2 * ENTRIES + 5))
+    assert sorted(response.json()["offset"] for response in responses if response.status == 200) == list(
+        range(2 * ENTRIES, 2 * ENTRIES + 5)
+    )
 
 
 @pytest.mark.usefixtures("policy")

@@ -49,7 +49,7 @@ async def test_a_new_node_has_level_3_and_the_idempotency_policy_before_its_firs
         assert (await client.post(RAISE))["previous_level"] == 3
 
 
-async def test_a_new_cluster_reaches_level_3_and_then_refuses_release_0_3_0():
+async def test_a_new_cluster_reaches_level_3_and_then_rejects_release_0_3_0():
     async with three_nodes() as cluster:
         await until(lambda: all(level_of(client) == 3 for client in cluster.clients.values()))
         assert {client.node.members.network.oldest_version for client in cluster.clients.values()} == {5}
@@ -108,7 +108,7 @@ async def test_a_restored_backup_keeps_its_level(tmp_path):
         assert await level_after_a_check(client) == 0
 
 
-async def test_an_older_member_holds_a_new_cluster_and_the_delay_starts_when_it_is_upgraded(monkeypatch, clocks):
+async def test_an_older_member_blocks_the_level_of_a_new_cluster_and_the_delay_starts_when_it_is_upgraded(monkeypatch, clocks):
     members = {"n2": 2}
     monkeypatch.setattr("ayder.node.peer_releases.PeerReleases.member_levels", lambda _self: members)
     async with running() as client:
@@ -129,7 +129,7 @@ async def test_a_new_cluster_waits_for_a_member_whose_release_is_unknown(monkeyp
         assert await level_after_a_check(client) == 3
 
 
-async def test_the_level_of_a_later_release_is_refused_by_name():
+async def test_the_level_of_a_later_release_is_rejected_by_name():
     async with running() as client:
         state = type(client.node.broker.state)(client.node.broker)
         entry = LogEntry(1, 1, EntryKind.BLOCK, 0, encode_block([encode_command(RequireLevel(4))]))

@@ -15,7 +15,7 @@ from tests.support.three_nodes import NAMES, name_of, three_nodes, until
 
 
 def errors(caplog):
-    return [(one.getMessage(), getattr(one, "reason", "")) for one in caplog.records if one.levelno >= logging.ERROR]
+    return [(record.getMessage(), getattr(record, "reason", "")) for record in caplog.records if record.levelno >= logging.ERROR]
 
 
 async def test_a_stop_during_a_snapshot_upload(tmp_path, caplog):

@@ -92,17 +92,19 @@ def trio_tasks(parent):
 def find(task):
     """Return the Trio task that is inside ``task.run``, or ``None``."""
     code = inspect.unwrap(getattr(task.run, "func", task.run)).__code__
-    named = (one for one in trio_tasks(trio.lowlevel.current_root_task()) if one.name == task.name)
-    return next((one for one in named if any(frame.f_code is code for frame, _ in one.iter_await_frames())), None)
+    named = (candidate for candidate in trio_tasks(trio.lowlevel.current_root_task()) if candidate.name == task.name)
+    return next(
+        (candidate for candidate in named if any(frame.f_code is code for frame, _ in candidate.iter_await_frames())), None
+    )
 
 
 async def inject(task):
     """Raise ``Injected`` at the point where the task is waiting, as Trio raises ``Cancelled``."""
 
     def is_interruptible():
-        found = find(task)
-        frames = [frame.f_code.co_name for frame, _ in found.iter_await_frames()] if found else []
-        return found and found._abort_func and "to_thread_run_sync" not in frames and "in_writer" not in "".join(frames)
+        trio_task = find(task)
+        frames = [frame.f_code.co_name for frame, _ in trio_task.iter_await_frames()] if trio_task else []
+        return trio_task and trio_task._abort_func and "to_thread_run_sync" not in frames and "in_writer" not in "".join(frames)
 
     await until(is_interruptible)
     find(task)._attempt_abort(raise_injected)
@@ -136,7 +138,7 @@ async def test_the_node_survives_an_exception_in_each_maintenance_task(complete_
             assert await failures(client, task.name) == 0
             await inject(task)
             await until(lambda name=task.name: name in client.node.supervisor.failing())
-            assert any(f"{task.name} raised Injected" in one for one in (await client.get("/ready"))["warnings"])
+            assert any(f"{task.name} raised Injected" in warning for warning in (await client.get("/ready"))["warnings"])
             await client.call("PUT", "/kv/app/k", task.name.encode(), ok=200)
             assert base64.b64decode((await client.get("/kv/app/k"))["value"]) == task.name.encode()
         clock.jump(1)
@@ -148,7 +150,7 @@ async def test_the_node_survives_an_exception_in_each_maintenance_task(complete_
         await client.produce("small", *[b"x" * 50] * 10)
         await until(lambda: client.node.broker.topic("small").partitions[0].log_start_offset)
         clock.jump(RECOVERY_S)
-        assert not [one for one in (await client.get("/ready"))["warnings"] if "background" in one]
+        assert not [warning for warning in (await client.get("/ready"))["warnings"] if "background" in warning]
         assert {await failures(client, task.name) for task in restarted} == {1}
 
 
@@ -216,7 +218,7 @@ async def test_the_monitor_examines_the_other_queues(monkeypatch):
         for group in ("a", "bad", "c"):
             await client.post(f"/broker/queue/t/{group}/receive")
         monkeypatch.setattr(health.QueueMonitor, "problems", problems_of)
-        assert any("2 work queues are stuck" in one for one in (await client.get("/ready"))["warnings"])
+        assert any("2 work queues are stuck" in warning for warning in (await client.get("/ready"))["warnings"])
         assert client.node.supervisor.failing() == {"queue_monitor": "Injected"}
 
 

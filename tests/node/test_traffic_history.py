@@ -26,22 +26,22 @@ def test_an_interval_is_the_increase_of_the_totals() -> None:
     for seconds in (0.0015, 0.0015, 0.0015, 0.15):
         took.observe(seconds)
     history.observe(110.0, totals(records_in=80, bytes_out=4, log_bytes=7, produces=took.copy()))
-    found = history.columns(112.0, 1_000_000)
-    assert found["time_ms"] == [998_000]
-    assert (found["records_in"], found["records_out"], found["log_bytes"]) == ([3.0], [0.0], [7])
-    assert found["bytes_out"] == [0.0]  # a topic was deleted, and its counters with it
-    assert found["produce_p50_ms"] == [pytest.approx(1 + 2 / 3, abs=0.001)]
-    assert found["produce_p99_ms"] == [pytest.approx(244.0)]
-    assert found["append_p50_ms"] == [None]
+    columns = history.columns(112.0, 1_000_000)
+    assert columns["time_ms"] == [998_000]
+    assert (columns["records_in"], columns["records_out"], columns["log_bytes"]) == ([3.0], [0.0], [7])
+    assert columns["bytes_out"] == [0.0]  # a topic was deleted, and its counters with it
+    assert columns["produce_p50_ms"] == [pytest.approx(1 + 2 / 3, abs=0.001)]
+    assert columns["produce_p99_ms"] == [pytest.approx(244.0)]
+    assert columns["append_p50_ms"] == [None]
 
 
 def test_only_the_last_hour_is_kept() -> None:
     history = TrafficHistory()
     for at in range(MAX_INTERVALS + 50):
         history.observe(10.0 * at, totals(requests=at * at))
-    found = history.columns(10.0 * (MAX_INTERVALS + 49), 0)
-    assert {len(column) for column in found.values()} == {MAX_INTERVALS}
-    assert found["time_ms"][-1] == 0 and found["time_ms"][0] == -10_000 * (MAX_INTERVALS - 1)
+    columns = history.columns(10.0 * (MAX_INTERVALS + 49), 0)
+    assert {len(column) for column in columns.values()} == {MAX_INTERVALS}
+    assert columns["time_ms"][-1] == 0 and columns["time_ms"][0] == -10_000 * (MAX_INTERVALS - 1)
 
 
 async def test_a_node_records_its_traffic(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -52,11 +52,11 @@ async def test_a_node_records_its_traffic(monkeypatch: pytest.MonkeyPatch) -> No
             figures: dict[str, list[float]] = {}
             while not all(any(figures.get(name, ())) for name in ("records_in", "append_p50_ms", "produce_p99_ms")):
                 await trio.sleep(0.01)
-                found = await client.holding("").get("/metrics/history")
-                figures = found["figures"]
+                response = await client.holding("").get("/metrics/history")
+                figures = response["figures"]
         assert {len(column) for column in figures.values()} == {len(figures["time_ms"])}
         assert figures["log_bytes"][-1] > 0
-        assert found["now_ms"] - figures["time_ms"][-1] < 60_000
+        assert response["now_ms"] - figures["time_ms"][-1] < 60_000
 
 
 async def test_the_counters_of_deleted_topics_are_dropped_without_a_scrape():

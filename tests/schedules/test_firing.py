@@ -213,7 +213,7 @@ async def test_bad_input_changes_nothing(fields):
         assert client.node.broker.applied_index == before
 
 
-async def test_rights_follow_the_topic():
+async def test_permissions_are_those_of_the_topic():
     tokens = scoped_tokens(own="produce:t", other="produce:u", reader="consume:t", keys="kv:*", boss="admin")
     async with running(tokens, auth__anonymous_scopes='["produce:t"]') as client:
         own, other, reader, keys, anonymous = map(client.holding, ("own", "other", "reader", "keys", ""))

@@ -37,7 +37,7 @@ def observe_after_an_hour(self, now_s, totals):
         rate = float(round(400 + 150 * math.sin(age / 40) + noise(0, 60)))  # whole numbers are sent as 400.0
         latencies = noise(1, 1.3), noise(3, 6), noise(0.4, 0.5), noise(1, 2)
         stats = IntervalStats(rate, 2 * rate, 90 * rate, 180 * rate, rate / 2, 0.0, 0.0, *latencies, totals.log_bytes)
-        self._kept.append((now_s - (age - 1) * INTERVAL_S, stats))
+        self._intervals.append((now_s - (age - 1) * INTERVAL_S, stats))
     observe(self, now_s, totals)
 TrafficHistory.observe = observe_after_an_hour
 """
