@@ -272,6 +272,7 @@ async def test_schedules_that_are_not_due_are_not_read(clocks, monkeypatch):
         assert second["next_after"] is None
         monkeypatch.setattr(registry, "MAX_SCHEDULES", 150)
         await put(client, "one-more", ok=400)
+        await until(lambda: not client.node.schedules.scheduler._changed)  # each put causes another read, which may lag
         store, read = client.node.schedules.store, set()
         monkeypatch.setattr(store, "get", lambda name, get=store.get: read.add(name) or get(name))
         clocks.pass_ms(1000)
