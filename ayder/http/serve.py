@@ -185,6 +185,7 @@ async def run_node(config: Config, *, task_status: trio.TaskStatus[list[str]] = 
         async with open_node(config) as node, trio.open_nursery() as nursery:
             served, supervisor = ServedNode(node), node.supervisor
             server = HttpServer(served.application, config.http, served.poller)
+            _, node.http_port = server.addresses[0]
             if config.http.tls_certificate:
                 served.reloader.add(ClientCertificate(config.http, server, node.metrics))
             nursery.start_soon(served.run)

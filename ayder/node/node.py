@@ -107,6 +107,8 @@ class Node:
     backups: Backups
     archive: ArchiveWriter | None = None
     """Uploads the log to the archive. ``None`` if no archive is configured."""
+    http_port: int = attrs.Factory(lambda self: self.config.http.port, takes_self=True)
+    """The port on which clients are served. If ``http.port`` is 0, the server sets it once it has bound a port."""
     role_listeners: list[Callable[[], None]] = attrs.field(factory=list)
     """Callbacks to run when the term, the role or the leader changes."""
     warning_sources: list[Callable[[], Iterable[str]]] = attrs.field(factory=list)

@@ -73,7 +73,7 @@ def _node_details(context: Context, index: int, name: NodeId) -> dict[str, objec
         http_addr, http_url = added.http_url.partition("://")[2], added.http_url
     else:  # a standalone node, which has no entry in either list
         advertise_addr, priority = None, DEFAULT_PRIORITY
-        http_addr = format_address(http.host, http.port)
+        http_addr = format_address(http.host, context.node.http_port)
         http_url = f"https://{http_addr}" if http.tls_certificate else f"http://{http_addr}"
     return {
         "index": index,

@@ -186,7 +186,7 @@ def _this_node(context: Context, body: MemberBody) -> tuple[PeerEndpoint, Member
     scheme = "https" if config.http.tls_certificate else "http"
     try:
         host, port = parse_address(given.advertise_addr)
-        http_addr = given.http_addr or format_address(host, config.http.port)
+        http_addr = given.http_addr or format_address(host, context.node.http_port)
         address = member_address(name, given.advertise_addr, http_addr, DEFAULT_PRIORITY, scheme)
     except ValueError as error:
         raise invalid("this_node", str(error)) from error
