@@ -29,7 +29,6 @@ TASK = "log_collection"
 """The name of the supervised task under which failures are reported."""
 _JOIN_RATIO = 2
 
-
 LogStarts = dict[int, tuple[int, ...]]
 """The log start offsets of each topic's partitions, by topic id."""
 
@@ -61,8 +60,6 @@ class SegmentCollector:
     """The log start offsets of each topic's partitions, by topic id. A topic that is missing has been deleted."""
     live_ratio: float
     """A segment is rewritten when less than this fraction of it would remain."""
-    max_bytes: int
-    """Maximum size of a merged segment."""
     supervisor: Supervisor = attrs.field(factory=Supervisor)
 
     @cached_property
@@ -99,8 +96,8 @@ class SegmentCollector:
 
     def _collectable(self, infos: Sequence[SegmentInfo]) -> list[tuple[SegmentInfo, int]]:
         """Return the segments worth garbage-collecting, each with its size afterwards."""
-        weighed = ((info, self._remaining_bytes(info)) for info in infos)
-        return [(info, size) for info, size in weighed if size == 0 or size < self.live_ratio * info.size_bytes]
+        sizes = ((info, self._remaining_bytes(info)) for info in infos)
+        return [(info, size) for info, size in sizes if size == 0 or size < self.live_ratio * info.size_bytes]
 
     def worth_collecting(self, infos: Sequence[SegmentInfo]) -> list[SegmentInfo]:
         """Return the segments worth garbage-collecting, emptiest first, so that each frees space for the next."""
@@ -162,12 +159,12 @@ def neighbours_to_join(infos: Sequence[SegmentInfo], allowed: Collection[int], m
     A segment is merged with newer ones that together are at least half its size. A record is therefore copied a logarithmic
     number of times, and each remaining segment is either close to ``max_bytes`` or more than twice as large as the next.
     """
-    found: list[list[int]] = []
+    finished: list[list[int]] = []
     sizes: list[int] = []
     groups: list[list[int]] = []
     for info in infos:
         if info.segment_id not in allowed:
-            found += groups
+            finished += groups
             sizes, groups = [], []
             continue
         sizes.append(info.size_bytes)
@@ -176,4 +173,4 @@ def neighbours_to_join(infos: Sequence[SegmentInfo], allowed: Collection[int], m
             size, group = sizes.pop(), groups.pop()
             sizes[-1] += size
             groups[-1] += group
-    return [group for group in (*found, *groups) if len(group) > 1]
+    return [group for group in (*finished, *groups) if len(group) > 1]

@@ -24,7 +24,10 @@ class Copy(NamedTuple):
 
 def without_erased(data: bytes, copies: Sequence[Copy], erasures: Sequence[Erasure]) -> bytes:
     """Return an encoded run in which the copies of erased records are emptied."""
-    if not copies or not erasures or not (run := Run(data)).flags & KEYS:
+    if not copies or not erasures:
+        return data
+    run = Run(data)
+    if not run.flags & KEYS:
         return data
     keys, erased = run.keys(0, run.count), set[int]()
     by_salt: dict[bytes, dict[bytes, list[Copy]]] = {}

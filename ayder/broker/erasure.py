@@ -1,7 +1,15 @@
 """The background task that removes erased records from this node's files, after they have been hidden from readers.
 
+On each node, an erasure passes through these states:
+
+1. *Hidden*: its command has been applied. Readers no longer see the data (``erasure_mask.py``), but the files contain it.
+2. *Gone from the state*: every continuous query has dropped what it derived from the data (``erasure_streams.py``).
+3. *Rewritten*: the segments and KV files no longer contain it (``cleaning/erasing.py``).
+4. *Complete*: backups and snapshot transfers have released the older files, and the progress has been saved.
+
+Installing a snapshot replaces the files, which returns every erasure to the first state.
+
 Each node does this independently. Members report their progress so that the leader can tell which of them are not finished.
-``cleaning/erasing.py`` rewrites the files.
 """
 
 from __future__ import annotations
@@ -11,6 +19,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.erasure_mask import ErasedRecords
@@ -43,47 +52,37 @@ _KEPT_PARTS_S: Final = 60.0
 """How long, in seconds, a partial snapshot that may contain erased data is kept for its transfer to resume."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Eraser:
     """Starts erasures and completes them on this node.
 
     ``peer_progress`` returns the newest erasure that each other node has reported as complete.
     """
 
-    def __init__(
-        self,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        proposer: Proposer,
-        erased: ErasedRecords,
-        cleaner: LogCleaner,
-        levels: FeatureLevels,
-        peer_progress: Callable[[], Mapping[NodeId, LogIndex]],
-        *,
-        new_salt: Callable[[], bytes],
-        directory: str,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._proposer = proposer
-        self._erased = erased
-        self._cleaner = cleaner
-        self._levels = levels
-        self._peer_progress = peer_progress
-        self._new_salt = new_salt
-        self._directory = directory
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _proposer: Proposer
+    _erased: ErasedRecords
+    _cleaner: LogCleaner
+    _levels: FeatureLevels
+    _peer_progress: Callable[[], Mapping[NodeId, LogIndex]]
+    _new_salt: Callable[[], bytes]
+    _directory: str
+
+    def __attrs_post_init__(self) -> None:
         self.done_listeners: list[Callable[[], None]] = []
         """Called when this node's files no longer contain any erased data."""
         self.suspend_queries: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
-        """Returns a context manager that suspends continuous queries, so that they derive nothing from data about to be erased.
-        """
-        self._state_gone: tuple[LogIndex, int, LogIndex] = (0, 0, 0)
-        """Cached (erasure index, ``replacements`` count, log index after which no continuous query holds the erased data)."""
+        """Suspends continuous queries, so that they derive nothing from data that is about to be erased."""
+        self._rewrite_until: LogIndex = 0
+        """The cached result of ``_gone_from_state``."""
+        self._rewrite_until_for = (0, 0)
+        """The erasure index and the value of ``ErasedRecords.replacements`` for which that result is valid."""
         self._parts_since: float | None = None
         """When a partial snapshot was first seen on this node."""
         self._sent_after: LogIndex = 0
-        """The newest erasure that all other nodes had completed the last time that this node had no partial snapshot."""
+        """The newest erasure that every other node had completed before the partial snapshot was sent."""
         self._next_parts_check = 0.0
 
     async def load(self) -> None:
@@ -106,30 +105,33 @@ class Eraser:
             if known and self._directory:
                 await self._check_partial_snapshot(known[-1].index)
             if not known or known[-1].index <= erased.done_index:
-                if noop_entries_left and self._is_awaited():
+                if noop_entries_left and self._followers_need_entries():
                     noop_entries_left -= 1
-                    await self._cleaner.append_entry()
+                    await self._cleaner.sealer.append_entry()
                 continue
             noop_entries_left = _ENTRIES_FOR_FOLLOWERS
-            before, until = erased.replacements, self._gone_from_state(known[-1].index)
-            if until and not (await self._cleaner.erase(erased.mask, until) and await self._reach(known[-1].index, before)):
-                await trio.sleep(_RETRY_S)
+            index, replacements = known[-1].index, erased.replacements
+            if until := self._gone_from_state(index):
+                is_rewritten = await self._cleaner.erase(erased.mask, until)
+                if not is_rewritten or not await self._complete(index, replacements):
+                    await trio.sleep(_RETRY_S)
 
     def _gone_from_state(self, index: LogIndex) -> LogIndex:
         """Return the log index up to which an erasure must rewrite files, or 0 if a query may still hold erased data."""
-        erased, state = self._erased, self._state
-        if self._state_gone[:2] != (index, erased.replacements):
+        erased = self._erased
+        if self._rewrite_until_for != (index, erased.replacements):
             try:
-                if not are_clean(state, erased.done_index):
+                if not are_clean(self._state, erased.done_index):
                     return 0
             except KvDamaged:
                 return 0
             if erased.mask.deleted:
                 erased.hide_history()  # the queries have deleted rows from their tables
-            self._state_gone = (index, erased.replacements, state.applied_index if erased.mask.deleted else index)
-        return self._state_gone[2]
+            self._rewrite_until = self._state.applied_index if erased.mask.deleted else index
+            self._rewrite_until_for = index, erased.replacements
+        return self._rewrite_until
 
-    def _is_awaited(self) -> bool:
+    def _followers_need_entries(self) -> bool:
         """Return whether this node leads followers that are still erasing, and so need new entries to write checkpoints."""
         driver, known = self._driver, self._state.erasures.known
         return bool(known) and driver.ready and not driver.alone and min(self.reached().values()) < known[-1].index
@@ -139,7 +141,8 @@ class Eraser:
         now, snapshots = trio.current_time(), self._driver.snapshots
         if snapshots is None:
             self._erased.has_stale_partial_snapshot = False
-        if snapshots is None or now < self._next_parts_check:
+            return
+        if now < self._next_parts_check:
             return
         self._next_parts_check = now + _PARTS_CHECK_INTERVAL_S
         others_done = min(self._peer_progress().values(), default=0)
@@ -158,7 +161,7 @@ class Eraser:
             await trio.sleep(_POLL_INTERVAL_S)
             older &= await trio.to_thread.run_sync(pinned_files, self._directory)
 
-    async def _reach(self, index: LogIndex, replacements: int) -> bool:
+    async def _complete(self, index: LogIndex, replacements: int) -> bool:
         """Record that erasures up to ``index`` are complete. Return False if the files were replaced in the meantime."""
         erased = self._erased
         if self._directory:
@@ -215,5 +218,5 @@ class Eraser:
     def reached(self) -> dict[NodeId, LogIndex]:
         """Return, for each member, the log index of the newest erasure that it is known to have completed, or 0."""
         consensus, peer_progress = self._driver.consensus, self._peer_progress()
-        found = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
-        return {**found, consensus.node_id: self._erased.clean_index}
+        others = {name: peer_progress.get(name, 0) for name in sorted(consensus.membership.members)}
+        return {**others, consensus.node_id: self._erased.clean_index}

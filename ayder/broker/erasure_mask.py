@@ -15,7 +15,7 @@ from ayder.model.erasure import Erasure, Mask, deleted_keys, digest_of
 class ErasedRecords:
     """This node's progress on erasures.
 
-    ``known`` returns the erasures in the replicated state. ``hide_history`` is the first callback in ``histories``.
+    ``known`` returns the erasures in the replicated state. ``hide_history`` hides the KV store's past changes from watchers.
     """
 
     def __init__(self, known: Callable[[], tuple[Erasure, ...]], hide_history: Callable[[], None]) -> None:
@@ -35,9 +35,9 @@ class ErasedRecords:
         """Whether this node holds a partial snapshot that a leader sent before it had finished erasing."""
         self.replacements = 0
         """How many times this node's files have been replaced, for example by a snapshot."""
-        self.keys_until: LogIndex = 0
+        self.kv_rewritten_for: LogIndex = 0
         """Log index of the newest erasure for which the KV store's files were rewritten."""
-        self.keys_index: LogIndex = 0
+        self.kv_export_index: LogIndex = 0
         """Log index of the KV export file that was written when the KV store's files were last rewritten for an erasure."""
         self.holders: list[Callable[[Collection[int]], None]] = []
         """Callbacks that evict the cached records of the given partition uids."""
@@ -49,7 +49,7 @@ class ErasedRecords:
         """The filter for reads from disk. The same object is returned until the set of pending erasures changes."""
         known = self._known()
         if known is not self._masked:
-            self._masked, self._mask = known, Mask(one for one in known if one.index > self.done_index)
+            self._masked, self._mask = known, Mask(erasure for erasure in known if erasure.index > self.done_index)
         return self._mask
 
     def includes_kv_key(self, stored: bytes) -> bool:
@@ -72,8 +72,9 @@ class ErasedRecords:
         if erasures and erasures[0].index <= self.done_index:  # the log was truncated or replaced and is being replayed
             self.reach(0)
         uids = {uid for erasure in erasures for uid in erasure.ends}
-        for forget in self.holders if uids else ():
-            forget(uids)
+        if uids:
+            for forget in self.holders:
+                forget(uids)
         if any(erasure.deleted for erasure in erasures):
             self.hide_history()
 
@@ -82,7 +83,7 @@ class ErasedRecords:
         self.done_index, self._masked = index, None
         if not index:
             self.replacements += 1
-            self.keys_until = self.keys_index = 0
+            self.kv_rewritten_for = self.kv_export_index = 0
         if self.mask.deleted:
             self.hide_history()
 

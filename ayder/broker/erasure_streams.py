@@ -35,14 +35,15 @@ def mark_key(incarnation: int) -> bytes:
 
 def have_read(state: StateMachine, topic_ids: Collection[int]) -> bool:
     """Return whether the state of any continuous query may derive from these topics."""
-    return any(not stream.topic_ids.isdisjoint(topic_ids) for stream in state.streams.by_name.values()) or _has_orphans(state)
+    streams = state.streams.by_name.values()
+    return any(not stream.topic_ids.isdisjoint(topic_ids) for stream in streams) or _has_orphans(state)
 
 
 def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) -> list[Erasure]:
     """Return the erasures that a query has yet to apply to its state. Those up to ``done_index`` are known to be complete.
 
-    A query that has not read anything yet must process them too, which proves that whatever it reads came later. Raises
-    ``KvDamaged``.
+    For a query that has not read any topic yet, every erasure is pending: its marker then proves that all it reads later is
+    free of the erased data. Raises ``KvDamaged``.
     """
     known = state.erasures.known
     after = max(stream.created_index, done_index)
@@ -51,12 +52,13 @@ def pending_erasures(state: StateMachine, stream: Stream, done_index: LogIndex) 
     mark = state.kv.get(mark_key(stream.incarnation))
     after = max(after, 0 if mark is None else int.from_bytes(mark.value, "big"))
     read = stream.topic_ids
-    return [one for one in known if one.index > after and (not read or not read.isdisjoint(one.topic_ids))]
+    return [erasure for erasure in known if erasure.index > after and (not read or not read.isdisjoint(erasure.topic_ids))]
 
 
 def are_clean(state: StateMachine, done_index: LogIndex) -> bool:
     """Return whether all queries have applied all erasures and no deleted query's state remains. Raises ``KvDamaged``."""
-    return not any(pending_erasures(state, one, done_index) for one in state.streams.by_name.values()) and not _has_orphans(state)
+    has_pending = any(pending_erasures(state, stream, done_index) for stream in state.streams.by_name.values())
+    return not has_pending and not _has_orphans(state)
 
 
 def _has_orphans(state: StateMachine) -> bool:

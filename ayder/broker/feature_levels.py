@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 
+import attrs
+
 from ayder.broker.proposals import Proposals
 from ayder.broker.proposer import Proposer
 from ayder.broker.state.machine import StateMachine
@@ -16,6 +18,7 @@ from ayder.model.entries import NodeId
 from ayder.model.errors import AyderError, ErrorCode
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class FeatureLevels:
     """Raises the feature level on demand.
 
@@ -23,23 +26,17 @@ class FeatureLevels:
     ``exclude_older(level)`` keeps nodes that do not support a level from connecting.
     """
 
-    def __init__(
-        self,
-        state: StateMachine,
-        proposals: Proposals,
-        proposer: Proposer,
-        member_levels: Callable[[], Mapping[NodeId, int | None]],
-        exclude_older: Callable[[int], None],
-    ) -> None:
-        self._exclude_older = exclude_older
-        self._state = state
-        self._proposals = proposals
-        self._proposer = proposer
-        self._member_levels = member_levels
+    _state: StateMachine
+    _proposals: Proposals
+    _proposer: Proposer
+    _member_levels: Callable[[], Mapping[NodeId, int | None]]
+    _exclude_older: Callable[[int], None]
+
+    def __attrs_post_init__(self) -> None:
         self.markers: dict[int, Command] = {}
         """By feature level, a command that is written whenever that level is reached or passed.
 
-        Level 2 has the idempotency policy. It also makes release 0.2.0, which accepts any ``RaiseLevel``, refuse the log.
+        Level 2 has the idempotency policy. It also makes release 0.2.0, which accepts any ``RaiseLevel``, reject the log.
         """
 
     def members_below(self, level: int) -> list[NodeId]:
@@ -85,9 +82,6 @@ class FeatureLevels:
             await applied.result()
 
     def put_first(self, level: int, command: Command) -> None:
-        """Insert a command that needs feature level ``level`` ahead of all unproposed commands, discarding its result.
-
-        Raises the same errors as ``require``.
-        """
+        """Insert a command that needs ``level`` ahead of all unproposed ones, discarding its result. Raises like ``require``."""
         required = self.require(level)
         self._proposals.put_first(required if command in required else (*required, command))

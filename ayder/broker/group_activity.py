@@ -1,5 +1,6 @@
-"""When each consumer group was last used, so that ``idle_groups.py`` does not remove one that is in use, and which groups read
-without having committed, so that their lag can be reported.
+"""Records when each consumer group was last used, so that ``idle_groups.py`` does not remove one that is in use.
+
+It also records the groups that read a topic without having committed in it, so that their lag can be reported.
 
 This is kept only in memory, so a node knows nothing about the time before it became the leader. It therefore counts every
 group as used at that moment. Times are on the boot clock, because log time jumps when a node accounts for its downtime.
@@ -28,9 +29,10 @@ def _now_ms() -> int:
 
 
 class GroupActivity:
-    """The reads and commits that this node has seen, by group name. ``has_offsets`` ignores rocket topics.
+    """The reads and commits that this node has seen, by group name.
 
-    A commit is noted when it is submitted. A removal that is submitted later is also later in the log, and would undo it.
+    ``has_offsets`` returns whether a group has committed in a sealed topic. A commit is noted when it is submitted, not when it
+    is applied, because a removal that is submitted in between would follow it in the log and undo it.
     """
 
     def __init__(self, has_offsets: Callable[[str], bool]) -> None:
@@ -40,7 +42,7 @@ class GroupActivity:
         self._written_ms: dict[str, int] = {}
         self._open_reads: Counter[str] = Counter()
         self._commits: deque[tuple[ResultWaiter, Collection[str]]] = deque()
-        """Submitted commits, oldest first. Those whose waiters are done have yet to be dropped."""
+        """The waiter and the groups of each submitted commit, oldest first. Finished ones are dropped lazily."""
         self.uncommitted: dict[str, dict[int, int]] = {}
         """When each group last read each topic id without having committed in it. The most recent reader is last."""
 

@@ -32,7 +32,7 @@ from ayder.raft.driver import Driver
 from ayder.storage.interface import LogStore
 
 _UIDS_AT_ONCE: Final = 4096
-_REST: Final = 20_000
+_PARTITIONS_PER_SCRAPE: Final = 20_000
 """Number of partitions that one scrape visits for the groups that are not reported individually."""
 
 
@@ -58,28 +58,24 @@ class Lag:
         self.ms = max(self.ms, other.ms)
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class GroupLag:
     """Computes lag by consumer group and topic."""
 
-    def __init__(
-        self,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        group_activity: GroupActivity,
-        skipped_copies: SkippedCopies,
-        rocket: RocketTopics,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._group_activity = group_activity
-        self._skipped_copies = skipped_copies
-        self._rocket = rocket
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _group_activity: GroupActivity
+    _skipped_copies: SkippedCopies
+    _rocket: RocketTopics
+
+    def __attrs_post_init__(self) -> None:
         self._seen = 0
         """Number of groups, among those not reported individually, visited since their total lag was last published."""
         self._sum = Lag()
+        """The total lag of those groups."""
         self._published: Lag | None = None
+        """The total of the last complete pass."""
 
     def names(self) -> list[str]:
         """Return the groups that have committed, and then those that have only read."""
@@ -99,16 +95,16 @@ class GroupLag:
 
     def measure(self, group: str, topic: Topic, partitions: Sequence[Partition]) -> Lag:
         """Return the group's lag in these partitions of ``topic``. For a rocket topic, they must be the live ones."""
-        state = self._state
-        offsets = (self._rocket.groups if topic.storage == ROCKET else state.groups).committed.get(group, {})
-        lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in state.queues.by_name)
+        groups = self._rocket.groups if topic.storage == ROCKET else self._state.groups
+        offsets = groups.committed.get(group, {})
+        lag = Lag(partitions=len(partitions), is_queue=(topic.topic_id, group) in self._state.queues.by_name)
         for partition in partitions:
             committed = offsets.get(partition.uid, AT_START)
             records = self._skipped_copies.lag(group, partition, committed)
             lag.records += records
             if lag.is_queue:
                 continue
-            lag.removed += state.removed_records.count(group, partition, None if committed == AT_START else committed)
+            lag.removed += self._state.removed_records.count(group, partition, None if committed == AT_START else committed)
             if records:
                 first = max(committed + 1, partition.log_start_offset)
                 if isinstance(partition, RocketPartition):
@@ -118,7 +114,7 @@ class GroupLag:
         return lag
 
     async def find_ages(self, lags: Iterable[Lag]) -> None:
-        """Complete the ``ms`` of each lag, with one visit to the log's index."""
+        """Look up the append time of each lag's oldest records, in one worker thread call, and set its ``ms``."""
         pending, places, time_slice = [lag for lag in lags if lag.oldest], set[Place](), TimeSlice()
         for lag in pending:
             places.update(lag.oldest)
@@ -154,7 +150,7 @@ class GroupLag:
         """
         walked, lags = 0, list[Lag]()
         for group in islice(groups, min(self._seen, len(groups)), None):
-            if walked >= _REST:
+            if walked >= _PARTITIONS_PER_SCRAPE:
                 break
             for lag in (await self._lags(group, time_slice)).values():
                 lags.append(lag)

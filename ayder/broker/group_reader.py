@@ -24,10 +24,10 @@ _MAX_TURNS = 10_000
 
 
 class GroupTurns:
-    """Remembers with which partition each group's next page of a topic begins, because committed offsets do not say.
+    """Remembers each group's *turn* in a topic: the partition with which its next page begins.
 
-    Without this, the first partitions would starve the others. The turn advances once the group has committed, so a repeated
-    read returns the same page. It is only a hint, and starts again at the first partition if it is lost.
+    Committed offsets do not hold this, and without it the first partitions would starve the others. The turn advances once the
+    group has committed, so a repeated read returns the same page. It is only a hint: if it is lost, partition 0 goes first.
     """
 
     def __init__(self) -> None:
@@ -50,7 +50,9 @@ class GroupTurns:
 
 def hides_records(pages: Sequence[Page], group: str) -> bool:
     """Return whether any record in ``pages`` must be hidden from ``group``. Nothing is hidden from a reader without a group."""
-    for page in pages if group else ():
+    if not group:
+        return False
+    for page in pages:
         for piece in page.slices:
             if piece.cached.run.flags & HEADERS and redriven_indexes(piece.cached.run, piece.first, piece.last, group):
                 return True
@@ -74,7 +76,7 @@ def _visible(fetcher: Fetcher, page: Page, group: str) -> Page:
 
 
 async def _first_visible(fetcher: Fetcher, partition: Partition, offset: int, group: str) -> int:
-    """Return the offset of the next record for ``group``, in large steps, so that a small page limit does not make it slow."""
+    """Return the first offset from ``offset`` on that is not hidden from ``group``. Reads large pages, to skip quickly."""
     while offset < partition.next_offset:
         await trio.lowlevel.checkpoint()
         page = _visible(fetcher, await fetcher.fetch(partition, offset, _SCAN_RECORDS, _SCAN_BYTES), group)
@@ -105,7 +107,7 @@ class PartitionGroupReader:
     """The start offset to report. A later one than was requested tells the client that retention deleted records."""
 
     async def read(self) -> Page:
-        """Raises like ``Fetcher.fetch``."""
+        """Return the next page that has records for the group, or an empty page at the end. Raises like ``Fetcher.fetch``."""
         while True:
             page = await self.fetcher.fetch(self.partition, self.offset, self.limit, self.max_bytes)
             page = _visible(self.fetcher, page, self.group)
@@ -134,13 +136,14 @@ class TopicGroupReader:
     max_bytes: int
 
     async def read(self) -> TopicPage:
-        """Raises like ``Fetcher.fetch``."""
+        """Return the next page that has records for the group, or an empty page at the end. Raises like ``Fetcher.fetch``."""
         skipped: list[Skipped] = []
         while True:
             request = TopicRead(self.partitions, self.position, end_of(self.partitions), self.limit, self.max_bytes)
             page = await request.fetch(self.fetcher)
             self.position = page.reached
-            page.parts = [visible for part in page.parts if (visible := _visible(self.fetcher, part, self.group)).slices]
+            parts = [_visible(self.fetcher, part, self.group) for part in page.parts]
+            page.parts = [part for part in parts if part.slices]
             page.skipped = skipped = skipped + page.skipped
             if page.parts or not page.truncated:
                 return page

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.feature_levels import FeatureLevels
@@ -65,35 +66,31 @@ def configured_policy(config: Config) -> SetIdempotencyPolicy:
     return SetIdempotencyPolicy(DEFAULT_WINDOW_ENTRIES, 0 if is_strict else MINIMUM_S * 1000, topics.idempotency_memory_bytes)
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class IdempotencyKeeper:
     """Proposes the idempotency policy and cleans up after bursts of keys. ``clock_ms`` returns log time."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        proposer: Proposer,
-        levels: FeatureLevels,
-        clock_ms: Callable[[], int],
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._proposer = proposer
-        self._levels = levels
-        self._clock_ms = clock_ms
-        self.policy = policy = configured_policy(config)
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _proposer: Proposer
+    _levels: FeatureLevels
+    _clock_ms: Callable[[], int]
+
+    def __attrs_post_init__(self) -> None:
+        self.policy = policy = configured_policy(self._config)
         self._next_proposal_ns = 0
         self._writes = 0
-        topics = config.topics
+        topics = self._config.topics
         self._ordinary_window = Window(topics.idempotency_window_entries, topics.idempotency_window_ms)
         has_minimum = topics.idempotency_window_entries == policy.window_entries
         self._kv_window = self._ordinary_window._replace(minimum_s=policy.minimum_ms // 1000 if has_minimum else 0)
-        self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
+        self._max_kv_excess = min(policy.memory_bytes // KEY_BYTES, self._config.kv.map_bytes // _KV_SHARE // _KV_KEY_BYTES)
         self._full_namespaces: frozenset[bytes] = frozenset()
         self._watched: set[bytes] = set()
         """KV namespaces that may hold more idempotency keys than their fixed-size window allows."""
         self._scanned_term = 0
+        """The term in which all namespaces were last added to ``_watched``."""
 
     def propose_policy(self) -> None:
         """Insert this leader's policy ahead of an idempotent write, if it is due and every member supports it."""
@@ -109,9 +106,9 @@ class IdempotencyKeeper:
                 self._levels.put_first(IDEMPOTENCY_LEVEL, self.policy)
 
     async def raise_level(self) -> None:
-        """Raise the feature level to 2 for another feature, unless it is that high already. Raises ``AyderError``.
+        """Raise the feature level to 2, unless it is that high already. Raises ``AyderError``.
 
-        The policy raises the level. Release 0.2.0 refuses a log that contains it, but would accept ``RaiseLevel``.
+        This is done by writing the policy. Release 0.2.0 rejects a log that contains it, but would accept ``RaiseLevel``.
         """
         if self._levels.require(IDEMPOTENCY_LEVEL):
             await self._proposer.execute(self.policy)
@@ -182,11 +179,11 @@ class IdempotencyKeeper:
 
     async def _release_partition_keys(self) -> bool:
         """Append an entry if the log is idle: partitions free keys as log time advances, which it does only with entries."""
-        state, now_ms = self._state, self._clock_ms()
-        if not state.catalogue.has_forgotten_keys(now_ms):
+        now_ms = self._clock_ms()
+        if not self._state.catalogue.has_forgotten_keys(now_ms):
             return False
-        if now_ms - state.log_time_ms >= _TICK_INTERVAL_MS:
-            await self._execute(KV_CLOCK_TICK, b"")
+        if now_ms - self._state.log_time_ms >= _TICK_INTERVAL_MS:
+            await self._proposer.execute_encoded(KV_CLOCK_TICK, b"", timeout_ms=_COMMAND_TIMEOUT_MS)
         await trio.sleep(_TICK_INTERVAL_MS / 1000)
         return True
 
@@ -199,14 +196,15 @@ class IdempotencyKeeper:
         for namespace in excess:
             await trio.lowlevel.checkpoint()
             if can_forget(self._state.kv, namespace, self._kv_window, self._clock_ms()):
-                result = await self._execute(KV_FORGET, encode_forget(namespace, self._kv_window, _KV_KEYS_AT_ONCE))
+                body = encode_forget(namespace, self._kv_window, _KV_KEYS_AT_ONCE)
+                result = await self._proposer.execute_encoded(KV_FORGET, body, timeout_ms=_COMMAND_TIMEOUT_MS)
                 has_removed |= result == KvExpired(_KV_KEYS_AT_ONCE)
         return has_removed
 
     async def _kv_excess(self) -> dict[bytes, int]:
         """Return the number of idempotency keys held beyond the fixed-size window, by KV namespace."""
-        store, term = self._state.kv, self._driver.consensus.current_term
-        if store.damage:
+        kv, term = self._state.kv, self._driver.consensus.current_term
+        if kv.damage:
             return {}
         if term != self._scanned_term:
             await self._watch_all_namespaces()
@@ -214,8 +212,8 @@ class IdempotencyKeeper:
         watched, self._watched = self._watched, set()
         excess = {}
         for number, namespace in enumerate(watched, 1):
-            if (keys := held_keys(store, namespace) - self._kv_window.entries) > 0:
-                excess[namespace] = keys
+            if (count := held_keys(kv, namespace) - self._kv_window.entries) > 0:
+                excess[namespace] = count
             if not number % _NAMESPACES_AT_ONCE:
                 await trio.lowlevel.checkpoint()
         self._watched.update(excess)
@@ -229,6 +227,3 @@ class IdempotencyKeeper:
             self._watched.update(head.key[len(HEADS) :] for head in page.entries)
             after = page.next_after
             await trio.lowlevel.checkpoint()
-
-    async def _execute(self, tag: int, body: bytes) -> object:
-        return await self._proposer.execute_encoded(tag, body, timeout_ms=_COMMAND_TIMEOUT_MS)

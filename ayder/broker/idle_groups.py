@@ -16,6 +16,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.group_activity import UNCOMMITTED_MS, GroupActivity
@@ -82,10 +83,10 @@ async def remove_groups(state: StateMachine, proposer: Proposer, names: Iterable
 
 
 def _removal_steps(state: StateMachine, names: Iterable[str]) -> Iterator[list[CommitOffsets | DeleteQueue]]:
-    """Yield the commands to submit together, lazily and from the current state, because groups may commit between two steps.
+    """Yield the removal in steps, each a list of commands to submit together. Each step is built from the state at that time.
 
-    A group's queues are deleted with its first offsets. A queue that outlived them would deliver its finished records again.
-    Only a very large group is split over two steps, because the second one removes what the group commits in between.
+    A group's queues are deleted in its first step, because a queue without offsets would deliver its finished records again.
+    A group is split over two steps only if it is very large, because the second would remove what it commits in between.
     """
     commits, begun = list[CommitOffset](), set[str]()
 
@@ -112,15 +113,15 @@ def obsolete_groups(state: StateMachine, activity: GroupActivity, limit: int) ->
 
     Such a group reads exactly like a new one. Groups with a queue are excluded so that the queue settings are kept.
     """
-    found: dict[str, dict[int, int]] = {}
+    obsolete: dict[str, dict[int, int]] = {}
     kept = {queue.group for queue in state.queues.by_id.values()} | activity.with_pending_commits()
     for group, offsets in islice(state.groups.committed.items(), _MAX_SEARCHED):
-        if len(found) >= limit:
+        if len(obsolete) >= limit:
             break
         is_obsolete = group not in kept and all(_is_obsolete(state, uid, offset) for uid, offset in offsets.items())
         if is_obsolete and not activity.is_being_read(group):
-            found[group] = dict(offsets)
-    return found
+            obsolete[group] = dict(offsets)
+    return obsolete
 
 
 def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
@@ -128,28 +129,21 @@ def _is_obsolete(state: StateMachine, uid: int, offset: int) -> bool:
     return partition is not None and offset < partition.log_start_offset
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class IdleGroups:
     """Removes the groups that this leader has seen unused for ``topics.group_idle_ms`` (0 disables this)."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        proposer: Proposer,
-        group_activity: GroupActivity,
-        skipped_copies: SkippedCopies,
-        rocket: RocketTopics,
-        supervisor: Supervisor,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._proposer = proposer
-        self._skipped_copies = skipped_copies
-        self._rocket = rocket
-        self._supervisor = supervisor
-        self._activity = group_activity
-        self._idle_ms = 0 if config.storage.pause_expiry else config.topics.group_idle_ms
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _proposer: Proposer
+    _activity: GroupActivity
+    _skipped_copies: SkippedCopies
+    _rocket: RocketTopics
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
+        self._idle_ms = 0 if self._config.storage.pause_expiry else self._config.topics.group_idle_ms
 
     async def run(self) -> None:
         """Sweep once a minute until cancelled."""
@@ -214,7 +208,9 @@ class IdleGroups:
 
     def _must_keep(self, group: str, queues: Sequence[Queue]) -> bool:
         """Return whether an unused group is paused, records redrives, has a pending commit or holds an unexpired lease."""
-        if any(queue.is_paused or is_redrive_queue(queue) for queue in queues) or group in self._activity.with_pending_commits():
+        if any(queue.is_paused or is_redrive_queue(queue) for queue in queues):
+            return True
+        if group in self._activity.with_pending_commits():
             return True
         now_ms = self._proposer.now_ms()
         return any(records.busy(now_ms) for queue in queues for records in queue.in_flight.values())

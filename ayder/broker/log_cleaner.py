@@ -71,12 +71,14 @@ _COLLECT_INTERVAL_S = 2.0
 _PAUSE_FACTOR, _MAX_PAUSE_S = 20, 8.0
 """After a pass, pause for this multiple of the time that it took, up to the maximum in seconds."""
 _ENTRIES_FOR_FOLLOWERS = 60
+"""Number of no-op entries that an idle leader appends after a deletion."""
 _MIN_WASTE_BYTES = 256 << 10
 _MIN_WASTE_SHARE = 16
 """A segment is rolled early only if that frees at least ``_MIN_WASTE_BYTES`` and the log size divided by this number."""
 _MIN_ASKED_BYTES = 4 << 10
 """Minimum bytes to free by rolling a segment early when an operator asks to reclaim space or the disk is full."""
 _FULL_LIVE_RATIO = 0.95
+"""On a full disk, a segment is rewritten if less than this fraction of it would remain."""
 
 
 class LogCleaner:
@@ -116,6 +118,7 @@ class LogCleaner:
         self._supervisor = supervisor
         self._collecting = trio.Lock()
         self._seen_versions: tuple[object, ...] = ()
+        """Values that are cheap to compare. Unless one has changed, ``_has_moved`` need not list the log start offsets."""
         self._seen_positions: tuple[object, ...] | None = None
         """The log start offsets, checkpoint index and other values that ``_has_moved`` compares between calls."""
         self._disk = DiskSpace(driver, store)
@@ -159,19 +162,6 @@ class LogCleaner:
         ]
 
     # -- requests from other components ---------------------------------------------------------------------------
-    @property
-    def collectable_index(self) -> LogIndex:
-        """The log index that both checkpoints have reached. Earlier segments are not needed even if one checkpoint is damaged."""
-        return self.sealer.collectable_index
-
-    async def seal_ended(self) -> bool:
-        """See ``Sealer.seal_ended``."""
-        return await self.sealer.seal_ended()
-
-    async def seal_until(self, target: LogIndex) -> None:
-        """See ``Sealer.seal_until``."""
-        await self.sealer.seal_until(target)
-
     async def checkpoint_kv_export(self) -> None:
         """Write a checkpoint at or after the newest intact KV export, unless there is one. The caller must set a timeout.
 
@@ -181,10 +171,6 @@ class LogCleaner:
         if exported_index > self.sealer.checkpoint_index:
             with suppress(StorageFull, AyderError):  # the sealer logs a full disk, and AyderError means that the node is stopping
                 await self.sealer.seal_until(exported_index)
-
-    async def append_entry(self) -> bool:
-        """See ``Sealer.append_entry``."""
-        return await self.sealer.append_entry()
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
         """Rewrite the segments up to log index ``until`` that contain records matching ``mask``.
@@ -249,7 +235,7 @@ class LogCleaner:
                     paused_until = now + min(_MAX_PAUSE_S, _PAUSE_FACTOR * (now - started))
             elif noop_entries_left and is_idle and driver.ready and not driver.alone:
                 noop_entries_left -= 1
-                await self.append_entry()  # followers need new entries before they can write their own checkpoints
+                await self.sealer.append_entry()  # followers need new entries before they can write their own checkpoints
             if await self.packer.pack_old():
                 self._request_pass()  # to merge the packed segments
 
@@ -259,13 +245,13 @@ class LogCleaner:
 
     def _has_moved(self) -> bool:
         """Return whether a log start offset or a checkpoint has moved, or other segments are held, since the last call."""
-        state, held = self._state, (self.eligibility.held_for_archive(), self.eligibility.pinned_index())
-        versions = (state.trim_version, self.collectable_index, held)
+        limits = (self.sealer.collectable_index, self.eligibility.held_for_archive(), self.eligibility.pinned_index())
+        versions = (self._state.trim_version, limits)
         if versions == self._seen_versions:
             return False
         before, self._seen_versions = self._seen_positions, versions
         # Include the next topic id, to detect a topic that was created and deleted between two calls.
-        self._seen_positions = (self.eligibility.log_starts(), self.collectable_index, state.catalogue.next_topic_id, held)
+        self._seen_positions = (self.eligibility.log_starts(), self._state.catalogue.next_topic_id, limits)
         return self._seen_positions != before
 
     def _enough_bytes(self) -> int:
@@ -339,9 +325,11 @@ class LogCleaner:
         freed, previous = 0, None
         while (groups := await self._groups(self._max_merged_bytes())) and groups != previous:
             previous = groups
-            if self.packer.is_on and (packed := await self.packer.pack(self._unpacked_beside_packed(groups))):
-                freed, previous = freed + sum(packed), None
-                continue
+            if self.packer.is_on:
+                packed = await self.packer.pack(self._unpacked_beside_packed(groups))
+                if packed:  # their sizes have changed, so choose the groups again
+                    freed, previous = freed + sum(packed), None
+                    continue
             collector = self._collector()  # created last, so that it knows every partition in those segments
             for group in groups:
                 with self.packer.pacer.yielding():
@@ -351,7 +339,11 @@ class LogCleaner:
         return freed
 
     def _unpacked_beside_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
-        """Return the segments to pack before a merge, because their present size would have large neighbours copied too often."""
+        """Return the unpacked segments in the groups that also have a packed one.
+
+        These are packed before any merge. Unpacked, they seem larger than they are, so their neighbours would be merged with
+        them, and thereby copied, too often.
+        """
         infos = {info.segment_id: info for info in self._store.segments()}
         mixed = [group for group in groups if any(infos[segment_id].packed for segment_id in group)]
         return [infos[segment_id] for group in mixed for segment_id in group if not infos[segment_id].packed]
@@ -364,7 +356,7 @@ class LogCleaner:
         self.packer.prepare_store()
         storage = self._config.storage
         ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
-        return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._max_merged_bytes(), self._supervisor)
+        return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._supervisor)
 
     async def _cover_kv_export(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
         """Request checkpoints after the newest KV export file, if that frees enough of the segments that the KV store holds.
@@ -383,7 +375,7 @@ class LogCleaner:
         """
         if await trio.to_thread.run_sync(self._collector().waste_bytes, held, self._state.kv.live_bytes):
             try:
-                self.sealer.want_covered(await kv.export_changes(self.collectable_index))
+                self.sealer.want_covered(await kv.export_changes(self.sealer.collectable_index))
             except StorageFull as full:
                 logger.warning("cannot export the KV store, so log segments are retained", extra={"reason": str(full)})
 
@@ -394,14 +386,16 @@ class LogCleaner:
         """
         if not frees_space(self._store) or self._disk.is_full():
             return []
-        eligible = {info.segment_id: info for info in self.eligibility.segments() if info.end_index < self.collectable_index}
+        eligible = {
+            info.segment_id: info for info in self.eligibility.segments() if info.end_index < self.sealer.collectable_index
+        }
         segments = self._store.segments()
         wanted = [eligible[segment_id] for group in neighbours_to_join(segments, eligible, max_bytes) for segment_id in group]
         if not wanted:
             return []
         # Entries before the first complete segment are no longer readable anyway.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
-        limit = self.eligibility.packing_limit() if self.packer.is_on and whole else self.collectable_index
+        limit = self.eligibility.packing_limit() if self.packer.is_on and whole else self.sealer.collectable_index
         released = await self.eligibility.released([info for info in whole if info.end_index <= limit])
         kept = {info.segment_id for info in whole} - {info.segment_id for info in released}
         return neighbours_to_join(segments, {info.segment_id for info in wanted} - kept, max_bytes)

@@ -27,6 +27,9 @@ NOTHING: Final = -1
 _SETTLED: Final = "settled"
 """Prefix of the conflict identifier for a committed offset that is moved by queue acknowledgements."""
 
+_Ranges = tuple[tuple[int, int, int, int], ...]
+"""Ranges of consecutive records under one lease, as (partition, first offset, count, lease)."""
+
 
 class TransactionView:
     """The state that a transaction will see: the applied state plus earlier transactions in the same log entry."""
@@ -118,8 +121,8 @@ class KeyChange:
             raise KvDamaged(kv.damage)
         version = kv.version_at(self.key, view.now_ms)
         if version != self.expected:
-            found = f"has version {version}" if version else "does not exist"
-            raise _failed(f"the key {found}", expected=self.expected, current=version)
+            actual = f"has version {version}" if version else "does not exist"
+            raise _failed(f"the key {actual}", expected=self.expected, current=version)
 
 
 @attrs.frozen(slots=True)
@@ -165,14 +168,15 @@ class Commit:
         current = view.state.groups.get(command.group, uid)
         committed = NOTHING if current is None else current
         if self.expected not in (ANY, committed) and not self.is_gap_skipped(committed + 1, self.expected + 1):
-            raise _failed(f"the group has committed {_offset(current)}", expected=_known(self.expected), current=current)
+            expected = None if self.expected == NOTHING else self.expected
+            raise _failed(f"the group has committed {_offset(current)}", expected=expected, current=current)
         if committed > command.offset:
             raise _failed(
                 f"the group has committed {_offset(current)}, and a committed offset cannot move backwards", current=current
             )
-        objection = view.state.queues.commit_conflict(command.group, uid, view.now_ms)
-        if objection is not None:
-            raise objection
+        conflict = view.state.queues.commit_conflict(command.group, uid, view.now_ms)
+        if conflict is not None:
+            raise conflict
 
 
 @attrs.frozen(slots=True)
@@ -208,7 +212,7 @@ class CommitAll:
     def _require_position(view: TransactionView, part: Commit, expected: int) -> None:
         command = part.command
         uid = partition_uid(command.topic_id, command.partition)
-        view.end(uid)
+        view.end(uid)  # raises if the topic was deleted
         partition = view.state.catalogue.partition(uid)
         committed = view.state.groups.get(command.group, uid)
         start = 0 if partition is None else partition.log_start_offset
@@ -228,23 +232,22 @@ class Settle:
     queue: Queue
     kind: QueueOpKind
     """``ACK`` or ``NACK``."""
-    ranges: tuple[tuple[int, int, int, int], ...]
-    """Ranges of consecutive records under one lease, as (partition, first offset, count, lease)."""
+    ranges: _Ranges
     delay_ms: int = 0
     """Delay before nacked records are redelivered."""
-    buried: tuple[tuple[int, int, int, int], ...] = ()
+    exhausted: _Ranges = ()
     """Record ranges that are nacked on their last attempt. The transaction appends a dead letter for each record."""
     into: tuple[int, ...] = ()
     """Uids of the dead-letter partitions, which must still exist."""
-    erased: tuple[tuple[int, int, int, int], ...] = ()
+    erased: _Ranges = ()
     """Ranges of erased records that are nacked on their last attempt. They are acknowledged, and get no dead letters."""
     notes: tuple[QueueOp, ...] = ()
     """The operations that keep the reason of a nack."""
 
     @property
-    def held(self) -> tuple[tuple[int, int, int, int], ...]:
+    def held(self) -> _Ranges:
         """All ranges whose leases must still be held."""
-        return self.ranges + self.buried + self.erased
+        return self.ranges + self.exhausted + self.erased
 
     @property
     def _places(self) -> set[Hashable]:
@@ -272,33 +275,29 @@ class Settle:
         return self._places | {(_SETTLED, *place) for place in self._groups}
 
     def evaluate(self, view: TransactionView) -> None:
-        refused = [
+        rejected = [
             (offset, reason)
             for offset, reason in view.state.queues.refusals(self.queue.queue_id, self.held)
             if self.kind is QueueOpKind.ACK or reason != TOO_EARLY
         ]
-        if refused:
-            offset, reason = refused[0]
+        if rejected:
+            offset, reason = rejected[0]
             text = f"the receipt for the record at offset {offset} was rejected ({reason}); nothing happened"
-            raise AyderError(ErrorCode.LEASE_LOST, text, offset=offset, reason=reason, refused=len(refused))
+            raise AyderError(ErrorCode.LEASE_LOST, text, offset=offset, reason=reason, refused=len(rejected))
         for uid in self.into:
-            view.end(uid)
+            view.end(uid)  # raises if the topic was deleted
 
     @property
     def command(self) -> tuple[int, bytes]:
         """The encoded command."""
-        ending = [(one, QueueOpKind.DEAD_LETTER) for one in self.buried] + [(one, QueueOpKind.ACK) for one in self.erased]
-        steps = [QueueOp(kind, *one, 0) for one, kind in sorted(ending)]  # partition ordering finishes records in order
-        steps += self.notes
-        steps += [
+        ending = [(held, QueueOpKind.DEAD_LETTER) for held in self.exhausted] + [(held, QueueOpKind.ACK) for held in self.erased]
+        ops = [QueueOp(kind, *held, 0) for held, kind in sorted(ending)]  # partition ordering finishes records in order
+        ops += self.notes
+        ops += [
             QueueOp(self.kind, partition, first, count, lease, self.delay_ms) for partition, first, count, lease in self.ranges
         ]
-        return QUEUE_OPS, QUEUE_HEAD.pack(self.queue.queue_id) + b"".join(map(encode_op, steps))
+        return QUEUE_OPS, QUEUE_HEAD.pack(self.queue.queue_id) + b"".join(map(encode_op, ops))
 
 
 def _offset(committed: int | None) -> str:
     return "no offset in this partition" if committed is None else f"offset {committed}"
-
-
-def _known(expected: int) -> int | None:
-    return None if expected == NOTHING else expected

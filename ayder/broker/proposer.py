@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Protocol
 
+import attrs
 import trio
 
 from ayder.broker.entry_size import encoded_size
@@ -58,22 +59,17 @@ class NoMembers:
         return None
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Proposer:
     """Appends commands to the log and waits for their results. ``clock_ns`` is the monotonic clock for deadlines."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        proposals: Proposals,
-        group_activity: GroupActivity,
-        clock_ns: Callable[[], int],
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._proposals = proposals
-        self._group_activity = group_activity
-        self.clock_ns = clock_ns
+    _config: Config
+    _state: StateMachine
+    _proposals: Proposals
+    _group_activity: GroupActivity
+    clock_ns: Callable[[], int]
+
+    def __attrs_post_init__(self) -> None:
         self.members: Members = NoMembers()
 
     @property
@@ -146,9 +142,8 @@ class Proposer:
     def propose(self, command: Command, *, timeout_ms: int | None = None) -> CommandWaiter:
         """Append a control command, and return the waiter for its result. Raises the same errors as ``Proposals.admit``."""
         waiter = CommandWaiter(self.deadline_ns(timeout_ms))
-        block = self._proposals.admit(
-            encoded_size([encode_command(command)]), frees_disk=isinstance(command, FREES_DISK_COMMANDS)
-        )
+        size_bytes = encoded_size([encode_command(command)])
+        block = self._proposals.admit(size_bytes, frees_disk=isinstance(command, FREES_DISK_COMMANDS))
         block.add_command(command, waiter)
         if isinstance(command, Erase):
             self._proposals.fence()

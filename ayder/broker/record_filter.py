@@ -48,22 +48,22 @@ class RecordFilter:
 
     def _indexes(self, piece: Slice) -> Sequence[int]:
         run, first, last = piece.cached.run, piece.first, piece.last
-        found: Sequence[int] = range(first, last)
+        indexes: Sequence[int] = range(first, last)
         if self.key:
             if not run.flags & KEYS or self.key not in bytes(run.blob_columns(KEYS, first, last)[1]):
                 return ()
-            found = [index for index, key in enumerate(run.keys(first, last), first) if key == self.key]
+            indexes = [index for index, key in enumerate(run.keys(first, last), first) if key == self.key]
         elif run.flags & HEADERS and ERASED_HEADERS in bytes(run.blob_columns(HEADERS, first, last)[1]):
             headers = enumerate(run.headers(first, last), first)
-            found = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
+            indexes = [index for index, encoded in headers if encoded != ERASED_HEADERS or run.value(index)]
         if copies := set(redriven_indexes(run, first, last)):
-            found = [index for index in found if index not in copies]
+            indexes = [index for index in indexes if index not in copies]
         if self.since_ms is None and self.until_ms is None:
-            return found
+            return indexes
         default_ms, own = piece.cached.timestamp_ms, run.timestamps(first, last)
         if own is None:
-            return found if self._covers(default_ms) else ()
-        return [index for index in found if self._covers(default_ms if own[index - first] < 0 else own[index - first])]
+            return indexes if self._covers(default_ms) else ()
+        return [index for index in indexes if self._covers(default_ms if own[index - first] < 0 else own[index - first])]
 
     def _covers(self, time_ms: int) -> bool:
         return (self.since_ms is None or self.since_ms <= time_ms) and (self.until_ms is None or time_ms < self.until_ms)
@@ -76,12 +76,11 @@ class FilteredPage(Page):
 
     @property
     def count(self) -> int:
-        """Number of records in the page."""
         return sum([piece.last - piece.first for piece in self.slices])
 
 
 class KeySearch:
-    """Reads one page of the records that have a key.
+    """Reads one page of the records whose key is ``key``.
 
     The search stops when the page is full or a fixed amount has been scanned, so a page can be empty although more records
     follow. Its position is always after the last record that was scanned.
@@ -103,15 +102,15 @@ class KeySearch:
     async def in_partition(self, partition: Partition, offset: int) -> Page:
         """Search one partition from ``offset``. Raises like ``Fetcher.fetch``."""
         start, end = max(offset, partition.log_start_offset), partition.next_offset
-        found = FilteredPage(partition.uid, start, start, partition.log_start_offset, end, [])
-        while found.next_offset < end and not self._is_finished:
-            page = await self._fetcher.fetch(partition, found.next_offset, _STEP_RECORDS, _STEP_BYTES)
-            if page.start_offset > found.next_offset or page.is_empty:
+        result = FilteredPage(partition.uid, start, start, partition.log_start_offset, end, [])
+        while result.next_offset < end and not self._is_finished:
+            page = await self._fetcher.fetch(partition, result.next_offset, _STEP_RECORDS, _STEP_BYTES)
+            if page.start_offset > result.next_offset or page.is_empty:
                 break  # retention has overtaken the search; the next read reports the gap
-            found.next_offset, found.high_watermark = self._add_matches(page, found.slices), page.high_watermark
+            result.next_offset, result.high_watermark = self._add_matches(page, result.slices), page.high_watermark
             if self._time_slice.is_over:
                 await self._time_slice.next()
-        return found
+        return result
 
     async def in_topic(self, partitions: Sequence[Partition], position: TopicPosition) -> TopicPage:
         """Search all partitions: a key can be in several, if producers chose the partition or partitions were added."""
@@ -136,7 +135,7 @@ class KeySearch:
             cached = piece.cached
             self._scanned_records += piece.last - piece.first
             self._scanned_bytes += piece.weight
-            for index in (index for one in self._filter.select(piece) for index in range(one.first, one.last)):
+            for index in (index for match in self._filter.select(piece) for index in range(match.first, match.last)):
                 record = Slice(cached, index, index + 1)
                 if self._count and self._bytes + record.weight > self._max_bytes:
                     self._is_full = True

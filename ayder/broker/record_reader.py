@@ -53,6 +53,7 @@ _MAX_LOAD_BYTES = 8 << 20
 """Size at which one ``load`` call stops, leaving its remaining partitions unread."""
 _COLD_READERS = 2
 _SMALL_RUN_RECORDS = 100
+"""Adjacent runs with at most this many records are merged when they are read from disk."""
 _TIME_BYTES = 8
 
 
@@ -225,7 +226,7 @@ class Fetcher:
         return page, None
 
     def run_in_memory(self, partition: Partition, offset: int) -> CachedRun | None:
-        """Return the cached batch of records that contains this offset, or ``None`` if it is not in memory."""
+        """Return the cached run that contains this offset, or ``None`` if it is not in memory."""
         uid = partition.uid
         return self._tail.find(uid, offset) or self.read_cache.find(uid, offset, touch=True)
 
@@ -278,7 +279,8 @@ class Fetcher:
                 if is_retained:
                     raise _damaged(partition, offset, result) from result
                 continue
-            if is_retained and not (result and result[0].base_offset <= offset):
+            has_record = bool(result) and result[0].base_offset <= offset
+            if is_retained and not has_record:
                 raise self._missing(offset)
             held.add(partition.uid, result)
             for cached in result:
@@ -303,7 +305,10 @@ class Fetcher:
         return self._reader_bytes // (1 if topic is None else len(topic.partitions))
 
     def is_oversized(self, partition: Partition, cached: CachedRun) -> bool:
-        """Return whether a run from disk may be evicted if its reader visits all other partitions before finishing it."""
+        """Return whether a run in the read cache exceeds its partition's ``cache_share``.
+
+        Such a run may be evicted while its reader visits the other partitions, so the reader should finish it first.
+        """
         return cached.cache is self.read_cache and cached.length > self.cache_share(partition)
 
     def _missing(self, offset: int) -> AyderError:
@@ -349,9 +354,9 @@ class Fetcher:
         spans = list(log_times_from(self._state.timestamps.stretches, time_ms))
         if isinstance(partition, RocketPartition):
             for first_ms, end_ms in spans:
-                found = partition.offset_at_time(first_ms)
-                if end_ms is None or found < partition.offset_at_time(end_ms):
-                    return found
+                offset = partition.offset_at_time(first_ms)
+                if end_ms is None or offset < partition.offset_at_time(end_ms):
+                    return offset
         find = partial(_first_run_within, partial(self._store.find_time, partition.uid), spans)
         end = partition.next_offset  # before the look-up, so that a record appended during it is not skipped
         try:
@@ -396,14 +401,14 @@ def _read_each(
     size = 0
     for read in reads:
         try:
-            found = read()
+            runs = read()
             if mask:
-                found = [_masked(stored, mask) for stored in found]
-            results.append(coalesce(found, corrections))
+                runs = [_masked(stored, mask) for stored in runs]
+            results.append(coalesce(runs, corrections))
         except CorruptLog as damage:
             results.append(damage)
             continue
-        size += sum([len(data) for _, data in found])
+        size += sum([len(data) for _, data in runs])
         if size >= _MAX_LOAD_BYTES:
             break
     return results
@@ -442,20 +447,18 @@ def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> lis
     """
     cached: list[CachedRun] = []
     small: list[tuple[RunRead, Run]] = []
-    """Small runs with contiguous offsets, to be merged."""
-    correction_ms = 0
-    """The timestamp correction shared by the runs in ``small``."""
+    correction_ms = small_end = 0  # the runs in ``small`` are contiguous up to ``small_end`` and share this correction
     for read in reads:
         run = Run(read.data)
         its_correction_ms = correction_at(corrections, read.entry.log_time_ms) if corrections else 0
         is_small = not run.flags and run.count <= _SMALL_RUN_RECORDS and not isinstance(read, JoinedRead)
-        follows = bool(small) and small[-1][0].entry.base_offset + small[-1][1].count == read.entry.base_offset
-        if small and not (is_small and follows and its_correction_ms == correction_ms):
+        can_join = is_small and read.entry.base_offset == small_end and its_correction_ms == correction_ms
+        if small and not can_join:
             cached.append(_merged(small, correction_ms))
             small = []
         if is_small:
             small.append((read, run))
-            correction_ms = its_correction_ms
+            correction_ms, small_end = its_correction_ms, read.entry.base_offset + run.count
         elif isinstance(read, JoinedRead):
             cached.append(_joined(read, run, corrections))
         else:
@@ -466,15 +469,16 @@ def coalesce(reads: list[RunRead], corrections: tuple[Stretch, ...] = ()) -> lis
 
 
 def _merged(small: list[tuple[RunRead, Run]], correction_ms: int) -> CachedRun:
+    first, _ = small[0]
     if len(small) == 1:
-        return _cached(small[0][0], correction_ms)
+        return _cached(first, correction_ms)
     data = merge_runs([(run, read.entry.log_time_ms + correction_ms) for read, run in small])
     log_times = array("q", [read.entry.log_time_ms for read, run in small for _ in range(run.count)])
-    return _with_times(small[0][0].entry.base_offset, data, correction_ms, log_times, None)
+    return _with_times(first.entry.base_offset, data, correction_ms, log_times, None)
 
 
 def _joined(read: JoinedRead, run: Run, corrections: tuple[Stretch, ...]) -> CachedRun:
-    """Give each record of a chunk the timestamp that it had in the run that it was written in."""
+    """Convert a run that packing has joined from several, giving each record the timestamp that it had before."""
     log_times, producer_times = read.log_times, run.timestamps(0, run.count)
     correction_ms = correction_at(corrections, log_times[0])
     if log_times[0] == log_times[-1] and producer_times is None:

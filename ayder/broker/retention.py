@@ -41,7 +41,7 @@ _TASK = "retention"
 _MAX_TRIMS = 250
 """Maximum number of partitions that one command trims."""
 _LOOKAHEAD_MS = 2000
-"""Log time between two full checks, for each ``_PARTITIONS_PER_LOOKAHEAD`` partitions, so that more cost no more CPU time."""
+"""Minimum log time between two full checks. Beyond ``_PARTITIONS_PER_LOOKAHEAD`` partitions it grows in proportion."""
 _PARTITIONS_PER_LOOKAHEAD = 1000
 _CHECKS_PER_YIELD = 1000
 """Number of partitions to check before yielding to other tasks."""
@@ -70,26 +70,19 @@ class _Excess(_Extent):
     max_bytes: int
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class RetentionEnforcer:
     """Checks partitions against their retention policies and proposes trims. ``clock_ms`` returns log time."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        store: LogStore,
-        proposer: Proposer,
-        size_limits: SizeLimits,
-        clock_ms: Callable[[], int],
-        supervisor: Supervisor,
-    ) -> None:
-        self._supervisor = supervisor
-        self._config = config
-        self._state = state
-        self._store = store
-        self._proposer = proposer
-        self._size_limits = size_limits
-        self._clock_ms = clock_ms
+    _config: Config
+    _state: StateMachine
+    _store: LogStore
+    _proposer: Proposer
+    _size_limits: SizeLimits
+    _clock_ms: Callable[[], int]
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self._policy_version = -1
         self._with_policy: dict[int, tuple[Partition, Retention]] = {}
         """The partitions that have a retention limit, by uid, cached until ``_policy_version`` is out of date."""
@@ -127,14 +120,14 @@ class RetentionEnforcer:
 
     async def _measure_log_starts(self) -> None:
         """Set ``Partition.measured_start`` wherever the last trim may have ended in a run with erased records."""
-        state, found = self._state, dict[int, Partition]()
-        for erasure in state.erasures.known:
+        affected = dict[int, Partition]()
+        for erasure in self._state.erasures.known:
             for uid, end in erasure.ends.items():
-                partition = state.catalogue.partition(uid)
+                partition = self._state.catalogue.partition(uid)
                 if partition is not None and 0 < partition.log_start_offset <= end and partition.retained_bytes:
-                    found[uid] = partition
+                    affected[uid] = partition
             await trio.lowlevel.checkpoint()
-        for partition in found.values():
+        for partition in affected.values():
             with self._supervisor.contain(_TASK, self._name(partition)), suppress(CorruptLog):  # the scrubber reports damage
                 position = await self._read_position(partition, partition.log_start_offset)
                 partition.measured_start = position or partition.measured_start
@@ -157,11 +150,10 @@ class RetentionEnforcer:
             return
         trims = await trio.to_thread.run_sync(self._plan, due)
         if self._lookahead_ms > _LOOKAHEAD_MS:  # planning has found out the age of records, most of which are far from the limit
-            self._near_limit -= {
-                excess.uid
-                for excess in due
-                if (entry := self._with_policy.get(excess.uid)) and not self._may_exceed(*entry, self._full_check_at_ms)
-            }
+            for excess in due:
+                entry = self._with_policy.get(excess.uid)
+                if entry is not None and not self._may_exceed(*entry, self._full_check_at_ms):
+                    self._near_limit.discard(excess.uid)
         for at in range(0, len(trims), _MAX_TRIMS):
             await self._proposer.execute(TrimPartitions(tuple(trims[at : at + _MAX_TRIMS])))
 
@@ -188,9 +180,8 @@ class RetentionEnforcer:
 
     def _limited(self) -> list[tuple[Partition, Retention]]:
         """Return the partitions that have a retention limit."""
-        state = self._state
-        if state.policy_version != self._policy_version:
-            self._policy_version = state.policy_version
+        if self._policy_version != self._state.policy_version:
+            self._policy_version = self._state.policy_version
             self._refresh_policies()
         return list(self._with_policy.values())
 
@@ -198,24 +189,23 @@ class RetentionEnforcer:
         """Return the partitions in ``limited`` that may exceed their limit."""
         due = []
         for partition, retention in limited:
+            if partition.log_start_offset >= partition.next_offset:
+                continue
             max_bytes, ttl_ms = retention.max_bytes or 0, retention.ttl_ms or 0
             horizon_ms = now_ms - ttl_ms if ttl_ms else 0
-            oversize = max_bytes and partition.retained_bytes > max_bytes
-            if partition.log_start_offset < partition.next_offset and (
-                oversize or (ttl_ms and self._may_be_older(partition, horizon_ms))
-            ):
-                due.append(
-                    _Excess(
-                        uid=partition.uid,
-                        name=self._name(partition),
-                        log_start_offset=partition.log_start_offset,
-                        next_offset=partition.next_offset,
-                        bytes_taken=partition.bytes_taken,
-                        retained_bytes=partition.retained_bytes,
-                        horizon_ms=horizon_ms,
-                        max_bytes=max_bytes,
-                    )
+            is_too_large = 0 < max_bytes < partition.retained_bytes
+            if is_too_large or (ttl_ms and self._may_be_older(partition, horizon_ms)):
+                excess = _Excess(
+                    uid=partition.uid,
+                    name=self._name(partition),
+                    log_start_offset=partition.log_start_offset,
+                    next_offset=partition.next_offset,
+                    bytes_taken=partition.bytes_taken,
+                    retained_bytes=partition.retained_bytes,
+                    horizon_ms=horizon_ms,
+                    max_bytes=max_bytes,
                 )
+                due.append(excess)
         return due
 
     def _name(self, partition: Partition) -> str:
@@ -236,15 +226,16 @@ class RetentionEnforcer:
                     self._with_policy[partition.uid] = (partition, retention)
         scaled_ms = _LOOKAHEAD_MS * len(self._with_policy) // _PARTITIONS_PER_LOOKAHEAD
         shortest_ms = min((retention.ttl_ms for _, retention in self._with_policy.values() if retention.ttl_ms), default=math.inf)
-        self._lookahead_ms = int(max(_LOOKAHEAD_MS, min(scaled_ms, shortest_ms / 2)))  # or most would always be near the limit
-        self._size_limits.replace({uid: limit.max_bytes for uid, (_, limit) in self._with_policy.items() if limit.max_bytes})
+        # With a lookahead close to the shortest TTL, most partitions would always be near their limit.
+        self._lookahead_ms = int(max(_LOOKAHEAD_MS, min(scaled_ms, shortest_ms / 2)))
+        self._size_limits.max_bytes = {uid: limit.max_bytes for uid, (_, limit) in self._with_policy.items() if limit.max_bytes}
         for uid in self._oldest_run_ms.keys() - self._with_policy.keys():
             del self._oldest_run_ms[uid]
 
     def _may_be_older(self, partition: Partition, horizon_ms: int) -> bool:
         """Return whether the oldest retained record may be older than ``horizon_ms``. This is True unless its time is cached."""
-        known = self._oldest_run_ms.get(partition.uid)
-        return known is None or known[0] != partition.log_start_offset or known[1] < horizon_ms
+        offset, oldest_ms = self._oldest_run_ms.get(partition.uid, (-1, 0))
+        return offset != partition.log_start_offset or oldest_ms < horizon_ms
 
     def _plan(self, due: list[_Excess]) -> list[TrimPartition]:
         """Return the trims that bring each partition within its limits. Runs in a worker thread."""
@@ -276,6 +267,7 @@ class RetentionEnforcer:
         return offset, bytes_before
 
     def _after_horizon(self, excess: _Excess) -> tuple[int, int]:
+        """Return the offset and byte position of the first record that has not expired."""
         before_start = excess.bytes_taken - excess.retained_bytes
         if not excess.horizon_ms:
             return excess.log_start_offset, before_start

@@ -9,7 +9,7 @@ This matters only if an erasure lies between the original and the retry. Nothing
 detects it and a later erasure removes it along with the original.
 
 The lookup is skipped for a partition or KV namespace that remembers only keys from after the *horizon*: the latest erasure, or
-the start of this leadership if that is later. The second covers a log restored from an archive, which need not contain the
+the start of this leadership if that is later. The latter covers a log restored from an archive, which need not contain the
 erasures that were applied to it.
 """
 

@@ -19,6 +19,7 @@ from array import array
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Sequence
 from itertools import accumulate
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from ayder.broker.rocket_memory import CHUNK_OVERHEAD_BYTES, VALUE_OVERHEAD_BYTES, RocketMemory
@@ -149,8 +150,11 @@ class RocketPartition(Partition):
             return 0
         target = self.bytes_taken + incoming_bytes - self.max_bytes
         at = bisect_left(self._chunks, target, lo=self._first_chunk, key=_bytes_before_of) - 1
-        whole = at >= self._first_chunk and self._chunks[at].first_beyond(target)[0] == self._chunks[at].count
-        return sum(chunk.charge for chunk in self._chunks[self._first_chunk : at + whole])
+        if at >= self._first_chunk:
+            dropped, _ = self._chunks[at].first_beyond(target)
+            if dropped == self._chunks[at].count:
+                at += 1
+        return sum(chunk.charge for chunk in self._chunks[self._first_chunk : at])
 
     def trim_for(self, incoming_bytes: int) -> None:
         """Apply size-based retention in advance, dropping the records that ``freed_by`` counts."""
@@ -158,7 +162,7 @@ class RocketPartition(Partition):
             self._keep_within(max(0, self.max_bytes - incoming_bytes))
 
     def _close(self) -> None:
-        """Encode the unencoded newest values as a chunk, which is never accounted more memory than the values were."""
+        """Encode the open chunk and add it to ``_chunks``. This never increases the memory that is charged."""
         if not self._open:
             return
         chunk = self._open_view or self._encode_open()
@@ -283,10 +287,10 @@ class RocketPartition(Partition):
         chunks = self._chunks
         at = bisect_left(chunks, time_ms, lo=self._first_chunk, key=_last_ms_of)
         if at < len(chunks):
-            found = chunks[at].base_offset + chunks[at].first_at(time_ms)
+            offset = chunks[at].base_offset + chunks[at].first_at(time_ms)
         else:
-            found = self.next_offset - len(self._open) + bisect_left(self._open_times, time_ms)
-        return max(self.log_start_offset, found)
+            offset = self.next_offset - len(self._open) + bisect_left(self._open_times, time_ms)
+        return max(self.log_start_offset, offset)
 
     def _view_open(self) -> _Chunk | None:
         """Return the open chunk as a run. The encoding is shared by all readers, and charged, until the next append."""
@@ -317,22 +321,16 @@ _DROPPED: Final = _Chunk(0, 0, 0, b"", 0, 0, bytes_before=0, last_ms=0, stamped=
 """Placeholder that takes a dropped chunk's slot until the chunk list is compacted."""
 
 
-def _bytes_before_of(chunk: _Chunk) -> int:
-    return chunk.bytes_before
-
-
-def _base_of(chunk: _Chunk) -> int:
-    return chunk.base_offset
-
-
-def _last_ms_of(chunk: _Chunk) -> int:
-    return chunk.last_ms
+_bytes_before_of: Final = attrgetter("bytes_before")
+_base_of: Final = attrgetter("base_offset")
+_last_ms_of: Final = attrgetter("last_ms")
 
 
 def reclaim_memory(incoming: Sequence[tuple[RocketPartition, int]], charge: int, now_ms: int) -> None:
-    """Free memory for a write by dropping expired records, and those that it would push out of a partition's size limit.
+    """Try to free ``charge`` bytes for a write. ``incoming`` pairs each partition with the record bytes that it will receive.
 
-    The latter are dropped only if that frees enough memory, so a rejected request never removes a retained record.
+    Expired records are always dropped. Those that the write would push out of a partition's size limit are dropped only if
+    that frees enough memory, so a rejected request never removes a retained record.
     """
     memory = incoming[0][0].memory
     for partition, _ in incoming:
@@ -350,10 +348,11 @@ def require_epoch(asked: str, partition: Partition) -> None:
     """
     epoch = partition.epoch if isinstance(partition, RocketPartition) and partition.live else None
     if epoch != asked:
-        now = f"the current epoch is {epoch}" if epoch else "the topic has no current epoch"
+        requested = f"epoch {asked}" if asked else "no epoch"
+        current = f"the current epoch is {epoch}" if epoch else "the topic has no current epoch"
         raise AyderError(
             ErrorCode.EPOCH_CHANGED,
-            f"the requested offset belongs to {f'epoch {asked}' if asked else 'no epoch'}, but {now}; offsets are valid only "
+            f"the requested offset belongs to {requested}, but {current}; offsets are valid only "
             "within their own epoch, so start reading again without the old offset or cursor",
             epoch=epoch,
         )
@@ -420,11 +419,13 @@ class RocketTopic:
                 return _duplicate_result(first, digest, runs)
             if first_partition.window.is_full:
                 raise self.key_limits.refusal()
-        self._charge(runs, key_charge := KEY_BYTES + RUN_BYTES * len(runs) if key else 0, now_ms)
+        key_charge = KEY_BYTES + RUN_BYTES * len(runs) if key else 0
+        self._charge(runs, key_charge, now_ms)
         taken = tuple((number, *self.partitions[number].add_run(run, now_ms)) for number, run in runs)
         if key:
             parts = tuple((base, count) for _, base, count in taken)
-            seen = Seen(taken[0][1], sum(count for _, count in parts), digest, log_index, now_ms, parts)
+            first_offset, _ = parts[0]
+            seen = Seen(first_offset, sum(count for _, count in parts), digest, log_index, now_ms, parts)
             first_partition.remember(key, seen, key_charge)
         return AppendResult(taken, False)
 

@@ -22,7 +22,7 @@ class RocketMemory:
         self.limit_bytes = limit_bytes
         self.used_bytes = 0
         self.refused = 0
-        """Requests refused because memory was full."""
+        """Number of requests that were rejected because memory was full."""
         self._reclaim = reclaim
 
     def take(self, size_bytes: int) -> None:

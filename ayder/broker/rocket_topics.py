@@ -18,6 +18,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from typing import Protocol
 
+import attrs
 import trio
 
 from ayder.broker.group_activity import GroupActivity
@@ -58,6 +59,7 @@ class HeldResponse(Protocol):
         """Send an error instead, because ``release`` raised."""
 
 
+@attrs.define(eq=False, repr=False, slots=False, kw_only=True)
 class RocketTopics:
     """The in-memory state of all rocket topics in their current epochs (periods of unbroken leadership).
 
@@ -65,32 +67,19 @@ class RocketTopics:
     end of the event-loop iteration.
     """
 
-    def __init__(
-        self,
-        *,
-        config: Config,
-        state: StateMachine,
-        proposals: Proposals,
-        proposer: Proposer,
-        wakeups: Wakeups,
-        group_activity: GroupActivity,
-        produced: Produced,
-        call_at_end: Callable[[Callable[[], None]], None],
-        clock_ms: Callable[[], int],
-        new_epoch: Callable[[], str],
-        supervisor: Supervisor,
-    ) -> None:
-        self._supervisor = supervisor
-        self._call_at_end = call_at_end
-        self._config = config
-        self._state = state
-        self._proposals = proposals
-        self._proposer = proposer
-        self._wakeups = wakeups
-        self._group_activity = group_activity
-        self._produced = produced
-        self._clock_ms = clock_ms
-        self._new_epoch = new_epoch
+    _config: Config
+    _state: StateMachine
+    _proposals: Proposals
+    _proposer: Proposer
+    _wakeups: Wakeups
+    _group_activity: GroupActivity
+    _produced: Produced
+    _call_at_end: Callable[[Callable[[], None]], None]
+    _clock_ms: Callable[[], int]
+    _new_epoch: Callable[[], str]
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self._live: dict[int, RocketTopic] = {}
         self._term = -1
         self._policy_version = -1
@@ -98,8 +87,8 @@ class RocketTopics:
         """When memory was last reclaimed."""
         self.groups = ConsumerGroups()
         """Offsets committed in current epochs. They are removed when their epoch ends."""
-        self.memory = RocketMemory(config.topics.rocket_memory_bytes, self._reclaim)
-        self.key_limits = KeyLimits(configured_policy(config))
+        self.memory = RocketMemory(self._config.topics.rocket_memory_bytes, self._reclaim)
+        self.key_limits = KeyLimits(configured_policy(self._config))
         """The idempotency key limits of rocket topics. They are not replicated, so they apply at any feature level."""
         self._held_responses: list[HeldResponse] = []
         self._delay_responses = trio.Event()
@@ -143,10 +132,9 @@ class RocketTopics:
         return live
 
     def _follow_state(self, live: RocketTopic, topic: Topic) -> None:
-        state = self._state
         live.grow(len(topic.partitions))
-        live.set_retention(lambda number: state.catalogue.effective_retention(topic, number))
-        live.correct_timestamps(state.timestamps.correction_ms)
+        live.set_retention(lambda number: self._state.catalogue.effective_retention(topic, number))
+        live.correct_timestamps(self._state.timestamps.correction_ms)
 
     def committed(self) -> ConsumerGroups:
         """Return the offsets committed in current epochs."""
@@ -187,10 +175,11 @@ class RocketTopics:
 
     def commit(self, commits: Sequence[CommitOffset]) -> list[bool]:
         """Apply validated commits. Return a flag for each, which is False if it would move backwards and was ignored."""
-        self._group_activity.committing({one.group for one in commits})
+        self._group_activity.committing({command.group for command in commits})
         commit, now_ms = self.groups.commit, self._clock_ms()
         return [
-            commit(one.group, partition_uid(one.topic_id, one.partition), one.offset, now_ms, reset=one.reset) for one in commits
+            commit(command.group, partition_uid(command.topic_id, command.partition), command.offset, now_ms, reset=command.reset)
+            for command in commits
         ]
 
     # -- responses ------------------------------------------------------------------------------------------------
@@ -240,7 +229,7 @@ class RocketTopics:
         """End the epochs of earlier terms and of deleted topics, and enforce retention in the others."""
         if not self._live:
             return
-        self.committed()
+        self.committed()  # ends those epochs
         now_ms = self._clock_ms()
         for live in self._live.values():
             if self._supervisor.is_due("rocket_sweep", subject := f"topic {live.topic_id}"):
@@ -265,10 +254,9 @@ class RocketTopics:
         return None if live is None or number >= len(live.partitions) else live.partitions[number]
 
     def _follow_catalogue(self) -> None:
-        state = self._state
-        self._policy_version = state.policy_version
+        self._policy_version = self._state.policy_version
         for topic_id, live in list(self._live.items()):
-            topic = state.catalogue.by_id.get(topic_id)
+            topic = self._state.catalogue.by_id.get(topic_id)
             if topic is None:
                 self._end(live)
             else:

@@ -13,6 +13,7 @@ import errno
 import logging
 from collections.abc import Callable, Generator, Iterator, Sequence
 
+import attrs
 import trio
 
 from ayder.model.errors import CorruptLog
@@ -26,10 +27,9 @@ _RECHECK_INTERVAL_S = 3600.0
 """Interval, in seconds, at which damaged files are rechecked between passes."""
 _BUSY_PAUSE_S = 0.05
 _BUSY_PAUSES = 20
-_ENDED = -1
-"""The value that ``_step`` returns when the whole file has been read."""
 
 
+@attrs.define(eq=False, repr=False, slots=False, kw_only=True)
 class Scrubber:
     """The scrub loop and its findings.
 
@@ -37,22 +37,14 @@ class Scrubber:
     in a worker thread at the start of a pass to list files.
     """
 
-    def __init__(
-        self,
-        *,
-        interval_s: float,
-        bytes_per_second: int,
-        clock_ms: Callable[[], int],
-        busy: Callable[[], bool],
-        sources: Sequence[Callable[[], list[Scrub]]],
-        supervisor: Supervisor,
-    ) -> None:
-        self._supervisor = supervisor
-        self._interval_s = interval_s
-        self._bytes_per_second = bytes_per_second
-        self._clock_ms = clock_ms
-        self._busy = busy
-        self._sources = sources
+    _interval_s: float
+    _bytes_per_second: int
+    _clock_ms: Callable[[], int]
+    _busy: Callable[[], bool]
+    _sources: Sequence[Callable[[], list[Scrub]]]
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self.damages: dict[str, str] = {}
         """A description of the damage by file name, kept until the file is repaired or deleted."""
         self.bytes_read = 0
@@ -72,14 +64,14 @@ class Scrubber:
                 await self.scrub()
             else:
                 await self.recheck_damaged()
-            now = trio.current_time()
-            await trio.sleep(max(0.0, min(due - now, _RECHECK_INTERVAL_S) if self.damages else due - now))
+            wait_s = max(0.0, due - trio.current_time())
+            await trio.sleep(min(wait_s, _RECHECK_INTERVAL_S) if self.damages else wait_s)
 
     async def scrub(self) -> None:
         """Make one pass over all files."""
         files = await self._files()
-        for one in files:
-            await self._read(one)
+        for file in files:
+            await self._read(file)
         self._forget_gone(files)
         self.last_pass_ms = self._clock_ms()
         logger.info("scrubbed", extra={"files": len(files), "damaged": len(self.damages)})
@@ -88,15 +80,15 @@ class Scrubber:
         """Read the damaged files again, and clear the findings for those that are now intact or deleted."""
         files = await self._files()
         self._forget_gone(files)
-        for one in files:
-            if one.name in self.damages:
-                await self._read(one)
+        for file in files:
+            if file.name in self.damages:
+                await self._read(file)
 
     async def _files(self) -> list[Scrub]:
-        return await trio.to_thread.run_sync(lambda: [one for source in self._sources for one in source()])
+        return await trio.to_thread.run_sync(lambda: [file for source in self._sources for file in source()])
 
     def _forget_gone(self, files: list[Scrub]) -> None:
-        for name in self.damages.keys() - {one.name for one in files}:
+        for name in self.damages.keys() - {file.name for file in files}:
             del self.damages[name]
 
     async def _read(self, file: Scrub) -> None:
@@ -107,14 +99,14 @@ class Scrubber:
     async def _verify(self, file: Scrub) -> None:
         steps = file.steps()
         try:
-            while (read := await trio.to_thread.run_sync(_step, steps)) != _ENDED:
+            while (read := await trio.to_thread.run_sync(_step, steps)) is not None:
                 self.bytes_read += read
                 await self._pause(read)
         except CorruptLog as damage:
-            self._found(file.name, str(damage))
+            self._note_damage(file.name, str(damage))
         except OSError as error:
             if error.errno == errno.EIO:
-                self._found(file.name, f"{file.name}: {error}")
+                self._note_damage(file.name, f"{file.name}: {error}")
             else:
                 logger.warning("could not read a file while scrubbing", extra={"file": file.name, "reason": str(error)})
         else:
@@ -123,7 +115,7 @@ class Scrubber:
             if isinstance(steps, Generator):
                 steps.close()
 
-    def _found(self, name: str, description: str) -> None:
+    def _note_damage(self, name: str, description: str) -> None:
         if name not in self.damages:
             self.damages_found += 1
             logger.error("scrubbing found a damaged file", extra={"file": name, "damage": description})
@@ -137,5 +129,5 @@ class Scrubber:
             await trio.sleep(_BUSY_PAUSE_S)
 
 
-def _step(steps: Iterator[int]) -> int:
-    return next(steps, _ENDED)
+def _step(steps: Iterator[int]) -> int | None:
+    return next(steps, None)

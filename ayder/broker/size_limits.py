@@ -10,13 +10,9 @@ class SizeLimits:
 
     def __init__(self) -> None:
         self.max_bytes: dict[int, int] = {}
-        """The limits by partition uid."""
+        """The limits by partition uid. The retention task replaces them when a policy changes."""
         self._exceeded: set[int] = set()
         self._woken = trio.Event()
-
-    def replace(self, max_bytes: dict[int, int]) -> None:
-        """Watch these limits from now on."""
-        self.max_bytes = max_bytes
 
     def check(self, partition: Partition | None) -> None:
         """Check a partition that has a limit and has just received records. ``None`` stands for one that was deleted."""

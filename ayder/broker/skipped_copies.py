@@ -31,10 +31,10 @@ class SkippedCopies:
 
     def forget_deleted(self, state: StateMachine) -> None:
         """Drop the ranges whose records no longer exist, so that they do not displace the others."""
-        for key, skipped in list(self._ranges.items()):
-            partition = state.catalogue.partition(key[1])
+        for (group, uid), skipped in list(self._ranges.items()):
+            partition = state.catalogue.partition(uid)
             if partition is None or skipped.stop <= partition.log_start_offset:
-                del self._ranges[key]
+                del self._ranges[group, uid]
 
     def lag(self, group: str, partition: Partition, committed_offset: int) -> int:
         """Return ``Partition.lag`` without the copies that the group has skipped."""

@@ -16,6 +16,7 @@ See guarantees TTL-5 and P-6, and ADR 0031.
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from typing import NamedTuple
 
 from ayder.broker.state.timestamps import Timestamps
 from ayder.model.clocks import LogClock
@@ -34,19 +35,28 @@ _AGREEMENT_MS = 5_000
 """Clocks within this many milliseconds of each other are considered to agree."""
 
 
-def common_difference(differences: Sequence[int], voters: int) -> tuple[int, int | None] | None:
-    """Combine the nodes' clock differences into (median, smallest difference of an agreeing majority or ``None``).
+class ClockDifference(NamedTuple):
+    """How far the voters' wall clocks are ahead of the timestamps of new records."""
+
+    median_ms: int
+    agreed_ms: int | None
+    """The smallest difference in a majority of clocks that agree, or ``None`` if there is no such majority."""
+
+
+def common_difference(differences: Sequence[int], voters: int) -> ClockDifference | None:
+    """Combine the nodes' clock differences, or return ``None`` if fewer than a majority of the voters reported one.
 
     With an even number of differences, the median is the middle value closer to zero. A single voter never counts as an
-    agreeing majority. Returns ``None`` if fewer than a majority of the voters reported.
+    agreeing majority.
     """
     if len(differences) <= voters // 2:
         return None
     ordered = sorted(differences)
     at = len(ordered) // 2
     median = ordered[at] if len(ordered) % 2 else min(ordered[at - 1 : at + 1], key=abs)
-    agreeing = [one for one in ordered if abs(one - median) <= _AGREEMENT_MS]
-    return median, min(agreeing) if voters > 1 and len(agreeing) > voters // 2 else None
+    agreeing = [difference for difference in ordered if abs(difference - median) <= _AGREEMENT_MS]
+    is_majority = voters > 1 and len(agreeing) > voters // 2
+    return ClockDifference(median, min(agreeing) if is_majority else None)
 
 
 class Timekeeper:
@@ -70,8 +80,8 @@ class Timekeeper:
     def observe(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int) -> None:
         """On a follower, note when the wall clocks agree with the leader's timestamps, so that downtime is not counted twice."""
         if self.resuming or not self._counts_all:
-            found = common_difference(self._differences(timestamps, wall_clocks), voters)
-            if found is not None and abs(found[0]) < STEP_MS:
+            common = common_difference(self._differences(timestamps, wall_clocks), voters)
+            if common is not None and abs(common.median_ms) < STEP_MS:
                 self._counts_all, self.resuming = True, False
 
     def check(self, timestamps: Timestamps, wall_clocks: Sequence[int], voters: int, oldest_ms: int) -> None:
@@ -81,27 +91,28 @@ class Timekeeper:
         nothing has changed and the next call retries.
         """
         now_ms = self.clock.now_ms()
-        found = common_difference(self._differences(timestamps, wall_clocks), voters)
-        if found is None or self._is_pending(timestamps, now_ms):
+        common = common_difference(self._differences(timestamps, wall_clocks), voters)
+        if common is None or self._is_pending(timestamps, now_ms):
             return
-        difference_ms, agreed_ms = found
+        difference_ms, agreed_ms = common
         uncounted_ms = timestamps.uncounted_ms
         since_ms = now_ms - timestamps.stretches[-1].since_ms if timestamps.stretches else DAY_MS
-        if self.resuming:
+        min_step_ms = _LARGE_STEP_MS if since_ms < _MIN_CORRECTION_INTERVAL_MS else STEP_MS
+        if self.resuming:  # log time was stopped deliberately
             if abs(difference_ms) >= STEP_MS or uncounted_ms is not None:
                 self._correct(timestamps, difference_ms, None, oldest_ms)
             else:  # only once the correction has been applied, because a proposal can be lost
                 self.resuming = False
-        elif not self._counts_all and difference_ms >= STEP_MS:
+        elif not self._counts_all and difference_ms >= STEP_MS:  # time may have passed while all machines were off
             if agreed_ms is not None:
                 self.clock.advance(max(agreed_ms, 0))
             else:
                 if uncounted_ms is None:
                     uncounted_ms = timestamps.correction_ms - timestamps.latest_correction(now_ms - DAY_MS)
                 self._correct(timestamps, difference_ms, uncounted_ms + difference_ms, oldest_ms)
-        elif abs(difference_ms) >= (_LARGE_STEP_MS if since_ms < _MIN_CORRECTION_INTERVAL_MS else STEP_MS):
+        elif abs(difference_ms) >= min_step_ms:  # a clock was adjusted
             self._correct(timestamps, difference_ms, None if uncounted_ms is None else uncounted_ms + difference_ms, oldest_ms)
-        elif uncounted_ms is not None and (agreed_ms is not None or since_ms >= DAY_MS):
+        elif uncounted_ms is not None and (agreed_ms is not None or since_ms >= DAY_MS):  # earlier downtime is now confirmed
             self.count(timestamps, oldest_ms)
         self._counts_all = True
 

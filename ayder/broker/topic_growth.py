@@ -23,22 +23,22 @@ from ayder.model.errors import AyderError, ErrorCode
 _NEVER_NS: Final = (1 << 63) - 1
 
 
-class _Growth(CommandWaiter):
+class _PartitionsAdded(CommandWaiter):
     """Waits, without a deadline, until partitions have been added, and then releases the writes that were held back."""
 
-    __slots__ = ("_broker", "_topic_id")
+    __slots__ = ("_growing", "_topic_id")
 
-    def __init__(self, broker: Broker, topic_id: int) -> None:
+    def __init__(self, growing: dict[int, trio.Event], topic_id: int) -> None:
         super().__init__(_NEVER_NS)
-        self._broker, self._topic_id = broker, topic_id
+        self._growing, self._topic_id = growing, topic_id
 
     def applied(self, result: Any, log_index: int) -> None:
         super().applied(result, log_index)
-        self._broker.growing.pop(self._topic_id).set()
+        self._growing.pop(self._topic_id).set()
 
     def failed(self, error: AyderError) -> None:
         super().failed(error)
-        self._broker.growing.pop(self._topic_id).set()
+        self._growing.pop(self._topic_id).set()
 
 
 async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, partitions: int) -> TopicChanged:
@@ -55,11 +55,11 @@ async def more_partitions(broker: Broker, levels: FeatureLevels, topic: Topic, p
             raise topic.refuse_fewer()
         return TopicChanged(topic, False)
     levels.propose(PARTITIONS_LEVEL)
-    growth = _Growth(broker, topic.topic_id)
-    broker.submit(*encode_command(GrowTopic(topic.topic_id, partitions)), growth)
+    added = _PartitionsAdded(broker.growing, topic.topic_id)
+    broker.submit(*encode_command(GrowTopic(topic.topic_id, partitions)), added)
     broker.growing[topic.topic_id] = trio.Event()
-    with trio.move_on_after(broker.config.http.default_produce_timeout_ms / 1000):
-        result, _ = await growth.result()
+    with trio.move_on_after(broker.proposer.timeout_s):
+        result, _ = await added.result()
         assert isinstance(result, TopicChanged), result
         return result
     raise AyderError(
@@ -72,7 +72,7 @@ async def growth_settled(broker: Broker, topic: Topic) -> None:
     in_progress = broker.growing.get(topic.topic_id)
     if in_progress is None:
         return
-    with trio.move_on_after(broker.config.http.default_produce_timeout_ms / 1000):
+    with trio.move_on_after(broker.proposer.timeout_s):
         await in_progress.wait()
         return
     raise AyderError(

@@ -81,7 +81,8 @@ async def wait_for_records(fetcher: Fetcher, partitions: Sequence[Partition], po
 class _PageBuilder:
     """Builds one ``TopicPage`` from the records in memory, or finds out which records must be loaded first.
 
-    A builder is valid only until the next ``await``.
+    The partitions that have records wait in one line, which is stored in three parts: ``_turns``, ``_unvisited`` and
+    ``_served``, in that order. A builder is valid only until the next ``await``.
     """
 
     def __init__(self, asked: TopicRead, fetcher: Fetcher, held: HeldRuns | None = None) -> None:
@@ -97,12 +98,10 @@ class _PageBuilder:
         self._keeps_turn: int | None = None
         """The first partition whose part ends inside an oversized run."""
         count = len(asked.partitions)
-        for number in [
-            number for number, partition in enumerate(asked.partitions) if offsets[number] < partition.log_start_offset
-        ]:
-            start = asked.partitions[number].log_start_offset
-            self._skipped.append(Skipped(number, offsets[number], start))
-            offsets[number] = start
+        for number, partition in enumerate(asked.partitions):
+            if offsets[number] < partition.log_start_offset:
+                self._skipped.append(Skipped(number, offsets[number], partition.log_start_offset))
+                offsets[number] = partition.log_start_offset
         turn, known = asked.position.turn % count, min(count, len(asked.ends))
         self._unvisited = (n for n in chain(range(turn, known), range(min(turn, known))) if offsets[n] < asked.ends[n])
         """The partitions with records that are not in ``_turns`` yet. They are found lazily, because there may be thousands."""
@@ -111,6 +110,7 @@ class _PageBuilder:
         self._served: deque[int] = deque()
         """The partitions that have had their turn and have more records. They follow ``_unvisited``."""
         self._is_wide = len(self._turns) > SHARES
+        """Whether more partitions are waiting than can share one page."""
         self._sharing = 0
         """Number of partitions that have yet to get their share in the current round."""
 
@@ -140,7 +140,10 @@ class _PageBuilder:
         return True
 
     def missing(self, held: HeldRuns) -> list[Read]:
-        """Return the reads that should complete the page after ``fill`` has failed, and hold the runs found so far."""
+        """Return the disk reads that should complete the page, after ``fill`` has returned false.
+
+        The rest of the page is estimated from average record sizes. The runs found so far are added to ``held``.
+        """
         reads: dict[int, Read] = {}
         for read in self._reads():
             uid = read.partition.uid

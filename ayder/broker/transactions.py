@@ -72,9 +72,10 @@ class Transaction:
     def must_wait(self, view: TransactionView) -> bool:
         """Return whether this transaction reads state that an earlier transaction in the same log entry changes."""
         changed = view.changed
-        return bool(changed) and (
-            self.use.identity in changed or any(one in changed for operation in self.operations for one in operation.reads)
-        )
+        if not changed:
+            return False
+        reads = (identifier for operation in self.operations for identifier in operation.reads)
+        return self.use.identity in changed or not changed.isdisjoint(reads)
 
     def evaluate(self, view: TransactionView) -> Outcome:
         """Evaluate the operations in order. Raises ``KvDamaged``."""
@@ -85,18 +86,19 @@ class Transaction:
             except AyderError as error:
                 details = {"operation": number, **error.details}
                 return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", details))
-        appends = [one for one in self.operations if isinstance(one, Append)]
-        return Outcome(tuple((partition_of(one.uid), view.end(one.uid) + one.place) for one in appends))
+        appends = [operation for operation in self.operations if isinstance(operation, Append)]
+        return Outcome(tuple((partition_of(append.uid), view.end(append.uid) + append.place) for append in appends))
 
     def commands(self, outcome: Outcome, erasures: Sequence[Erasure]) -> list[tuple[int, bytes]]:
-        """Return the encoded commands that implement the outcome. The first command's result goes to the waiter."""
-        counts = () if outcome.refusal else self.operations
-        changes = [(one.tag, one.body) for one in counts if isinstance(one, KeyChange)]
+        """Return the encoded commands that write the outcome to the log. The first command's result goes to the waiter."""
+        effective = () if outcome.refusal else self.operations
+        changes = [(operation.tag, operation.body) for operation in effective if isinstance(operation, KeyChange)]
         commands = [(KV_TRANSACTION, encode_transaction(self.use, _encode_outcome(outcome), changes))]
         if not outcome.refusal:
             commands += [(RUN, without_erased(run, self.copies.get(uid, ()), erasures)) for uid, _, run in self.runs]
-        commands += [one.command for one in counts if isinstance(one, Settle)]
-        commits = tuple(command for one in counts if isinstance(one, Commit | CommitAll) for command in one.commands)
+        commands += [operation.command for operation in effective if isinstance(operation, Settle)]
+        committing = [operation for operation in effective if isinstance(operation, Commit | CommitAll)]
+        commits = tuple(command for operation in committing for command in operation.commands)
         if commits:
             commands.append(encode_command(CommitOffsets(commits)))
         return commands
@@ -151,12 +153,8 @@ class TransactionQueue:
                 outcome = _evaluate(transaction, view)
             except KvDamaged as damage:
                 state.kv.report(damage)
-                self._fail(
-                    transaction,
-                    AyderError(
-                        ErrorCode.KEYS_DAMAGED, f"the KV store is damaged and is being restored; nothing happened: {damage}"
-                    ),
-                )
+                text = f"the KV store is damaged and is being restored; nothing happened: {damage}"
+                self._fail(transaction, AyderError(ErrorCode.KEYS_DAMAGED, text))
                 outcome = None
             except Exception as error:  # evaluation changes nothing, so only this transaction is affected
                 transaction.waiter.done, outcome = True, None
@@ -182,15 +180,14 @@ class TransactionQueue:
 
     def expire(self, now_ns: int) -> None:
         """Fail the transactions whose deadline has passed."""
-        late = [one for one in self._waiting if one.waiter.deadline_ns <= now_ns]
+        late = [transaction for transaction in self._waiting if transaction.waiter.deadline_ns <= now_ns]
         if not late:
             return
-        self._waiting = deque(one for one in self._waiting if one.waiter.deadline_ns > now_ns)
-        self.size_bytes = sum(one.size_bytes for one in self._waiting)
-        for one in late:
-            self._fail(
-                one, AyderError(ErrorCode.NO_QUORUM, "timed out waiting for earlier writes to be committed; nothing happened")
-            )
+        self._waiting = deque(transaction for transaction in self._waiting if transaction.waiter.deadline_ns > now_ns)
+        self.size_bytes = sum(transaction.size_bytes for transaction in self._waiting)
+        for transaction in late:
+            text = "timed out waiting for earlier writes to be committed; nothing happened"
+            self._fail(transaction, AyderError(ErrorCode.NO_QUORUM, text))
 
     def _fail(self, transaction: Transaction, error: AyderError) -> None:
         waiter = transaction.waiter
@@ -202,16 +199,16 @@ class TransactionQueue:
 def _evaluate(transaction: Transaction, view: TransactionView) -> Outcome | None:
     """Return a transaction's outcome. If it is a retry, notify its waiter and return ``None``. Raises ``KvDamaged``."""
     known = first_outcome(view.state.kv, transaction.use, view.now_ms)
-    if known is not None:
-        first, result = known
-        transaction.waiter.done = True
-        if first.digest == transaction.use.digest:
-            transaction.waiter.applied(result, first.log_index)
-        else:
-            text = (
-                "this idempotency key was already used with a different transaction; nothing happened, and the original "
-                "result is unchanged"
-            )
-            transaction.waiter.failed(AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
-        return None
-    return transaction.evaluate(view)
+    if known is None:
+        return transaction.evaluate(view)
+    first, result = known
+    transaction.waiter.done = True
+    if first.digest == transaction.use.digest:
+        transaction.waiter.applied(result, first.log_index)
+    else:
+        text = (
+            "this idempotency key was already used with a different transaction; nothing happened, and the original "
+            "result is unchanged"
+        )
+        transaction.waiter.failed(AyderError(ErrorCode.IDEMPOTENCY_KEY_REUSED, text, batch_id=first.log_index))
+    return None

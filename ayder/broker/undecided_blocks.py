@@ -19,6 +19,8 @@ from ayder.broker.state.machine import Result
 from ayder.model.entries import LogEntry, LogIndex, Term
 from ayder.model.errors import AyderError, ErrorCode
 
+_UNKNOWN_OUTCOME = "leadership was lost and a snapshot replaced this node's log, so it is unknown whether the write was applied"
+
 
 @attrs.frozen(slots=True)
 class _Undecided:
@@ -46,24 +48,18 @@ class UndecidedBlocks:
         The block that ``entry`` holds completes, and blocks that can no longer be committed fail with ``replaced``. If a
         snapshot replaced the preceding entries, the outcome of their blocks is unknown.
         """
-        settled = [one for one in self._blocks if one.index <= entry.index or one.term < entry.term]
+        settled = [undecided for undecided in self._blocks if undecided.index <= entry.index or undecided.term < entry.term]
         if not settled:
             return
-        self._blocks = [one for one in self._blocks if one not in settled]
-        for one in settled:
-            if one.index < entry.index:
-                one.block.fail(
-                    AyderError(
-                        ErrorCode.COMMIT_TIMEOUT,
-                        "leadership was lost and a snapshot replaced this node's log, so it is unknown whether the write was "
-                        "applied",
-                    )
-                )
-            elif one.index == entry.index and one.term == entry.term:
-                one.block.complete(results, entry.index)
+        self._blocks = [undecided for undecided in self._blocks if undecided not in settled]
+        for undecided in settled:
+            if undecided.index < entry.index:
+                undecided.block.fail(AyderError(ErrorCode.COMMIT_TIMEOUT, _UNKNOWN_OUTCOME))
+            elif undecided.index == entry.index and undecided.term == entry.term:
+                undecided.block.complete(results, entry.index)
             else:
-                one.block.fail(replaced)
+                undecided.block.fail(replaced)
 
     def expire(self, now_ns: int) -> None:
-        for one in self._blocks:
-            one.block.expire(now_ns)
+        for undecided in self._blocks:
+            undecided.block.expire(now_ns)

@@ -88,8 +88,8 @@ class Backups:
             with trio.fail_after(TIMEOUT_S):
                 await self._while_committing(self._wait_until_current)
                 async with self._taking:
-                    kv_index = await self._kv_flusher.export_changes(self._cleaner.collectable_index)
-                    await self._while_committing(partial(self._cleaner.seal_until, self._state.applied_index))
+                    kv_index = await self._kv_flusher.export_changes(self._cleaner.sealer.collectable_index)
+                    await self._while_committing(partial(self._cleaner.sealer.seal_until, self._state.applied_index))
                     index, size = await trio.to_thread.run_sync(snapshots.measure)
         except StorageFull as full:
             raise AyderError(ErrorCode.STORAGE_FULL, str(full)) from full

@@ -55,7 +55,7 @@ async def begin(client, written):
 async def fill_segments(client, count):
     for _ in range(count):
         await client.produce("t", VALUE)
-        await client.node.cleaner.seal_ended()
+        await client.node.cleaner.sealer.seal_ended()
 
 
 def replayed_bytes(client):
@@ -125,7 +125,7 @@ async def test_a_topic_that_is_deleted_before_its_segments_are_sealed_is_reclaim
             for _ in range(8):
                 await client.produce("t", VALUE)
             await client.call("DELETE", "/broker/topics/t", ok=200)
-        await cleaner.seal_ended()
+        await cleaner.sealer.seal_ended()
         assert await cleaner.reclaim(cleaner._enough_bytes()) > 8 * SEGMENT_BYTES
 
 
@@ -139,7 +139,7 @@ async def test_a_backup_includes_sealed_segments_whose_checkpoint_was_skipped(tm
         with trio.fail_after(30):
             while not broker.store.segments()[-2].sealed or broker.store.segments()[-1].last_index:
                 broker.segment_ends.segment_rolled()
-                await client.node.cleaner.seal_ended()
+                await client.node.cleaner.sealer.seal_ended()
         assert len(written) == 1
         archive = await download(client, tmp_path / "backup.tar")
     async with node_in(restored(archive, tmp_path / "b")) as copy:
@@ -165,7 +165,7 @@ async def test_kv_exports_with_a_long_history_are_no_larger_than_twice_the_log(t
     async with living(tmp_path) as client:
         for _ in range(puts):
             await put(client, b"k", value)
-            await client.node.cleaner.seal_ended()
+            await client.node.cleaner.sealer.seal_ended()
             await client.node.cleaner.collect()
             exports |= {path.name: path.stat().st_size for path in (tmp_path / "checkpoints").glob("*.kvx")}
     assert len(exports) > 1 and sum(exports.values()) <= 2 * puts * len(value)

@@ -64,7 +64,7 @@ def test_the_level_waits_for_every_member(level: int, peers: Any, saved: Any, co
     assert broker.first == [] and connections.oldest_version == 1
 
 
-def test_the_level_is_raised_before_the_first_command_and_older_nodes_are_then_refused() -> None:
+def test_the_level_is_raised_before_the_first_command_and_older_nodes_are_then_rejected() -> None:
     broker, connections = Broker(), network(b=3, learner=0)
     levels = levels_of(broker, connections, {"learner": 4})
     levels.put_first(1, COMMAND)
@@ -92,7 +92,7 @@ def test_level_3_includes_the_markers_of_the_levels_that_it_passes(start: int) -
     assert connections.oldest_version == 5
 
 
-def test_a_node_that_starts_above_level_0_refuses_older_ones_at_once() -> None:
+def test_a_node_that_starts_above_level_0_rejects_older_ones_at_once() -> None:
     connections = network(b=2)
     PeerReleases(SimpleNamespace(level=1), None, connections)
     assert connections.oldest_version == 3

@@ -52,7 +52,7 @@ async def test_a_fully_overwritten_segment_is_sealed_with_its_predecessor(tmp_pa
     store, broker, cleaner = begin(tmp_path)
     write_history(store)
     apply(store, broker, 1, 2, 3, 4, 5, 6, 7)
-    assert await cleaner.seal_ended()
+    assert await cleaner.sealer.seal_ended()
     assert [info.sealed for info in store.segments()] == [True, True, True, True, False]
     store.close()
     again = open_store(tmp_path)
@@ -69,9 +69,9 @@ async def test_a_fully_overwritten_segment_is_sealed_after_a_restart(tmp_path: P
     store.close()
     store, broker, cleaner = begin(tmp_path)
     apply(store, broker, 3, 4, 5, 6, 7)
-    assert await cleaner.seal_ended()
+    assert await cleaner.sealer.seal_ended()
     assert [info.sealed for info in store.segments()] == [True, True, True, True, False]
-    assert cleaner.collectable_index < broker.applied_index
+    assert cleaner.sealer.collectable_index < broker.applied_index
     store.close()
 
 
@@ -80,7 +80,7 @@ async def test_a_fully_overwritten_first_segment_is_sealed(tmp_path: Path) -> No
     for index, term in ((1, 1), (2, 1), (1, 2), (2, 2), (3, 2)):
         store.append([noop(index, term)], HardState(term))
     apply(store, broker, 1, 2, 3)
-    assert await cleaner.seal_ended()
+    assert await cleaner.sealer.seal_ended()
     assert [info.sealed for info in store.segments()] == [True, True, False]
     newest = FileCheckpointStore(tmp_path / "checkpoints").newest()
     assert newest is not None and newest[0] == 2

@@ -130,7 +130,7 @@ async def test_an_entry_that_arrives_just_before_the_roll_does_not_prevent_recla
         cleaner, seal_until = leader.node.cleaner, leader.node.cleaner.sealer.seal_until
 
         async def append_then_seal(target: int) -> None:
-            assert await cleaner.append_entry()
+            assert await cleaner.sealer.append_entry()
             await seal_until(target)
 
         await fill(leader)
@@ -148,6 +148,6 @@ async def test_a_backup_right_after_a_deletion_does_not_prevent_reclamation(
     async with running(**SETTINGS, storage__data_dir=str(tmp_path)) as client:
         await fill(client)
         await delete_records(client)
-        await client.node.cleaner.seal_until(client.node.broker.applied_index)
+        await client.node.cleaner.sealer.seal_until(client.node.broker.applied_index)
         await client.post("/admin/sealed/gc", {})
         assert log_bytes(client) < 3 * RECORD_BYTES

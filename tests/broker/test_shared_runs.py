@@ -172,7 +172,7 @@ async def test_every_record_fails_if_the_topic_is_deleted_first():
         assert await together(client, b"a", b"b") == [ErrorCode.TOPIC_NOT_FOUND] * 2
 
 
-async def test_the_memory_limit_refuses_new_keys_and_still_answers_retries():
+async def test_the_memory_limit_rejects_new_keys_and_still_serves_retries():
     async with running(topics__idempotency_window_entries=8) as client:
         await create(client)
         client.node.broker.before_idempotent_write = lambda: None

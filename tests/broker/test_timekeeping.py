@@ -179,7 +179,7 @@ def test_a_clock_that_boots_a_month_ahead_and_is_corrected_adds_no_downtime() ->
     assert abs(group.error_ms()) <= SECOND_MS
 
 
-def test_a_refused_command_changes_nothing_and_is_tried_again() -> None:
+def test_a_rejected_command_changes_nothing_and_is_tried_again() -> None:
     group = Group(1)
     group.switch_off(HOUR_MS)
     group.refuses = True

@@ -15,7 +15,7 @@ async def fill(cluster: Cluster, count: int) -> None:
         await cluster.leader.produce("t", RECORD)
     await cluster.settle()
     for client in cluster.clients.values():
-        await client.node.cleaner.seal_ended()
+        await client.node.cleaner.sealer.seal_ended()
 
 
 async def test_a_log_compacted_past_the_newest_export_of_unchanged_keys_survives_a_restart(tmp_path: Path) -> None:

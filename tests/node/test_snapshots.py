@@ -112,7 +112,7 @@ async def test_a_snapshot_has_the_log_time_of_its_last_entry(tmp_path: Path) -> 
     places[1:] = member.store.append([next_one], None)
     for entry, place in zip((kept, next_one), places, strict=True):
         member.broker.apply(entry, place)
-    assert await member.cleaner.seal_ended()
+    assert await member.cleaner.sealer.seal_ended()
     manifest = member.snapshots.pin().manifest
     assert (manifest.index, manifest.term, manifest.log_time_ms) == (1, 1, 3000)
     member.store.close()
@@ -147,7 +147,7 @@ async def test_installing_a_snapshot_replaces_the_state_and_readers_continue(tmp
             client.node.broker.topic("kept").partitions[0], held.next_offset - 3, 3, 1 << 20
         )
         assert page.next_offset == leader_page.next_offset == 50
-        assert first.cleaner.collectable_index == 0, "nothing lies behind two checkpoints"
+        assert first.cleaner.sealer.collectable_index == 0, "nothing lies behind two checkpoints"
         first.store.close()
 
 
@@ -251,7 +251,7 @@ async def test_a_cluster_member_keeps_the_newest_log_bytes(tmp_path: Path, kept:
         await sealed(client)
         sizes = {info.last_index: info.size_bytes for info in broker.store.segments()}
         alone = cleaner.eligibility.limit()
-        assert alone == cleaner.collectable_index > 0
+        assert alone == cleaner.sealer.collectable_index > 0
         as_member(broker, snapshots, kept)
         limit = cleaner.eligibility.limit()
         assert limit <= alone
@@ -286,7 +286,7 @@ async def test_the_previous_checkpoint_makes_a_snapshot_if_the_newest_is_corrupt
         before, newest = sorted((tmp_path / "checkpoints").glob("*.ckp"))[-2:]
         newest.write_bytes(newest.read_bytes()[:-1] + b"?")
         pinned = snapshots.pin()
-        assert pinned.manifest.index == int(before.stem.partition("-")[2], 16) == cleaner.collectable_index
+        assert pinned.manifest.index == int(before.stem.partition("-")[2], 16) == cleaner.sealer.collectable_index
         pinned.release()
 
 

@@ -58,13 +58,13 @@ class Months:
             if not info.sealed:
                 store.seal(info.segment_id, self.applied.ends_at[info.end_index])
         starts = {topic_of(min(self.starts)): tuple(start for _, start in sorted(self.starts.items()))}
-        collector = SegmentCollector(store, starts, 0.5, OPTIONS.segment_bytes)
+        collector = SegmentCollector(store, starts, 0.5)
         assert collector.log_starts == self.starts
         covered = [info for info in store.segments() if info.sealed][:-2]
         for info in collector.worth_collecting(covered):
             collector.collect(info)
         left = {info.segment_id: info.size_bytes for info in store.segments()}
-        for group in neighbours_to_join(store.segments(), {i.segment_id for i in covered} & left.keys(), collector.max_bytes):
+        for group in neighbours_to_join(store.segments(), {i.segment_id for i in covered} & left.keys(), OPTIONS.segment_bytes):
             self.copied_bytes += sum(left[segment_id] for segment_id in group)
             collector.join(group)
 

@@ -95,7 +95,7 @@ async def test_a_node_runs_on_a_plug_in_store_across_a_restart(tmp_path: Path, l
             for number in range(10):
                 await client.produce("orders", b"%d" % (10 * life + number))
             await client.call("PUT", f"/kv/ns/{life}", b"kept", ok=200)
-            await client.node.cleaner.seal_ended()
+            await client.node.cleaner.sealer.seal_ended()
             assert await values(client) == [str(number) for number in range(10 * (life + 1))]
             assert len((await client.get("/kv/ns"))["items"]) == life + 1
             assert any(info.sealed for info in client.node.broker.store.segments())
@@ -156,7 +156,7 @@ async def test_a_member_without_snapshots_says_when_it_needs_one(tmp_path: Path)
         await cluster.leader.post("/broker/delete-before", {"topic": "orders", "partition": 0, "before_offset": 41})
         await cluster.settle()
         for client in cluster.clients.values():
-            await client.node.cleaner.seal_ended()
+            await client.node.cleaner.sealer.seal_ended()
             await client.node.cleaner.collect()
             assert client.node.broker.store.first_index > 10
         await cluster.start("n2")

@@ -51,7 +51,7 @@ class Log:
         return [info for info in self.store.segments() if info.sealed]
 
     def collectable(self):
-        collector = SegmentCollector(self.store, dict(self.starts), 0.5, 1 << 20)
+        collector = SegmentCollector(self.store, dict(self.starts), 0.5)
         return [info.segment_id for info in collector.worth_collecting(self.sealed())]
 
 

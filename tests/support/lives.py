@@ -138,6 +138,6 @@ async def fill_and_trim(client: Client, seed: int) -> None:
     await client.post("/broker/delete-before", {"topic": "t", "partition": 0, "before_offset": end})
     await live(client, seed + 2, 30)
     await sealed(client)
-    while client.node.cleaner.collectable_index <= filled:  # on a slow machine several segments share a checkpoint
+    while client.node.cleaner.sealer.collectable_index <= filled:  # on a slow machine several segments share a checkpoint
         await live(client, seed + 3, 10)
         await sealed(client)

@@ -11,6 +11,8 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
+import attrs
+
 from ayder.broker.cleaning.dependent import LogDependent
 from ayder.broker.cleaning.full_disk import DiskSpace
 from ayder.broker.cleaning.sealing import Sealer
@@ -27,26 +29,19 @@ _LOG_OVERHEAD = 2
 """Ratio of a small record's size in the log to the size of its data."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Eligibility:
     """The limits on cleaning one node's log."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        sealer: Sealer,
-        disk: DiskSpace,
-        kv: LogDependent | None,
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._sealer = sealer
-        self._disk = disk
-        self._kv = kv
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _sealer: Sealer
+    _disk: DiskSpace
+    _kv: LogDependent | None
+
+    def __attrs_post_init__(self) -> None:
         self.archived_index: Callable[[], LogIndex | None] = lambda: None
         """Returns the index of the last archived entry, or ``None`` if this node is not writing an archive."""
         self.confirmed_in_archive: Callable[[], LogIndex] | None = None
@@ -102,7 +97,7 @@ class Eligibility:
         return limit if pinned_index is None else min(limit, pinned_index)
 
     def packing_limit(self) -> LogIndex:
-        """Return the ``limit`` for packing a segment that no other reason requires to be rewritten.
+        """Return the ``limit`` for a segment that would be rewritten only in order to pack it.
 
         Packing can wait, so it never leaves a gap in the archive, and a leader keeps ``storage.follower_lag_bytes`` for a
         follower that needs them even if a snapshot would be smaller. It keeps nothing that every voter already has.
@@ -133,9 +128,8 @@ class Eligibility:
         """Estimate how many bytes of log are as expensive to send to a follower as a snapshot. Return 0 on a full disk."""
         if self._disk.is_full():
             return 0
-        state = self._state
-        retained = state.kv.live_bytes + sum(partition.retained_bytes for _, partition in state.catalogue.partitions())
-        return max(_MIN_LAG_BYTES, _LOG_OVERHEAD * retained)
+        record_bytes = sum(partition.retained_bytes for _, partition in self._state.catalogue.partitions())
+        return max(_MIN_LAG_BYTES, _LOG_OVERHEAD * (record_bytes + self._state.kv.live_bytes))
 
     def _archive_limit(self) -> LogIndex:
         """Return the index after which entries are kept until they are archived.

@@ -15,6 +15,7 @@ import logging
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import attrs
 import trio
 
 from ayder.broker.cleaning.dependent import LogDependent
@@ -38,45 +39,34 @@ _FOLLOWER_POLL_S, _FOLLOWER_POLLS = 0.1, 100
 """Interval and number of checks while the leader waits for lagging followers."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class SegmentEraser:
     """Removes erased data from one node's files. ``collecting`` is the lock that is held while segments are changed."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        store: LogStore,
-        erased: ErasedRecords,
-        kv: LogDependent | None,
-        *,
-        sealer: Sealer,
-        eligibility: Eligibility,
-        disk: DiskSpace,
-        packer: Packer,
-        collecting: trio.Lock,
-        supervisor: Supervisor,
-    ) -> None:
-        self._driver = driver
-        self._store = store
-        self._erased = erased
-        self._kv = kv
-        self._sealer = sealer
-        self._eligibility = eligibility
-        self._disk = disk
-        self._packer = packer
-        self._collecting = collecting
-        self._supervisor = supervisor
+    _driver: Driver
+    _store: LogStore
+    _erased: ErasedRecords
+    _kv: LogDependent | None
+    _sealer: Sealer
+    _eligibility: Eligibility
+    _disk: DiskSpace
+    _packer: Packer
+    _collecting: trio.Lock
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
         self._holds_erased: dict[SegmentInfo, bool] = {}
-        """The result for each segment that has been searched. A merged segment has different metadata, so it has none."""
+        """Whether each searched segment contains erased records. A merge changes the key, so the result is searched again."""
         self._searched_for: tuple[Mask, int] | None = None
-        """The mask, and the number of times that the files had been replaced, for which those results hold."""
+        """The mask and the value of ``ErasedRecords.replacements`` for which ``_holds_erased`` is valid."""
 
     async def erase(self, mask: Mask, until: LogIndex) -> bool:
-        """Make one attempt to erase what matches ``mask`` up to log index ``until``, and return whether nothing remains."""
+        """Try to remove the data that matches ``mask`` from the log up to index ``until``. Return whether all of it is gone."""
         store = self._store
         if not erases_records(store) or not self._eligibility.may_collect:
             return False
         try:
-            if mask.deleted and self._kv is not None and not await self._forget_deleted_keys(self._kv, until):
+            if mask.deleted and self._kv is not None and not await self._erase_from_kv(self._kv, until):
                 return False
             end = self._sealer.end_of_segment(until)
             if not await self._cover(end):
@@ -87,16 +77,16 @@ class SegmentEraser:
             _log_retry(error)
             return False
 
-    async def _forget_deleted_keys(self, kv: LogDependent, until: LogIndex) -> bool:
+    async def _erase_from_kv(self, kv: LogDependent, until: LogIndex) -> bool:
         """Rewrite the KV store's files, once per erasure, and return whether all older KV export files are gone too."""
         erased = self._erased
-        if erased.keys_until < until:
+        if erased.kv_rewritten_for < until:
             async with self._collecting:  # no snapshot may replace the KV store during the rewrite
-                erased.keys_index = await kv.rewrite_files()
-                erased.keys_until = until
-        if not await self._cover(erased.keys_index):
+                erased.kv_export_index = await kv.rewrite_files()
+                erased.kv_rewritten_for = until
+        if not await self._cover(erased.kv_export_index):
             return False
-        await kv.drop_exports_before(erased.keys_index)
+        await kv.drop_exports_before(erased.kv_export_index)
         return True
 
     async def _cover(self, index: LogIndex) -> bool:
@@ -119,12 +109,12 @@ class SegmentEraser:
         replacements = self._erased.replacements
         if self._searched_for != (mask, replacements):
             self._searched_for, self._holds_erased = (mask, replacements), {}
-        found = await self._search(store, mask, until)
-        released = await self._eligibility.released(found)
-        if len(released) < len(found) and self._kv is not None:
+        affected = await self._search(store, mask, until)
+        released = await self._eligibility.released(affected)
+        if len(released) < len(affected) and self._kv is not None:
             if not await self._cover(await self._kv.export_changes(self._sealer.collectable_index)):
                 return False
-            released = await self._eligibility.released(found)
+            released = await self._eligibility.released(affected)
         async with self._collecting, self._disk.using_reserve():
             if self._erased.replacements != replacements:
                 return False  # a snapshot was installed, and its segments reuse the same ids

@@ -38,12 +38,11 @@ class DiskSpace:
 
     async def resume_writes(self) -> bool:
         """Resume writes on a cluster member that is rejecting them, if there is disk space again. Return whether they resumed."""
-        store, driver = self._store, self._driver
-        if driver.alone or not driver.refuse_until_ns:
+        if self._driver.alone or not self._driver.refuse_until_ns:
             return False
-        if frees_space(store) and not await trio.to_thread.run_sync(store.has_room):
+        if frees_space(self._store) and not await trio.to_thread.run_sync(self._store.has_room):
             return False
-        driver.space_recovered()
+        self._driver.space_recovered()
         return True
 
     async def resize_reserve(self) -> None:

@@ -23,6 +23,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 
+import attrs
 import trio
 
 from ayder.broker.cleaning.dependent import LogDependent
@@ -53,17 +54,22 @@ _EXPORT_RATIO = 2
 """Bytes of log that must become packable for each byte of KV export."""
 
 _SLICE_S = 0.0005
+"""Time for which a paced rewrite works between two pauses."""
 _PAUSE_RATIO = 24
 _BUSY_S = 0.1
+"""The log counts as busy for this long after a write."""
 _MAX_PAUSE_S = 0.1
 
 
 class Pacer:
     """Slows down a rewrite while the log is being written, because Python code in a thread holds up the event loop.
 
-    Inside ``yielding``, the rewrite sleeps ``_PAUSE_RATIO`` times as long as it has worked. It runs at full speed while
-    nothing is written, while anything waits for it inside ``hurried``, when the node stops, and once it has kept deleted
-    records waiting for ``_ROUND_S``.
+    A rewrite inside ``yielding`` sleeps ``_PAUSE_RATIO`` times as long as it has worked. It runs at full speed instead if:
+
+    * nothing is being written,
+    * another task is inside ``hurried``,
+    * the node is stopping, or
+    * it has slept for ``_ROUND_S`` and records have been deleted meanwhile, whose space cannot be freed until it ends.
     """
 
     def __init__(self, state: StateMachine, store: LogStore, proposals: Proposals) -> None:
@@ -119,47 +125,32 @@ class Pacer:
         return self._waiters > 0 or self._proposals.is_stopping or delays_deletion
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Packer:
     """Packs one node's old segments. ``collecting`` is the lock that is held while segments are changed."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        store: LogStore,
-        erased: ErasedRecords,
-        checkpoints: CheckpointStore,
-        kv: LogDependent | None,
-        *,
-        sealer: Sealer,
-        eligibility: Eligibility,
-        disk: DiskSpace,
-        pacer: Pacer,
-        collecting: trio.Lock,
-        clock_ms: Callable[[], int],
-        supervisor: Supervisor,
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._store = store
-        self._erased = erased
-        self._packing_store = store if packs_records(store) else None
-        self._checkpoints = checkpoints
-        self._kv = kv
-        self._sealer = sealer
-        self._eligibility = eligibility
-        self._disk = disk
-        self._collecting = collecting
-        self._clock_ms = clock_ms
-        self._supervisor = supervisor
-        self.pacer = pacer
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _store: LogStore
+    _erased: ErasedRecords
+    _checkpoints: CheckpointStore
+    _kv: LogDependent | None
+    _sealer: Sealer
+    _eligibility: Eligibility
+    _disk: DiskSpace
+    pacer: Pacer
+    _collecting: trio.Lock
+    _clock_ms: Callable[[], int]
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
+        self._packing_store = self._store if packs_records(self._store) else None
         self.is_on = False
         self._checked_index = 0
         """The index of the older checkpoint when its feature level was last read."""
         self._started_ms = 0
-        """The log time of the first round, which stands in for that of a new log's first entries, since they have none."""
+        """The log time of the first round. It is used as the time of a new log's first entries, which have none."""
         self._next_round_at = 0.0
         self._damaged: set[SegmentInfo] = set()
         self._lacks_space = False
@@ -189,7 +180,10 @@ class Packer:
         return 0
 
     def prepare_store(self) -> None:
-        """Tell the store how to rewrite. Call this after choosing the segments, so that the mask has all their erasures."""
+        """Tell the store whether its next rewrites pack, and which records are erased.
+
+        Call this after choosing the segments, so that the mask includes every erasure in them.
+        """
         if self._packing_store is not None:
             self._packing_store.set_packing(Packing(self.is_on, self._erased.mask, self.pacer.pause))
 
@@ -208,7 +202,7 @@ class Packer:
         return sum(await self._round(0)) + sum(await self._round(0))  # the first round may only have covered the log
 
     async def _round(self, age_ms: int, deadline: float = math.inf) -> list[int]:
-        """Return the number of bytes freed for each segment that was packed."""
+        """Pack the segments that are at least ``age_ms`` old, and return the number of bytes that each one freed."""
         if not self._is_wanted or not self._eligibility.may_collect or self._disk.is_full():
             return []
         await self.check_level()
@@ -218,7 +212,8 @@ class Packer:
         unpacked = [info for info in self._store.segments() if not info.packed and info not in self._damaged]
         old = [info for info in unpacked if info.sealed and info.last_time_ms <= old_ms]
         covered_index = self._sealer.covered_index
-        waiting = [i for i in unpacked if i.end_index > covered_index and (i.first_time_ms or self._started_ms) <= old_ms]
+        uncovered = [info for info in unpacked if info.end_index > covered_index]
+        waiting = [info for info in uncovered if (info.first_time_ms or self._started_ms) <= old_ms]
         freed: list[int] = []
         if self.is_on and old:
             async with self._collecting:
@@ -248,7 +243,8 @@ class Packer:
     async def _pack(self, info: SegmentInfo) -> list[int]:
         assert self._packing_store is not None
         self.prepare_store()
-        log_starts, lacked_space, self._lacks_space = by_uid(self._eligibility.log_starts()), self._lacks_space, False
+        log_starts = by_uid(self._eligibility.log_starts())
+        lacked_space, self._lacks_space = self._lacks_space, False
         try:
             with self.pacer.yielding():
                 return [await trio.to_thread.run_sync(self._packing_store.pack_segment, info.segment_id, log_starts)]
@@ -264,13 +260,18 @@ class Packer:
         return []
 
     async def _cover(self, waiting: Sequence[SegmentInfo], *, for_level: bool) -> None:
-        """Make ``waiting`` eligible if that is worth the files that it takes, or if only the feature level is missing."""
+        """Write the KV export and the checkpoints that make the ``waiting`` segments eligible, if packing them saves enough.
+
+        With ``for_level``, write the checkpoints in any case, because packing stays off until they have the feature level.
+        """
         sealer = self._sealer
         waiting_bytes = sum(info.size_bytes for info in waiting)
         is_export_cheap = _EXPORT_RATIO * self._state.kv.live_bytes <= max(waiting_bytes, _MIN_EARLY_BYTES)
         is_worthwhile = is_export_cheap and waiting_bytes >= max(_MIN_EARLY_BYTES, sealer.freed_bytes_per_cover())
-        if not (is_worthwhile or for_level) or (sealer.awaits_checkpoints and not self._driver.ready):
+        if not is_worthwhile and not for_level:
             return
+        if sealer.awaits_checkpoints and not self._driver.ready:
+            return  # a follower is still waiting for the entries that an earlier request needs
         if self._kv is not None and is_export_cheap:
             try:
                 await self._kv.export_changes(sealer.collectable_index)

@@ -24,6 +24,7 @@ import logging
 import time
 from functools import partial
 
+import attrs
 import trio
 
 from ayder.broker.cleaning.dependent import LogDependent
@@ -57,49 +58,44 @@ _ENTRY_POLL_S, _ENTRY_POLLS = 0.1, 30
 """Interval and number of checks while a follower waits for the entry that it needs for its next checkpoint."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Sealer:
     """Seals one node's segments and writes its checkpoints."""
 
-    def __init__(
-        self,
-        driver: Driver,
-        store: LogStore,
-        proposer: Proposer,
-        segment_ends: SegmentEnds,
-        checkpoints: CheckpointStore,
-        kv: LogDependent | None,
-        disk: DiskSpace,
-        collectable_index: LogIndex,
-    ) -> None:
-        self._driver = driver
-        self._store = store
-        self._proposer = proposer
-        self._segment_ends = segment_ends
-        self._checkpoints = checkpoints
-        self._kv = kv
-        self._disk = disk
+    _driver: Driver
+    _store: LogStore
+    _proposer: Proposer
+    _segment_ends: SegmentEnds
+    _checkpoints: CheckpointStore
+    _kv: LogDependent | None
+    _disk: DiskSpace
+    collectable_index: LogIndex
+    """The log index that both checkpoints have reached."""
+
+    def __attrs_post_init__(self) -> None:
         self.lock = trio.Lock()
         """Held while a segment is sealed or a checkpoint is written."""
-        self.collectable_index = collectable_index
-        """The log index that both checkpoints have reached."""
-        self._checkpoint_index = collectable_index
+        self.checkpoint_index = self.collectable_index
+        """The log index of the newest checkpoint. Until the first segment is sealed, it may be that of the one before."""
         self.checkpoint_bytes = 0
         """The size of the newest checkpoint."""
         self._knows_newest = False
-        """Whether the two values above have been read from the newest checkpoint, which is put off until they are needed."""
+        """Whether the two values above have been read from the disk, which is put off until they are needed."""
         self._skipped: SegmentEnd | None = None
         """The end of the newest sealed segment if it has no checkpoint, kept in case ``seal_until`` needs one there."""
         self._sealed_bytes = 0
         """The bytes of log, without footers, that have been sealed since the node started."""
         self._covered_early_at: int | None = None
-        """The value of ``_written_bytes`` when segments were last covered early."""
+        """The value of ``_written_bytes()`` when segments were last covered early."""
         self._wanted_index: LogIndex = 0
         """The log index that must be covered before space can be freed or records erased."""
 
     def log_replaced(self, checkpoint_index: LogIndex) -> None:
         """Reset after an installed snapshot has replaced the log, which now begins after its only checkpoint."""
-        self.collectable_index, self._checkpoint_index, self._wanted_index = 0, checkpoint_index, 0
-        self._knows_newest, self._skipped, self._covered_early_at = False, None, None
+        self.checkpoint_index = checkpoint_index
+        self.collectable_index = self._wanted_index = 0
+        self._skipped = self._covered_early_at = None
+        self._knows_newest = False
 
     # -- full segments --------------------------------------------------------------------------------------------
     async def run(self) -> None:
@@ -126,7 +122,7 @@ class Sealer:
                     await self._read_newest_checkpoint()
                     while self._segment_ends.unsealed:
                         await self._seal_oldest()
-                    if self._skipped is not None and self._checkpoint_index < required_index <= self._skipped.applied_index:
+                    if self._skipped is not None and self.checkpoint_index < required_index <= self._skipped.applied_index:
                         await self._checkpoint(self._skipped)
             except StorageFull as full:
                 logger.warning("not enough disk space to seal a segment; will retry", extra={"reason": str(full)})
@@ -137,7 +133,8 @@ class Sealer:
         if not self._knows_newest:
             newest = await trio.to_thread.run_sync(self._checkpoints.newest)
             if newest is not None:
-                self._checkpoint_index, self.checkpoint_bytes = newest[0], len(newest[1])
+                self.checkpoint_index, data = newest
+                self.checkpoint_bytes = len(data)
             self._knows_newest = True
 
     async def _seal_oldest(self) -> None:
@@ -148,7 +145,7 @@ class Sealer:
             if info.segment_id == end.segment_id:
                 await trio.to_thread.run_sync(self._seal, end)
                 self._sealed_bytes += info.size_bytes
-        is_newest = len(ends) == 1 and end.applied_index > self._checkpoint_index
+        is_newest = len(ends) == 1 and end.applied_index > self.checkpoint_index
         if is_newest and self._is_checkpoint_due(end):
             await self._checkpoint(end)
         elif is_newest:
@@ -156,7 +153,7 @@ class Sealer:
         ends.popleft()
 
     def _is_checkpoint_due(self, end: SegmentEnd) -> bool:
-        since = (info for info in self._store.segments() if self._checkpoint_index < info.end_index <= end.applied_index)
+        since = (info for info in self._store.segments() if self.checkpoint_index < info.end_index <= end.applied_index)
         return sum(info.size_bytes for info in since) >= self._log_bytes_per_checkpoint()
 
     def _log_bytes_per_checkpoint(self) -> int:
@@ -166,7 +163,7 @@ class Sealer:
         if self._kv is not None:
             await self._kv.flush_until(end.applied_index)
         await trio.to_thread.run_sync(self._write_checkpoint, end)
-        self.collectable_index, self._checkpoint_index = self._checkpoint_index, end.applied_index
+        self.collectable_index, self.checkpoint_index = self.checkpoint_index, end.applied_index
         self._skipped = None
 
     def _seal(self, end: SegmentEnd) -> None:
@@ -182,9 +179,9 @@ class Sealer:
         pieces = end.state.encode_pieces(partial(time.sleep, _ENCODING_PAUSE_S))
         size_bytes = sum(map(len, pieces))
         if size_bytes > _MAX_JOINED_BYTES:
-            self._checkpoints.write_pieces(end.applied_index, pieces, end.keys_mark)
+            self._checkpoints.write_pieces(end.applied_index, pieces, end.kv_mark)
         else:
-            self._checkpoints.write(end.applied_index, b"".join(pieces), end.keys_mark)
+            self._checkpoints.write(end.applied_index, b"".join(pieces), end.kv_mark)
         self.checkpoint_bytes = size_bytes
 
     def _unsealed(self) -> list[SegmentInfo]:
@@ -204,7 +201,7 @@ class Sealer:
             target = min(target, store.last_index)  # a new leader may have truncated the log
             if not await self.seal_ended(target):
                 raise StorageFull("not enough disk space to seal a segment")
-            if self._checkpoint_index >= target:
+            if self.checkpoint_index >= target:
                 return
             if self._proposer.shutting_down:
                 raise AyderError(ErrorCode.SHUTTING_DOWN, "the node is stopping")
@@ -215,11 +212,6 @@ class Sealer:
     def _roll(self) -> None:
         self._store.end_segment()
         self._driver.request_maintenance()
-
-    @property
-    def checkpoint_index(self) -> LogIndex:
-        """The log index of the newest checkpoint. Until the first segment is sealed, it may be that of the one before."""
-        return self._checkpoint_index
 
     @property
     def covered_index(self) -> LogIndex:

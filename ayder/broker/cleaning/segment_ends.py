@@ -18,7 +18,7 @@ class SegmentEnd:
     segment_id: int
     applied_index: LogIndex
     state: Snapshot
-    keys_mark: int = 0
+    kv_mark: int = 0
     """The KV store fingerprint to record in the checkpoint file (``CheckpointStore.keys_mark``)."""
 
 
@@ -48,8 +48,8 @@ class SegmentEnds:
             ended.insert(0, self.current_id)
         if ended:
             state, index = self._state.snapshot(), self._state.applied_index
-            keys_mark = self._state.kv.mark_at(index)
-            self.unsealed.extend(SegmentEnd(ended_id, index, state, keys_mark) for ended_id in ended)
+            kv_mark = self._state.kv.mark_at(index)
+            self.unsealed.extend(SegmentEnd(ended_id, index, state, kv_mark) for ended_id in ended)
             self._added.set()
         self.current_id = segment_id
         self.is_recent = segment_id >= self._store.segments()[-1].segment_id - 1

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.proposer import Proposer
@@ -21,31 +22,25 @@ _MIN_ACTIVE_MS: Final = 1_000
 """Minimum time for which a worker counts as active after a receive, however short its leases are."""
 
 
+@attrs.define(eq=False, repr=False, slots=False)
 class Ownership:
     """Assigns a queue's partitions to workers. A partition never changes its owner while that owner holds a lease on it.
 
     ``partition`` returns the dispatch state for a partition number, and ``wake`` wakes the waiting workers.
     """
 
-    def __init__(
-        self,
-        driver: Driver,
-        proposer: Proposer,
-        queue: Queue,
-        batcher: OpBatcher,
-        partition: Callable[[int], ExclusivePartition],
-        wake: Callable[[], None],
-    ) -> None:
-        self._driver = driver
-        self._proposer = proposer
-        self._queue = queue
-        self._batcher = batcher
-        self._partition = partition
-        self._wake = wake
+    _driver: Driver
+    _proposer: Proposer
+    _queue: Queue
+    _batcher: OpBatcher
+    _partition: Callable[[int], ExclusivePartition]
+    _wake: Callable[[], None]
+
+    def __attrs_post_init__(self) -> None:
         self._assigning: dict[int, str] = {}
         """The next owner of each partition whose assignment has been proposed but not applied."""
         assigned = {number: owner for number, owner in self._owners().items() if owner}
-        self._assignor = PartitionAssignor(assigned, driver.clock_ms())
+        self._assignor = PartitionAssignor(assigned, self._driver.clock_ms())
 
     def _owners(self) -> dict[int, str]:
         return {partition_of(uid): records.owner for uid, records in self._queue.in_flight.items()} | self._assigning

@@ -406,7 +406,7 @@ class Plan:
             self.operations[number] = attrs.evolve(
                 nack,
                 ranges=nack_plan.redeliver,
-                buried=nack_plan.exhausted,
+                exhausted=nack_plan.exhausted,
                 into=into,
                 erased=nack_plan.erased,
                 notes=nack_plan.notes,

@@ -362,7 +362,7 @@ class AofDisk:
             store.seal(end.segment_id, end.state.offsets()[0])
         if state is not None:
             assert self._checkpoints is not None
-            self._checkpoints.write(end.applied_index, state, end.keys_mark)
+            self._checkpoints.write(end.applied_index, state, end.kv_mark)
 
     def checkpoint(self, snapshot: Snapshot, keep_behind: int) -> None:
         """Do nothing, because this disk writes its checkpoints when it seals a segment."""

@@ -194,7 +194,7 @@ def _gauges(context: Context) -> dict[str, float]:
         "ayder_log_packed_bytes": sum(segment.size_bytes for segment in segments if segment.packed),
         "ayder_log_first_index": broker.store.first_index,
         "ayder_log_last_index": broker.store.last_index,
-        "ayder_log_collectable_index": context.cleaner.collectable_index,
+        "ayder_log_collectable_index": context.cleaner.sealer.collectable_index,
         "ayder_tail_cache_bytes": broker.tail.size_bytes,
         "ayder_topics": len(broker.state.catalogue.by_name),
         "ayder_consumer_groups": len(broker.state.groups.committed),

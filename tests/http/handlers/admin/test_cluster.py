@@ -181,7 +181,7 @@ async def test_a_restarted_node_knows_the_latest_membership(tmp_path: Path) -> N
                 await cluster.leader.produce("t", b"%03d" % number + b"x" * 8000)
             await cluster.settle()
             if written:
-                await cluster.leader.node.cleaner.seal_ended()
+                await cluster.leader.node.cleaner.sealer.seal_ended()
             for name in kept:
                 await cluster.stop(name)
             for name in kept:

@@ -72,7 +72,7 @@ async def fill(client: Client, records: int = 60) -> None:
     """Fill several small segments, each with its own checkpoint, so that those before the second-to-last one can be deleted."""
     for number in range(records):
         await client.produce("t", b"%03d" % number + b"x" * 8000)
-        await client.node.cleaner.seal_ended()
+        await client.node.cleaner.sealer.seal_ended()
 
 
 @pytest.mark.parametrize(
