@@ -59,8 +59,7 @@ def _reading(boot_id: str, log_time_ms: int) -> ClockReading:
 class NodeClocks:
     """Saves log time periodically and compares it with the members' wall clocks.
 
-    Nothing is saved if ``data_dir`` is empty. ``saved`` is the reading that was passed to ``start_log_clock`` to create
-    ``clock``.
+    ``clock`` and ``counts_all`` are the results of ``start_log_clock(saved, ...)``. Nothing is saved if ``data_dir`` is empty.
     """
 
     def __init__(

@@ -54,7 +54,10 @@ class DataDirectory:
     exports: KvExports | None
     """The KV export files (full copies of the KV store), or ``None`` for an in-memory node."""
     start: StartRecord | None = None
-    """The number of this start and what the node has seen of its peers, or ``None`` for a standalone node."""
+    """How often this member has started and what it knows of its peers, or ``None`` for a standalone node.
+
+    Members compare these records to detect a node that runs on a stale copy of its data directory.
+    """
     start_file: StartFile | None = None
     member_file: MemberFile | None = None
     """The contents of the ``member`` file, if it exists."""

@@ -40,10 +40,10 @@ class Histogram:
 
     def since(self, before: Histogram) -> Histogram:
         """Return a histogram of the values recorded since the copy ``before`` was taken."""
-        grown = Histogram(self.bounds)
-        grown.counts = [now - then for now, then in zip(self.counts, before.counts, strict=True)]
-        grown.total = self.total - before.total
-        return grown
+        increase = Histogram(self.bounds)
+        increase.counts = [now - then for now, then in zip(self.counts, before.counts, strict=True)]
+        increase.total = self.total - before.total
+        return increase
 
     def quantile(self, share: float) -> float | None:
         """Estimate a quantile (``share`` is 0 to 1) by interpolation, as Prometheus does. Returns ``None`` if empty."""

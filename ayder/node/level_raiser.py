@@ -17,12 +17,13 @@ from __future__ import annotations
 import logging
 from typing import Final
 
+import attrs
 import trio
 
 from ayder.broker.feature_levels import FeatureLevels
 from ayder.broker.proposals import Proposals
 from ayder.broker.state.machine import StateMachine
-from ayder.config.settings import Config
+from ayder.config.settings import ClusterConfig
 from ayder.model.clocks import next_wake
 from ayder.model.commands import NEWEST_LEVEL
 from ayder.node.peer_releases import PeerReleases
@@ -34,25 +35,19 @@ logger = logging.getLogger("ayder.node")
 _CHECK_INTERVAL_S: Final = 1.0
 
 
+@attrs.define(eq=False, slots=False)
 class LevelRaiser:
     """Decides when the leader raises the feature level by itself. Create it before the node writes to its log."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        proposals: Proposals,
-        levels: FeatureLevels,
-        releases: PeerReleases,
-    ) -> None:
-        self._state = state
-        self._driver = driver
-        self._proposals = proposals
-        self._levels = levels
-        self._releases = releases
-        self._settings = config.cluster
-        self._may_be_new = driver.consensus.last_index == 0
+    _settings: ClusterConfig
+    _state: StateMachine
+    _driver: Driver
+    _proposals: Proposals
+    _levels: FeatureLevels
+    _releases: PeerReleases
+
+    def __attrs_post_init__(self) -> None:
+        self._may_be_new = self._driver.consensus.last_index == 0
         self._is_new = False
         self.has_proposed = False
         """Whether this node has proposed the newest level since it started."""

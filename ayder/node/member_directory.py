@@ -167,7 +167,7 @@ class MemberDirectory:
             return reply.membership.addresses
         return tuple(address for address in reply.membership.addresses if address.node_id in members)
 
-    def reasons(self) -> list[str]:
+    def no_leader_reasons(self) -> list[str]:
         """Return the known reasons why this node has no leader, for ``/ready``."""
         removal = self.removal()
         if removal is not None:

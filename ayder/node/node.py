@@ -157,7 +157,7 @@ class Node:
             reasons.append("the node is stopping")
         consensus = self.driver.consensus
         if not self.driver.alone and not consensus.hears_leader:
-            reasons += ["no leader is known", *self.members.reasons()]
+            reasons += ["no leader is known", *self.members.no_leader_reasons()]
         elif not self.driver.alone and consensus.leader_id != consensus.node_id:
             if self.broker.applied_index + consensus.limits.catch_up_entries < consensus.commit_index:
                 reasons.append("this follower is catching up")
@@ -306,7 +306,10 @@ async def open_node(config: Config) -> AsyncIterator[Node]:
 def _assemble(
     broker: Broker, data: DataDirectory, start: StartingPoint, saved: ClockReading | None, supervisor: Supervisor
 ) -> Node:
-    """Create the components of a node whose state has been restored, without starting any task."""
+    """Create the components of a node whose state has been restored, without starting any task.
+
+    ``saved`` is the clock reading that the previous run left in the data directory, if any.
+    """
     config, state, store, proposer, proposals = broker.config, broker.state, broker.store, broker.proposer, broker.proposals
     metrics, consensus = Metrics(), _consensus(broker, data, start)
     clock, counts_all = start_log_clock(saved, consensus.last_time_ms, paused=config.storage.pause_expiry)
@@ -346,7 +349,7 @@ def _assemble(
         clocks=clocks,
         releases=releases,
         levels=levels,
-        level_raiser=LevelRaiser(config, state, driver, proposals, levels, releases),
+        level_raiser=LevelRaiser(config.cluster, state, driver, proposals, levels, releases),
         idempotency=idempotency,
         streams=_continuous_queries(broker, fetcher, kv, schemas, clock, idempotency, supervisor),
         schedules=Schedules(
@@ -477,8 +480,9 @@ def _connect_components(node: Node, peer_versions: Mapping[str, int]) -> None:
         node.schedules.scheduler.warnings,
     ]
     node.eraser.suspend_queries = node.streams.suspended
-    if (archive := node_archive(node.broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)) is not None:
-        node.archive, cleaner.eligibility.archived_index = archive, archive.reach
+    archive = node.archive = node_archive(broker, node.backups, node.eraser, wall_clock_ms, node.supervisor)
+    if archive is not None:
+        cleaner.eligibility.archived_index = archive.reach
         cleaner.eligibility.confirmed_in_archive = archive.confirmed_index
         node.warning_sources.append(archive.warnings)
     if flusher.repair is not None:
@@ -494,7 +498,8 @@ def _snapshots(
     flusher: KvFlusher,
     network: PeerNetwork | None,
 ) -> NodeSnapshots | None:
-    config, companions = broker.config, []
+    config = broker.config
+    companions = []
     if data.exports is not None:
         companions.append(KvSnapshots(config.kv, f"{config.storage.data_dir}/kv", data.exports, flusher, data.log))
     return stream_snapshots(broker, cleaner, data.checkpoints, network, start.founders, companions=companions)

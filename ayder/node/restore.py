@@ -3,7 +3,7 @@
 The source and the configuration decide the identity of the restored node:
 
 * *A standalone node* keeps the cluster id of its log.
-* *A member of the same cluster* may have made promises after the backup, such as votes, that the backup does not contain. Its
+* *A member of the same cluster* may have voted or acknowledged entries after the backup was taken. Its restored
   directory therefore starts out marked as *damaged*, with a later incarnation, as after a disk replacement (ADR 0019). The
   node does not vote until the leader has brought it up to date; the backup only reduces the amount of data to transfer.
 * *A new cluster* (``--new-cluster``) gets a different cluster id, so that no node of the old cluster can connect to it. Its

@@ -1,6 +1,6 @@
 """Creates, replaces and deletes schedules, on the leader.
 
-Each change reads the schedule, checks the caller's right to it, and writes on the condition that it is unchanged. If it has
+Each change reads the schedule, checks that the caller may change it, and writes on the condition that it is unchanged. If it has
 fired or was changed in between, the change starts again.
 """
 
@@ -11,6 +11,7 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final, NamedTuple
 
+import attrs
 import trio
 
 from ayder.broker.feature_levels import FeatureLevels
@@ -44,33 +45,27 @@ class PutResult(NamedTuple):
     changed: bool
 
 
+@attrs.define(eq=False, slots=False)
 class Schedules:
-    """One node's schedules, store and scheduler. ``now_ms`` returns the timestamp that a record would get now."""
+    """Changes schedules for requests. It owns the ``store`` that holds them and the ``scheduler`` that fires them."""
 
-    def __init__(
-        self,
-        config: Config,
-        state: StateMachine,
-        driver: Driver,
-        proposer: Proposer,
-        proposals: Proposals,
-        kv: KvApi,
-        levels: FeatureLevels,
-        schema_check: SchemaCheck,
-        now_ms: Callable[[], int],
-        supervisor: Supervisor,
-    ) -> None:
-        self._config = config
-        self._state = state
-        self._driver = driver
-        self._proposer = proposer
-        self._proposals = proposals
-        self._kv = kv
-        self._levels = levels
-        self._schema_check = schema_check
-        self.now_ms = now_ms
-        self.store = ScheduleStore(proposals, proposer, kv)
-        self.scheduler = Scheduler(state, driver, proposer, self.store, schema_check, now_ms, supervisor)
+    _config: Config
+    _state: StateMachine
+    _driver: Driver
+    _proposer: Proposer
+    _proposals: Proposals
+    _kv: KvApi
+    _levels: FeatureLevels
+    _schema_check: SchemaCheck
+    now_ms: Callable[[], int]
+    """Returns the timestamp that a record would get now."""
+    _supervisor: Supervisor
+
+    def __attrs_post_init__(self) -> None:
+        self.store = ScheduleStore(self._proposals, self._proposer, self._kv)
+        self.scheduler = Scheduler(
+            self._state, self._driver, self._proposer, self.store, self._schema_check, self.now_ms, self._supervisor
+        )
 
     async def put(self, name: str, definition: Definition, authorize: Authorize) -> PutResult:
         """Create or replace a schedule, and its topic if needed. An identical definition writes nothing.
@@ -105,7 +100,7 @@ class Schedules:
             raise AyderError(ErrorCode.PAYLOAD_TOO_LARGE, message, max_bytes=max_bytes)
 
     def _existing(self, name: str, authorize: Authorize) -> Stored | None:
-        """Return the schedule that a put would replace. Raises ``AyderError`` if it may neither replace nor create it."""
+        """Return the schedule that a put would replace. Raises ``AyderError`` if the put is not allowed."""
         old = self.store.get(name)
         if old is not None:
             authorize(old.schedule.definition)
@@ -160,7 +155,7 @@ class Schedules:
 
     @contextmanager
     def _changing(self, name: str) -> Iterator[None]:
-        """Keep a schedule from firing during the block, and limit the block's duration."""
+        """Keep a schedule from firing during the block. Raises ``AyderError`` (commit_timeout) if the block takes too long."""
         timeout_s = self._config.http.default_produce_timeout_ms / 1000
         try:
             with self.scheduler.hold(name), trio.fail_after(timeout_s):
@@ -171,7 +166,7 @@ class Schedules:
 
 
 async def _applied_at(write: Write) -> LogIndex | None:
-    """Return the log index of a write, or ``None`` if the schedule had changed. Raises ``AyderError``."""
+    """Wait for a write and return its log index, or ``None`` if the schedule had changed. Raises ``AyderError``."""
     try:
         _, log_index = await write.result()
     except AyderError as error:
