@@ -96,7 +96,7 @@ def _parse(name: str, module: ModuleType, arguments: list[str]) -> Options:
 
 
 def _resolve_synonym(word: str, actions: dict[str, Action]) -> str:
-    """Resolve an undocumented synonym, such as ``list``, to the subcommand's name, such as ``ls``."""
+    """Resolve a synonym, such as ``list``, to the subcommand's name, such as ``ls``. Return any other word unchanged."""
     return next((name for name in (word, *SYNONYMS.get(word, ())) if name in actions), word)
 
 

@@ -32,7 +32,7 @@ _GRACE_MS: Final = 10_000
 """Default time between SIGTERM and SIGKILL."""
 _POLL_S: Final = 0.05
 _LEFTOVER_S: Final = 0.25
-"""Time that the rest of a group gets to exit unprompted after the program has, as ``tee`` does in ``cmd > >(tee log)``."""
+"""Time between the program's exit and SIGTERM for the rest of its group. It lets ``tee`` finish in ``cmd > >(tee log)``."""
 _KILL_WAIT_S: Final = 5.0
 """Maximum wait after SIGKILL, which cannot end a process that is stuck in the kernel or belongs to another user."""
 _TERMINAL_ACCESS: Final = (signal.SIGTTIN, signal.SIGTTOU)
@@ -131,8 +131,8 @@ class Supervisor:
     ) -> int:
         """Run a program until its whole process group has exited, and return the program's shell-style exit code.
 
-        ``is_held`` is polled to learn whether the lock or lease, which lasts ``ttl_s``, is still held. A failed renewal is
-        noticed a third of ``ttl_s`` before the expiry, so the grace period is then at most a quarter of ``ttl_s``.
+        The program is stopped once ``is_held`` reports that its lock or lease, which lasts ``ttl_s`` seconds, is lost. A third
+        of ``ttl_s`` is left at that point, so SIGKILL follows SIGTERM within a quarter of ``ttl_s``, before the expiry.
         """
 
         def grace() -> float | None:
@@ -199,7 +199,10 @@ class _Job:
         self._was_given_terminal = False
 
     def wait(self, grace: Callable[[], float | None]) -> int:
-        """Wait until the group has exited. ``grace`` returns ``None`` while it may run, and then the seconds until SIGKILL."""
+        """Wait until the whole process group has exited, and return the program's shell-style exit code.
+
+        ``grace`` is polled. If it returns a number instead of ``None``, send SIGTERM, and SIGKILL that many seconds later.
+        """
         pause_s, exited_at = 0.0005, math.inf
         while True:
             if self._has_exited():

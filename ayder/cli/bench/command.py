@@ -83,6 +83,7 @@ def _queue(options: Options) -> int:
         load = _run(node, job, options)
         queue = node.get("broker", "queue", topic, topic, limit=0)
         node.delete("broker", "groups", topic)
+    # Every record must be either acknowledged or still in the queue. A negative `missing` means that some are both.
     left = queue["ready"] + queue["in_flight"] + queue["delayed"]
     missing = tally.records - job.acknowledged - left
     checked = {

@@ -1,4 +1,8 @@
-"""The produce, consume and KV workloads. Each implements ``load.Job`` and checks the responses that it gets."""
+"""The produce, consume and KV workloads. Each implements ``load.Job`` and checks the responses that it gets.
+
+``slot`` is the number of a connection. After status 500 or 504, or a disconnect, the outcome of a write is unknown.
+A *binary page* is a consume response that consists of frames, each with a header and a batch of records stored by column.
+"""
 
 from __future__ import annotations
 
@@ -25,7 +29,7 @@ _APP_HEADERS: Final = (
     b"x-request-id: %032x\r\ntraceparent: 00-%032x-%016x-01\r\n"
 )
 _FRAME_HEADER: Final = struct.Struct("<I20xIxB2xI8x")
-"""The fields of a frame header in a binary page that locate the values: length, count, gap and values_start."""
+"""The frame's length, its record count, the bytes between two values (``gap``), and the position of the first value."""
 
 
 class ProduceJob:
@@ -124,7 +128,7 @@ class KvJob:
         self._keys = max(keys, connections)
         self._reads = reads
         self._connections = connections
-        self._filler = b"x" * max(0, size - 12)
+        self._filler = b"x" * max(0, size - 12)  # each value starts with a 12-digit serial number
         self._in_flight: dict[int, tuple[int, bytes | None]] = {}
         self._numbers = count()
         self._random = random.Random(1)  # noqa: S311  (it only chooses keys)
@@ -158,9 +162,9 @@ class KvJob:
 
 
 def _value_columns(page: bytes, at: int) -> Iterator[tuple[int, int, int]]:
-    """Yield the start, end and separator length of the value column in each frame of a binary page.
+    """Locate the record values in a binary consume response whose body starts at byte ``at`` of ``page``.
 
-    The page starts at byte ``at``.
+    For each frame (batch of records), yield the start and end of its values and the number of bytes between two values.
     """
     while at < len(page):
         length, records, gap, values_start = _FRAME_HEADER.unpack_from(page, at)

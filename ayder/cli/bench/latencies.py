@@ -21,7 +21,7 @@ class Latencies:
 
     def add(self, seconds: float) -> None:
         microseconds = int(seconds * 1e6)
-        shift = microseconds.bit_length() - _PRECISION_BITS
+        shift = microseconds.bit_length() - _PRECISION_BITS  # as in a float, the bucket's index is an exponent and a mantissa
         self._counts[microseconds if shift <= 0 else (shift << _PRECISION_BITS) + (microseconds >> shift)] += 1
         self.count += 1
         self.total_s += seconds

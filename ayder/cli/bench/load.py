@@ -123,7 +123,7 @@ class Load:
         self._connections = [_Connection(slot) for slot in range(connections)]
         self._idle = deque(self._connections)
         self._working = connections
-        """The number of connections for which the workload has not finished."""
+        """The number of connections for which the workload still has requests."""
         self._common_headers = b""
         self._schedule = _Schedule(0.0, None)
         self._build_headers()

@@ -47,7 +47,7 @@ def _latencies(curves: Sequence[Sequence[Point]]) -> str:
     high = max(math.ceil(math.log10(max(highest, 1e-3))), low + 1)
 
     def x(share: float) -> float:
-        return _LEFT + _WIDTH * math.log10(1 / (1 - min(share, _LAST_SHARE))) / 5
+        return _LEFT + _WIDTH * math.log10(1 / (1 - min(share, _LAST_SHARE))) / 5  # _LAST_SHARE has five nines
 
     def y(ms: float) -> float:
         return _TOP + _HEIGHT * (1 - (math.log10(max(ms, 10**low)) - low) / (high - low))
@@ -61,7 +61,7 @@ def _rates(rates: Sequence[Sequence[Point]]) -> str:
     longest = max(len(rate) for rate in rates)
     highest = max((count for rate in rates for _, count in rate), default=1.0) or 1.0
     step = 10 ** math.floor(math.log10(highest))
-    step = next(size * step for size in (0.2, 0.5, 1, 2) if highest / (size * step) <= 6)
+    step = next(size * step for size in (0.2, 0.5, 1, 2) if highest / (size * step) <= 6)  # at most six grid steps
 
     def x(second: float) -> float:
         return _LEFT + _WIDTH * second / longest

@@ -14,8 +14,8 @@ from ayder.formats.printable import printable
 def prepare_streams() -> None:
     """Make the standard streams safe to use.
 
-    Python sets a stream to ``None`` if its descriptor was closed at start-up. It is replaced by one that is open in the wrong
-    direction, so that using it raises ``OSError``. Messages to a closed standard error are dropped.
+    Python sets a stream to ``None`` if its descriptor was closed at start-up. Such a stream is replaced by the null device,
+    which for standard input and output is opened in the wrong direction, so that using them raises ``OSError``.
     """
     for name, flags, mode in (("stdin", os.O_WRONLY, "r"), ("stdout", os.O_RDONLY, "w"), ("stderr", os.O_WRONLY, "w")):
         if getattr(sys, name) is None:

@@ -22,9 +22,9 @@ _READ_AHEAD_BYTES: Final = 8 << 20
 _READ_AHEAD_S: Final = 0.2
 _MAX_BYTES: Final = 256 << 20
 _DOCUMENT_WAIT_S: Final = 1.0
-"""Seconds after which the multi-line objects that are complete so far are sent."""
+"""Seconds for which multi-line JSON is read before the objects that are complete so far are sent."""
 _BYTES_PER_EXTRA_S: Final = 1 << 20
-"""A large unfinished document is read for longer, because it is parsed again after each wait."""
+"""Each time this many bytes are buffered, that wait grows by a second, because the whole buffer is parsed again after it."""
 _ARRAY_WAIT_S: Final = 5.0
 """Maximum time, in seconds, that a program such as ``sqlite3`` or ``ssh`` may take to exit after printing a one-line array."""
 _ARRAY_LINE: Final = re.compile(rb"(?:\xef\xbb\xbf)?\s*+\[\s*+\{[^\n]*\]\s*+")
@@ -51,6 +51,7 @@ def read_ahead(descriptor: int, beginning: bytes = b"") -> tuple[bytes, bool]:
 def _may_be_utf16(beginning: bytes) -> bool:
     if beginning.startswith((BOM_UTF16_LE, BOM_UTF16_BE)):
         return b"\0" in beginning
+    # Without a byte-order mark, only JSON is recognised. Its first two characters are ASCII, so each has one zero byte.
     return beginning[:4].count(0) == 2 and beginning.replace(b"\0", b"").lstrip().startswith((b"{", b"["))
 
 

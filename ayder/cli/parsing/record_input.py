@@ -6,8 +6,10 @@ array, multi-line JSON objects or lines, in UTF-8 or UTF-16. Other input is a st
 ``encode`` sends plain lines as they are, if the API would store them unchanged. Otherwise it builds a *typed batch*, in which
 each line is a JSON object with a record's value, key and headers.
 
-Without a linger time, lines are split only by count and size, so the same input always gives the same batches. ``--once``
-depends on this if any run cannot use the KV store.
+A *consumed record* is an input line that ``ayder consume -o json`` printed, and so names the partition that it came from.
+
+``linger_s`` is how long a partial batch waits for more input. If it is ``None``, lines are split only by count and size, so the
+same input always gives the same batches. ``--once`` depends on this when it cannot save its progress in the KV store.
 """
 
 from __future__ import annotations
@@ -67,7 +69,7 @@ class RecordForm(NamedTuple):
     partition: int | None = None
     """The partition for all records. It overrides the partition that a consumed record came from."""
     partition_count: int | None = None
-    """The topic's partition count, if it has turned out to be too low for the partitions that consumed records came from."""
+    """If set, the partition of a consumed record is taken modulo this number, because the destination has fewer partitions."""
     repartition: bool = False
     """Whether a consumed record with a key goes to its key's partition instead of the one that it came from."""
 
@@ -87,7 +89,10 @@ class Batch(NamedTuple):
 
 
 def input_batches(descriptor: int, limit: int, linger_s: float | None, *, reads_json: bool = True) -> Iterator[Batch]:
-    """Batch the records of a file or pipe, which is read as the HTTP API reads a file. May raise ``InvalidFile``."""
+    """Yield the records of a file or pipe in batches of at most ``limit``. Raise ``InvalidFile`` if the input is malformed.
+
+    The text encoding is detected as the HTTP API does it, and so are JSON arrays and multi-line objects if ``reads_json``.
+    """
     number = 1
     for batch in _input_batches(descriptor, limit, linger_s, reads_json=reads_json):
         yield batch._replace(first=number)
@@ -239,7 +244,7 @@ def encode(batch: Batch, form: RecordForm) -> tuple[bytes, str]:
 
 
 def _copied(line: bytes, form: RecordForm) -> bytes:
-    """Drop the offset of a consumed record, which nodes before 0.3.0 reject, and choose its partition in the new topic."""
+    """Set the partition of a line from ``ayder consume -o json``, and drop its offset, which nodes before 0.3.0 reject."""
     consumed = CONSUMED.match(line)
     if consumed is None:
         return line
@@ -260,7 +265,7 @@ def _is_plain(body: bytes, count: int) -> bool:
     """Return whether the API would store these lines verbatim as plain NDJSON, which is cheaper than a typed batch."""
     if not body or body.count(b"\n") != count - 1:
         return False  # A value given as an argument may contain line feeds.
-    if lines_start_with_objects(body, count - 1) and b"}{" not in body:
+    if lines_start_with_objects(body, count - 1) and b"}{" not in body:  # exactly one JSON object per line
         return b"\r" not in body and _is_utf8(body)
     return _NOT_VERBATIM.search(body) is None and b"\r" not in body
 

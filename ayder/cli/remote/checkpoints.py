@@ -56,4 +56,4 @@ class Checkpoint:
             topic = self._node.get("broker", "topics", self._topic)
         except NotFound:
             return None
-        return [topic.get("topic_id", ""), topic.get("epoch", "")]
+        return [topic.get("topic_id", ""), topic.get("epoch", "")]  # the epoch changes when an in-memory topic loses its records

@@ -228,7 +228,7 @@ def _release(release: str) -> Results:
 
 
 def below_level_3(level: int) -> str:
-    """Return a message that explains what a cluster below feature level 3 lacks, and how to raise the level."""
+    """Explain what a cluster lacks below feature level 3 (the log format of release 0.4.0), and how to raise the level."""
     return (
         f"the feature level is {level}, so the upgrade can still be rolled back, but old records are not compressed and "
         "idempotent writes are slower. Once every node runs 0.4.0 or later, `ayder api POST /admin/feature-level/raise` raises "

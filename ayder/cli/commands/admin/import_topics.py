@@ -139,7 +139,7 @@ class _Import:
             return
         page = self._old.record_at(self._old_name, partition, checkpoint.end - 1)
         if page and (page[0].offset >= checkpoint.end or checkpoint.last in ("", _digest(page[0]))):
-            return
+            return  # Retention has deleted the record, or no digest was saved, or the record is unchanged.
         if page == [] and not self._old.record_at(self._old_name, partition, 0):
             return  # Retention has emptied the partition.
         raise CommandExit(

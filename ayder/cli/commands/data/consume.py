@@ -179,9 +179,9 @@ class _Commits:
         self._follows = options.follow
         self._last: dict[int, Record] = {}
         self._warn_if_shared = options.start is None
-        """Whether to warn that another consumer shares the group when the node ignores a commit.
+        """Whether an ignored commit should cause a warning that another process is reading as the same group.
 
-        Without ``--from``, the node ignores a commit only if another process has committed further.
+        The node ignores a commit that is behind the group's offset. Without ``--from``, only another process can cause that.
         """
         self._due = time.monotonic() + _COMMIT_S
 
@@ -248,7 +248,7 @@ class _RecordDecoder:
             try:
                 return list(self._client.api("POST", self._path, body, repeatable=True).json()["values"])
             except (Unavailable, OutcomeUnknown) as error:
-                if not self._outlasts_outages:  # Decoding changes nothing, so its outcome is never unknown.
+                if not self._outlasts_outages:  # Decoding changes nothing, so report an unknown outcome as a plain failure.
                     raise Unavailable(f"cannot decode the records: {error.message}") from error
                 say(f"{error.message} (retrying until a node is available)")
                 time.sleep(RETRY_INTERVAL_S)

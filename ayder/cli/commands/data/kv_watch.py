@@ -56,7 +56,7 @@ def run(options: Options) -> None:
 def changes(node: Node, namespace: str, prefix: str, since: int | None, idle_s: float | None = None) -> Iterator[dict[str, Any]]:
     """Yield every change after version ``since`` (from now on, if it is ``None``), until none has come for ``idle_s`` seconds.
 
-    Without ``idle_s``, a watch that has connected waits out any outage.
+    If ``idle_s`` is ``None``, never stop: once a request has succeeded, retry for as long as the cluster is unavailable.
     """
     limit_s = math.inf if idle_s is None else idle_s
     idle_until, has_connected = time.monotonic() + limit_s, False

@@ -1,5 +1,13 @@
 """``ayder produce``: send records. A request whose outcome is unknown is retried with the same idempotency key.
 
+A single value, and each ``--file``, is sent as one record. Other input is sent in batches, one request at a time. A batch that
+is too large for the node is split into *parts*, each with a request of its own.
+
+``--once NAME`` makes it safe to run the command again, in two ways. Each request's idempotency key is derived from the name and
+from a ``RequestId``, its position in the input, so the node recognises a request that an earlier run sent. In addition, a
+*journal* in the KV store (``produce_once.py``) counts the stored records, so that a rerun can skip them. The journal marks each
+request as *pending* until its outcome is known, and a rerun begins by repeating the pending request.
+
 Examples:
   ayder produce orders hello                        send one record
   ayder produce orders -K : < lines.txt             the line alice:tea has the key alice and the value tea
@@ -48,7 +56,7 @@ _MAX_BODY_BYTES: Final = 8 << 20
 """The default of ``http.max_produce_body_bytes``."""
 _LINGER_MS: Final = 5
 _SPLIT_AFTER: Final = ("payload_too_large", "idempotency_key_reused")
-"""The error codes after which a batch is split in half and sent again; see ``_Sender._send_batch``."""
+"""The error codes after which a batch is split in half and sent again. ``_Sender._send_batch`` explains the second one."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -155,8 +163,10 @@ class _Sender:
         self._journal: Journal | None = None
         self._key_check = KeyCheck(self._node, options.topic)
         self._calls = 0
+        """The number of single-record requests so far."""
         self._duplicates = 0
         self._last: dict[str, Any] = {}
+        """The most recent response."""
 
     def send(self, call: Call) -> None:
         """Send one record."""
@@ -169,7 +179,10 @@ class _Sender:
             raise changed_input("in the record's key")
 
     def _has_another_key(self, response: dict[str, Any]) -> bool:
-        """Return whether a single record was first stored with a different key. The node compares only its value."""
+        """Return whether the record that the node reported as a duplicate has a different record key than the one just sent.
+
+        The node does not notice this, because it compares only the value when a single-record request is repeated.
+        """
         topic, partition, offset = self._options.topic, response["partition"], response["offset"]
         try:
             page = self._node.get("broker", "topics", topic, partition, "records", offset=offset, limit=1, encoding="b64")
@@ -184,7 +197,7 @@ class _Sender:
         is_resumable = options.once and not options.curl
         journal = self._journal = self._open_journal() if is_resumable else None
         batches = _batches(options, self._form, _linger_s(options, has_journal=journal is not None))
-        if self._form.is_typed:
+        if self._form.is_typed:  # --json input may come from `ayder consume`, and contain dead letters that were requeued
             batches = without_redriven(batches)
         if is_resumable and not options.lines:
             batches = complete_records(batches)
@@ -196,7 +209,7 @@ class _Sender:
             for batch, request, may_be_stored in journal.resume(batches):
                 self._count_skipped(journal)
                 self._send_batch(batch, request, may_be_stored=may_be_stored)
-        except (Refused, CommandExit, ValueError):  # The node is reachable, so save that no request is pending.
+        except (Refused, CommandExit, ValueError):  # The node is still reachable, so save the last request's outcome.
             with suppress(AyderError, CommandExit):
                 journal.save_if_changed()
             raise
@@ -216,21 +229,23 @@ class _Sender:
         return None
 
     def _count_skipped(self, journal: Journal) -> None:
+        """Count the records that the journal has skipped since the last call, as if the node had reported duplicates."""
         count, journal.skipped = journal.skipped, 0
         if count > 0:
             self._count({"ok": True, "count": count, "duplicate": True}, count, 0)
 
-    def _send_batch(self, batch: Batch, first: RequestId, *, may_be_stored: bool = False) -> None:
+    def _send_batch(self, batch: Batch, batch_id: RequestId, *, may_be_stored: bool = False) -> None:
         """Send a batch. If it is too large for the node, split it in half, repeatedly if necessary.
 
-        With ``--once``, the first part uses the idempotency key of the whole batch. This protects a rerun after the node's
-        size limit has been raised: the node rejects the whole batch as a reuse of that key instead of storing it again, and
-        the batch is split as before.
+        With ``--once``, the first part has the same idempotency key as the whole batch. If the node's size limit is raised
+        before a rerun, the whole batch is therefore rejected with ``idempotency_key_reused`` instead of being stored again,
+        and it is split as before. ``may_be_stored`` is true if the batch is the pending request of an earlier run.
         """
         parts = [batch]
         while parts:
             part = parts.pop()
-            request = first._replace(skipped=first.skipped + part.first - batch.first)
+            # A part is identified by its batch's number and by how many records of that batch precede it.
+            request = batch_id._replace(skipped=batch_id.skipped + part.first - batch.first)
             body, content_type = encode(part, self._form)
             can_split = len(part.lines) > 1
             if len(body) <= _MAX_BODY_BYTES or not can_split:
@@ -251,8 +266,10 @@ class _Sender:
         try:
             self._send(call, len(part.lines), request)
         except Refused as rejection:
-            is_inconclusive = may_be_stored and (isinstance(rejection, Forbidden) or rejection.code in _SPLIT_AFTER)
-            if self._journal is not None and not is_inconclusive:
+            # A rejection normally proves that the records are not stored. A missing permission, a size limit or a reused key
+            # does not rule out that an earlier run stored them, so in those cases the request has to remain pending.
+            stays_pending = may_be_stored and (isinstance(rejection, Forbidden) or rejection.code in _SPLIT_AFTER)
+            if self._journal is not None and not stays_pending:
                 self._journal.rejected(request)
             raise
         if self._journal is not None:
@@ -263,8 +280,8 @@ class _Sender:
     def _fit_partitions(self, batch: Batch) -> bool:
         """Handle ``partition_not_found`` for records that are copied from a topic with more partitions than this one.
 
-        From now on, their partition is taken modulo this topic's count. Return whether that applies to the batch, which should
-        then be sent again.
+        If the batch has such records, take their partitions modulo this topic's partition count from now on, and return
+        ``True``, so that the caller sends the batch again. Return ``False`` if the error has another cause.
         """
         form, topic = self._form, self._options.topic
         if not form.is_typed or form.partition is not None or form.partition_count or not has_consumed_records(batch):
@@ -318,12 +335,13 @@ class _Sender:
         text = f"{records_text(count)} to {self._options.topic}"
         if count == 1 and "offset" in self._last:
             text += f", partition {self._last['partition']}, offset {self._last['offset']}"
-        if self._duplicates and self._options.once:  # Otherwise this run stored them, in an attempt that lost its response.
+        if self._duplicates and self._options.once:  # Without --once, duplicates are only this run's own retries.
             text += f"; {'it was' if count == 1 else f'{amount(self._duplicates)} of them were'} already stored"
         self._progress.end(text)
 
 
 def _form(options: Options) -> RecordForm:
+    """Check that the flags are compatible, and return their description of how an input line becomes a record."""
     if options.csv and (options.values or options.file or options.json or options.key_separator or options.curl):
         raise UsageError("--csv reads standard input and cannot be combined with values, --file, --json, -K or --curl")
     if options.repartition and (not options.json or options.partition is not None):
@@ -374,8 +392,8 @@ def _batch_call(options: Options, body: bytes, content_type: str) -> Call:
 def _linger_s(options: Options, *, has_journal: bool) -> float | None:
     """Return how long a partial batch waits for more input, or ``None`` if it waits until the input ends.
 
-    With ``--once``, only the journal allows a rerun to form different batches. Full batches remain the default, so that their
-    idempotency keys also protect a rerun that cannot read the journal.
+    A time limit makes the batch boundaries depend on timing, but the idempotency keys of ``--once`` protect only a rerun that
+    forms the same batches. ``--once`` therefore has no limit by default, and accepts ``--linger`` only if there is a journal.
     """
     if options.linger is None:
         return None if options.once else _LINGER_MS / 1000

@@ -1,7 +1,8 @@
 """Checks the output of ``ayder consume -o json`` that ``ayder produce --json`` copies to another topic.
 
-Two things can go wrong in such a copy. A *redriven copy*, which is a dead letter that was appended again for one queue only,
-would become an ordinary record. And a key may end up in another partition than later records with that key will.
+Two things can go wrong. A *redriven* record is a dead letter that was appended to the source topic again, for redelivery to one
+queue only; in the new topic it would be an ordinary record, and so a duplicate. Also, a copied record keeps its partition
+number, which may not be the partition that the new topic chooses for later records with the same key.
 """
 
 from __future__ import annotations
@@ -18,14 +19,14 @@ from ayder.cli.remote.session import Node
 from ayder.client import AyderError
 
 _ONLY_FOR: Final = b"ayder-only-for"
-"""The header that marks a redriven copy. It is not imported, because the server's modules are slow to load."""
+"""The header that marks a redriven record. The constant is repeated here, because the server's modules are slow to import."""
 _KEY: Final = re.compile(rb'"key":("(?:[^"\\]|\\.)+")|"key_b64":"([^"]+)"')
 _MAX_KEYS: Final = 1000
-"""Number of different keys after which the check stops. A change of the partition count moves about half of them or more."""
+"""Number of keys after which the check stops. A sample is enough, because another partition count moves half the keys or more."""
 
 
 def without_redriven(batches: Iterator[Batch]) -> Iterator[Batch]:
-    """Leave out redriven copies, which the node would store as ordinary records, and report their number at the end."""
+    """Leave out redriven records (requeued dead letters), which would become duplicates, and report their number at the end."""
     omitted = 0
     for batch in batches:
         kept = [line for line in batch.lines if _ONLY_FOR not in line or not _is_redriven(line)]

@@ -30,7 +30,10 @@ _ROW_ENDING: Final = re.compile(rb'(?:null|")?\}\Z')
 
 
 class RequestId(NamedTuple):
-    """Identifies a request by its batch's number and, if the batch was split, the number of records before this part."""
+    """Identifies a request by the number of its batch.
+
+    If the batch was split into several requests, ``skipped`` is the number of its records that precede this request.
+    """
 
     batch: int
     skipped: int = 0
@@ -52,7 +55,7 @@ class _State(NamedTuple):
     """Together with ``skipped``, the ``RequestId`` of the last request."""
     skipped: int = 0
     fragment: int = 0
-    """The size of the last record, without ``ending``, if its line was unterminated, and otherwise 0."""
+    """If the input ended without a line feed, the size in bytes of the last record, excluding ``ending``. Otherwise 0."""
     ending: str = ""
     """The JSON syntax that was added after the last cell of an unterminated CSV row."""
 
@@ -90,7 +93,7 @@ class Journal:
             else:
                 self._advance(sent)
                 self.skipped += len(sent)
-            if sent != tail:
+            if sent != tail:  # The last record was stored as a fragment, so go back by one record and send the whole line.
                 say(f"record {amount(state.records)} was cut off in an earlier run; that fragment stays in the topic")
                 self._hash, self._count = before_last, state.records - 1
                 if not state.pending:
@@ -102,7 +105,10 @@ class Journal:
             yield batch, RequestId(number), False
 
     def _read_known(self, batches: Iterator[Batch]) -> tuple[list[bytes], Iterator[Batch]]:
-        """Skip the records of earlier runs. Return the pending ones, or else the last one, and the rest of the input."""
+        """Read past the records that earlier runs sent, and return the last of them together with the remaining batches.
+
+        The records returned are those of the request whose outcome is unknown or, if there is none, just the last record.
+        """
         state, tail = self._state, list[bytes]()
         tail_at = state.records - max(state.pending, 1)
         for batch in batches:
@@ -121,7 +127,10 @@ class Journal:
         )
 
     def _as_sent(self, tail: list[bytes]) -> list[bytes]:
-        """Return these records as an earlier run sent them: unchanged, or with the last one cut off."""
+        """Return the records in ``tail`` as an earlier run sent them: the last is cut off if that run's input ended inside it.
+
+        Raise ``CommandExit`` if the input so far differs from that run's.
+        """
         sent = [*tail[:-1], tail[-1][: self._state.fragment or None] + self._state.ending.encode()]
         if self._digest_with(sent) != self._state.digest:
             raise changed_input(f"in the first {records_text(self._state.records)} or in the options", is_csv=self._is_csv)
@@ -152,7 +161,7 @@ class Journal:
         self._saved = self._state
 
     def save_if_changed(self) -> None:
-        """Like ``save``, but leave the key alone if this run sent nothing, so that a concurrent run is not stopped."""
+        """Save the progress only if it has changed, because a write makes any concurrent run with the same name fail."""
         if self._state != self._saved:
             self.save()
 
@@ -188,7 +197,7 @@ def changed_input(where: str, *, is_csv: bool = False) -> CommandExit:
 
 
 def complete_records(batches: Iterator[Batch]) -> Iterator[Batch]:
-    """Yield the batches, but raise ``UsageError`` in place of a last line that is evidently cut off: unfinished JSON."""
+    """Yield the batches. If the input ends in the middle of a JSON value, omit that line and raise ``UsageError``."""
     for batch in batches:
         if batch.is_unterminated and is_unfinished(batch.lines[-1]):
             if len(batch.lines) > 1:

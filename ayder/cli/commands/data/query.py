@@ -77,7 +77,7 @@ def run(options: Options) -> None:
 
 
 def translate(node: Node, text: str, options: Options) -> ParsedQuery:
-    """Parse a one-line query or join. If it has ambiguous unquoted words, ask the node what they mean."""
+    """Parse a one-line query or join. If an unquoted word could be either text or a field name, let the node decide."""
     try:
         parsed, words = (parse_join(text), []) if is_join(text) else parse_with_words(text)
     except ValueError as error:
@@ -90,7 +90,7 @@ def translate(node: Node, text: str, options: Options) -> ParsedQuery:
     try:
         response = _ask(node, options, {"query": text}, dry_run=1)
     except Invalid as error:
-        if "source" not in _invalid_paths(error):
+        if "source" not in _invalid_paths(error):  # an older node cannot parse query text, and reports `source` as missing
             raise
         response = {"request": parsed.body, "warnings": ["this node is too old to compare two fields, so values are text"]}
     _warn(response, options)
@@ -117,7 +117,7 @@ def _aggregate(node: Node, parsed: ParsedQuery, options: Options) -> None:
         if not _invalid_paths(error) & {"aggregate.order_by", "aggregate.limit"}:
             raise
         response = None
-    if response is None or response["stopped_by"] == "limit":
+    if response is None or response["stopped_by"] == "limit":  # only an older node rejects sorting or stops at a record limit
         response = _aggregate_on_older_node(node, parsed, options)
     _require_complete(parsed.body, response)
     _show(response, options, parsed.body)
@@ -152,7 +152,7 @@ def _join(node: Node, parsed: ParsedQuery, options: Options) -> None:
             if error.code == "offset_out_of_range":
                 message = f"the result is incomplete: retention deleted records of {error.details['topic']!r} during the join"
                 raise CommandExit(REFUSED, message) from None
-            if _invalid_paths(error) != {"max_ms"}:
+            if _invalid_paths(error) != {"max_ms"}:  # only an older node rejects this time limit
                 raise
             _join_on_older_node(node, body, remaining, options)
             return
@@ -203,7 +203,7 @@ def _ask(node: Node, options: Options, body: Any, endpoint: str = "query", **par
         reply = node.client.api(
             call.method, call.target, call.body or b"", headers=call.headers, repeatable=True, wait=time_limit_s(body)
         )
-    except OutcomeUnknown as error:  # the client takes every POST for a write
+    except OutcomeUnknown as error:  # the client assumes that a POST may write, but a query never does
         raise CommandExit(UNAVAILABLE, error.message.replace("may have happened", "failed", 1)) from None
     except Invalid as error:
         paths = _invalid_paths(error)

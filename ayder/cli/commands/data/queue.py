@@ -47,7 +47,10 @@ def _list(options: Options) -> None:
 
 
 def _dead_letters(queue: dict[str, Any]) -> str:
-    """Return the number of dead letters that need attention. Nodes before release 0.4.0 report only the total."""
+    """Format the number of dead letters that can still be redriven, or ``?`` while the node is counting them.
+
+    Nodes before release 0.4.0 report only how many records were ever dead-lettered.
+    """
     count = queue.get("dead_letters", queue["dead"])
     return "?" if count is None else amount(count)
 

@@ -1,5 +1,7 @@
 """``ayder sql``: run a SQL query over topics, with DuckDB in this process.
 
+With ``--into``, the query runs as a *pipeline*: it follows a source topic and writes its rows to another topic in transactions.
+
 Examples:
   ayder sql 'select user, sum(amount) from orders group by 1'
   ayder sql 'select _key, _timestamp, amount from orders order by _timestamp desc limit 10'
@@ -116,7 +118,7 @@ def _check_pipeline_flags(options: Options) -> None:
 
 
 def _run_pipeline(client: Client, query: str, options: Options, progress: Progress) -> int:
-    """Run a pipeline until it fails, is drained or gets a signal, and then say what it has written."""
+    """Write the query's rows to ``--into`` until a signal or, with ``--drain``, the end of the source. Then print the totals."""
     totals = PipelineTotals()
 
     def note(new_totals: PipelineTotals) -> None:

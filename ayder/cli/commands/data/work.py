@@ -137,6 +137,7 @@ class _Workers:
         self._idle_until = time.monotonic() + self._idle_s
         self._has_connected = False
         self._waiting_for = ""
+        """What the user was last told that the workers wait for: ``topic``, ``node``, or nothing."""
         self._is_paused = False
         self._lock = threading.Lock()
         self._path = path_of("broker", "queue", options.topic, options.group)
@@ -156,6 +157,7 @@ class _Workers:
                         self._process(response["messages"][0])
                     continue
                 self._cancel_reservation()
+                # `incomplete` means that the node cannot tell yet whether a record is due, so ask again.
                 if (self._options.drain or self._idle_left_s() == 0) and not response.get("incomplete"):
                     break
         except Exception as error:
@@ -216,8 +218,8 @@ class _Workers:
     def _ask(self, call: Call) -> dict[str, Any]:
         """Send a request, and retry it through an outage until the worker is asked to stop.
 
-        ``--timeout`` applies only to the first request, whose failure suggests a wrong address, and to a worker
-        that exits when it has no work.
+        Give up after ``--timeout`` instead if no request has succeeded yet, because the address may be wrong, or if
+        ``--drain`` or ``--idle-timeout`` is set.
         """
         is_patient = self._has_connected and not self._options.drain and self._options.idle_timeout is None
         while True:
@@ -247,7 +249,7 @@ class _Workers:
             _report(f"the queue is paused until `ayder queue resume {self._options.topic} {self._options.group}`")
 
     def _process(self, message: dict[str, Any]) -> None:
-        """Run the program for a record. If the worker, not the record, is why it failed, release the record."""
+        """Run the program for a record. If it cannot start, or fails because this worker is stopping, release the record."""
         options, receipt = self._options, message["receipt"]
         if self._is_stopping():  # The signal arrived during the long poll.
             self._release([receipt])
@@ -302,9 +304,9 @@ class _Workers:
         return True
 
     def _release(self, receipts: list[str], worker: str | None = None) -> None:
-        """Return records without using an attempt and, if ``worker`` is given, give up its partitions.
+        """Return records to the queue without counting an attempt. If ``worker`` is given, free the partitions assigned to it.
 
-        Failure is harmless, because both expire. Releases before 0.3.0 lack the endpoint, so records are nacked there.
+        Errors are ignored, because leases and assignments expire anyway. Nodes before 0.3.0 lack the endpoint, and get a nack.
         """
         body = {"receipts": receipts} | ({"worker": worker} if worker else {})
         with suppress(AyderError):

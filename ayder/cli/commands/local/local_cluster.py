@@ -39,7 +39,7 @@ FIRST_PAUSE_S, MAX_PAUSE_S = 1.0, 30.0
 _POLL_S = 0.05
 _TAIL_BYTES = 2_000
 _TAIL_LINES = 5
-_CLEAN_STATUSES = {0, -signal.SIGINT, -signal.SIGTERM, 130}
+_CLEAN_STATUSES = {0, -signal.SIGINT, -signal.SIGTERM, 130}  # a node exits with 130 after a KeyboardInterrupt
 
 
 @attrs.frozen

@@ -336,7 +336,10 @@ async def _run_and_announce(run_node: Callable[..., Awaitable[None]], config: Co
 
 
 def greeting(config: Config, generated: str | None, url: str) -> list[str]:
-    """Return the start-up banner: the URL, other members, token, console URL and three sample curl commands."""
+    """Return the start-up banner: the URL, other members, token, console URL and three sample curl commands.
+
+    ``generated`` is the token that the node generated and keeps in its data directory, or ``None`` if tokens are configured.
+    """
     lines = [f"ayder {__version__} listens on {url}"]
     if config.cluster.nodes:
         lines.append(_membership(config))
