@@ -5,8 +5,9 @@ It needs PySpark 4.2 or later and otherwise only the standard library, so that S
 A Spark offset such as ``{"0": 1500, "1": 1498, "topic_id": "…"}`` holds the next offset of every partition, and the topic's ID to
 detect a recreated topic. Each partition of a micro-batch is one task, which reads the same range again if Spark retries it.
 
-A writing task sends its rows in chunks, whose idempotency keys identify the query, micro-batch, task and chunk. A replayed
-micro-batch is therefore written once, as long as the topic remembers the keys (``topics.idempotency_window_entries``).
+A writing task splits its rows into *chunks*, one per request. Each request's idempotency key identifies the query, micro-batch,
+task and chunk. A replayed micro-batch is therefore written once, as long as the topic remembers the keys
+(``topics.idempotency_window_entries``).
 """
 
 from __future__ import annotations
@@ -158,7 +159,10 @@ class _Topic:
         self.client = _Client(options)
 
     def describe(self) -> tuple[str | None, dict[str, tuple[int, int]]]:
-        """Return the topic's ID (for a memory-only topic, its epoch) and the current start and end offset of each partition."""
+        """Return the topic's ID and the current start and end offset of each partition.
+
+        For a topic that is kept only in memory, the ID is its *epoch*, which also changes when the topic loses its records.
+        """
         described = self.client.call("GET", f"/broker/topics/{_quoted(self.name)}")
         bounds = {str(p["partition"]): (p["log_start_offset"], p["high_watermark"]) for p in described["partitions"]}
         return described.get("epoch") or described.get(_TOPIC_ID), bounds
@@ -407,9 +411,9 @@ class _Written(WriterCommitMessage):
 
 
 def _produce(options: dict[str, str], columns: list[str], rows: Iterator[Row], key: str) -> _Written:
-    """Send the rows of a task in chunks, each with its own idempotency key.
+    """Send the rows of a task in one or more requests, whose idempotency keys are ``key`` and a sequence number.
 
-    The rows are sorted first, so that a retried task sends the same chunks even if Spark supplies the rows in another order.
+    The rows are sorted first, so that a retried task sends the same requests even if Spark supplies the rows in another order.
     """
     client, topic = _Client(options), _quoted(_topic_of(options))
     lines = sorted(_line(columns, row) for row in rows)

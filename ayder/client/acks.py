@@ -1,4 +1,8 @@
-"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs."""
+"""The buffer in which a ``Worker`` batches the acknowledgements of its finished jobs.
+
+A job is acknowledged by sending its *receipt*, the string that identifies its lease. Methods that return a ``Plan`` are
+generators that yield their requests and waits instead of performing them (``plans.py``).
+"""
 
 from __future__ import annotations
 
@@ -84,8 +88,8 @@ class AckBuffer:
     def send(self, endpoint: str, field: str, parameters: Mapping[str, object], limit_s: float) -> Plan[Messages]:
         """Acknowledge the buffered jobs with a request to ``endpoint``, and return any new records in the response.
 
-        The receipts are sent in the body field ``field``. Nothing is sent if the buffer is empty or another request is in
-        flight. A failure is recorded instead of raised.
+        ``endpoint`` is ``ack``, or ``receive`` to fetch new records as well. The receipts go in the body field ``field``.
+        Nothing is sent if the buffer is empty or another request is in flight. An error is stored in ``failure``, not raised.
         """
         with self._lock:
             if self._is_sending or not self._jobs:

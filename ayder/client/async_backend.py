@@ -78,7 +78,7 @@ class AsyncBackend:
                 await self.http.close()
 
     def spawn(self, plan: Plan[None]) -> bool:
-        """Return ``False``, because a task cannot outlive the ``async with`` block that started it."""
+        """Decline to run a plan on its own, by returning ``False``: a task cannot outlive the block that started it."""
         plan.close()
         return False
 
@@ -111,7 +111,7 @@ class AsyncBackend:
                 loop.run_sync_soon(start_in_trio)
 
     def is_exiting(self) -> bool:
-        """Return ``False``. Only threads from ``spawn`` need to know."""
+        """Return ``False``. Only background threads have to notice that the program is exiting, and this backend has none."""
         return False
 
     async def checkpoint(self) -> None:
@@ -123,7 +123,7 @@ class AsyncBackend:
         return _AsyncItems(self, items, self._closed)
 
     async def start(self, plan: Plan[bool], idle_s: float = 0.0) -> BackgroundTask:
-        """Run a plan in a new task. Tasks are cheap, so it starts at once, whatever ``idle_s`` is."""
+        """Run a plan in a new task. ``idle_s``, the time by which the start may be delayed, is ignored: tasks are cheap."""
         task = BackgroundTask(self, anyio.create_task_group())
         await task.start(plan)
         return task
@@ -199,9 +199,10 @@ class BackgroundTask:
     ) -> bool:
         """Wait for the background task to finish, then run the cleanup plan ``end``.
 
-        ``error`` is the exception that left the ``async with`` block, if any. Return whether it is a cancellation that this
-        task caused, which the caller must suppress. On any other cancellation, ``abandon`` is called and ``end`` gets a short
-        time to run. It still receives ``error``, because a cancellation after the block does not change the block's outcome.
+        ``error`` is the exception that left the ``async with`` block, if any, and is passed to ``end``. Return ``True`` if it
+        is a cancellation that the background task caused, which the caller must suppress.
+
+        If the caller is cancelled from outside, call ``abandon`` with that cancellation and give ``end`` only a short time.
         """
 
         def end_early(interrupt: BaseException) -> Plan[None]:

@@ -1,7 +1,8 @@
 """The base class of context managers with background work: producers send batches, and locks and jobs renew their leases.
 
 The work runs in a thread for blocking code, and in a task group around the block for async code. In both cases it finishes
-before the ``with`` statement does. A subclass supplies three plans (see ``plans.py``), which run in this order:
+before the ``with`` statement does. A subclass supplies three *plans*, which are generators that yield their requests and waits
+instead of performing them (``plans.py``). They run in this order:
 
 1. ``begin`` runs when the block is entered.
 2. ``work`` runs concurrently with the block. When the block exits, ``stopping`` and ``wakeup`` are set, and ``work`` returns.
@@ -86,7 +87,10 @@ class BackgroundContext(Resource[W]):
         return 0.0
 
     def _adopt_after_fork(self) -> bool:
-        """Return whether a child that was forked inside the block should clean up. A lock or lease stays with the parent."""
+        """Return whether a process that was forked inside the ``with`` block should run ``end`` when it leaves the block.
+
+        By default it does not, because a lock or lease belongs to the parent.
+        """
         return False
 
     def _stop(self, error: BaseException | None) -> None:
@@ -154,7 +158,7 @@ class SharedContext(Resource[W], Generic[W, C]):
         raise NotImplementedError
 
     def _own_block(self) -> C | None:
-        """Return the running block that the calling thread or task entered, if any."""
+        """Return the state of the innermost ``with`` block on this object that the calling thread or task is in, if any."""
         running = self._blocks.copy()
         return next((block for entered in reversed(_entered.get()) for block in running if block is entered), None)
 
@@ -197,7 +201,7 @@ class SharedContext(Resource[W], Generic[W, C]):
     if not TYPE_CHECKING:
 
         def __getattr__(self, name: str) -> object:
-            """Provide the attributes that locks and producers had before each block got its own state."""
+            """Look up some attributes on the most recent ``with`` block's state, for compatibility with earlier releases."""
             if name not in ("abandoned", "at_most", "begin", "bell", "end", "stopping", "wakeup", "work"):
                 raise AttributeError(f"{type(self).__name__!r} object has no attribute {name!r}")
             self._latest = self._latest or self._new_block()

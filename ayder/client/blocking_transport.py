@@ -43,7 +43,7 @@ class BlockingTransport:
         origin, request = encode_request(exchange)
         is_gone = None if exchange.is_gone is None else partial(self._run_probes, exchange.is_gone)
         connection = self._pool.acquire(origin) or self._connect(origin, exchange.connect_s, is_gone)
-        if not exchange.is_repeatable:
+        if not exchange.is_repeatable:  # it could not be retried on another node, so wait for the response
             is_gone = None
         try:
             with exchange.stop.calling(connection.abort) if exchange.stop else nullcontext():
@@ -103,7 +103,7 @@ def _connect_tcp(host: str, port: int, timeout: float, is_gone: _Check) -> socke
 def _run(steps: Steps[T], connected: socket.socket, timeout: float, is_gone: _Check) -> T:
     """Run a socket operation to completion, waiting whenever the socket is not ready.
 
-    Raises ``TimeoutError`` if a single wait exceeds the time limit, or if the node turns out to be gone.
+    Raises ``TimeoutError`` if a single wait exceeds ``timeout``, or if ``is_gone`` reports that the node has been replaced.
     """
     while True:
         try:

@@ -63,6 +63,7 @@ class Following:
             try:
                 result = yield from self._policy.execute(call)
             except Unavailable as error:
+                # Before the first success, a bad certificate or an unusable 2xx or 3xx response suggests a wrong address.
                 is_misconfigured = not self._has_connected and (CERTIFICATE_ERROR in error.message or 0 < error.status < 400)
                 if is_misconfigured or not self._outlasts_outages:
                     raise

@@ -64,7 +64,7 @@ class Group(Resource[W]):
             yield from self.commit_plan(records)
 
     def commit_plan(self, records: Iterable[Record]) -> Plan[Reply]:
-        """Return the operation that commits offsets, and whose result is the node's response. For internal use."""
+        """Commit the highest offset of ``records`` in each partition, and return the node's response. For internal use."""
         newest: dict[tuple[object, ...], dict[str, Any]] = {}
         for record in records:
             fields = commit_fields(self.name, record)

@@ -1,6 +1,7 @@
 """The records that a ``Queue.jobs`` iterator has prefetched: they are leased, but not yet handed to the caller.
 
-``fill`` stores the records of one receive response. Each of them then leaves the batch in one of three ways:
+``fill`` stores the records of one receive response, each with a *receipt* that identifies its lease. A record then leaves the
+batch in one of three ways:
 
 * ``take`` hands it to the caller.
 * ``renew`` drops it, because the node reports that its lease is lost.
@@ -86,7 +87,7 @@ class JobBatch:
             return None
 
     def check_before_next(self) -> None:
-        """Verify the leases before the next ``take``. With partition ordering, a nack ends the leases of later records."""
+        """Make the next ``take`` verify the leases. In a queue ordered by partition, a nack ends those of later records."""
         self._needs_check = True
 
     def renew(self) -> Plan[bool]:
@@ -125,12 +126,15 @@ class JobBatch:
             logger.warning("cannot release %d prefetched record(s), so their leases must expire: %s", len(waiting), error)
 
     def discard(self, timeout: float) -> Plan[None]:
-        """Like ``release``, but never hand the records out, because they must not overtake a record whose lease was lost."""
+        """Return the records to the queue, and forget them even if that fails.
+
+        This is used after an earlier record's lease was lost, when processing them would break the queue's order.
+        """
         yield from self.release(timeout)
         self._waiting.clear()
 
     def close(self) -> Plan[None]:
-        """Return the records and partitions, because the iteration has ended."""
+        """End the iteration: return the prefetched records to the queue, and give up the worker's assigned partitions."""
         # Wait for any concurrent call. Otherwise our caller's next receive request might arrive before the records are back.
         while self.session.policy.now() < self._closing_until:
             yield Pause(_CLOSING_POLL_S)
@@ -182,7 +186,7 @@ class JobBatch:
 
 
 def close_abandoned(session: Session) -> Plan[None]:
-    """Close the batches that a client's async loops left behind. A ``break`` in ``async for`` cannot await anything itself."""
+    """Release the prefetched records of this client's ``async for`` loops that ended early. A ``break`` cannot await that."""
     for batch in list(_abandoned):
         if batch.session is session:
             yield from batch.close()

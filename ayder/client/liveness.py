@@ -73,7 +73,7 @@ class Liveness:
             state.term = _term(headers)
 
     def is_gone(self, node: str) -> Plan[bool]:
-        """Return whether to abandon a request for which ``node`` has been silent, and if so, choose the node to try next."""
+        """Return whether to stop waiting for ``node`` because another node now leads. If so, direct later requests there."""
         state = self._state(node)
         if self._now() < state.check_at:
             return state.is_gone
@@ -92,7 +92,7 @@ class Liveness:
         return state.is_gone
 
     def _find_successor(self, suspect: str, state: _State) -> Plan[str | None]:
-        """Return the address of a node that knows a leader other than the suspect, if there is one."""
+        """Probe the other nodes, and return the address of one that knows a leader other than ``suspect``, if any does."""
         others = [node for node in self._nodes.known if node != suspect]
         for node in sorted(others, key=lambda node: self._state(node).suspected_at):
             reply = yield from _probe(node)

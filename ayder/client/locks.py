@@ -112,7 +112,7 @@ class _Hold(BackgroundContext[W]):
         policy, timeout = self._session.policy, self.at_most(self._ttl / 2)
         if not self.lost:
             try:
-                if self._pending is not None:  # its idempotency key makes the node report the version that it wrote
+                if self._pending is not None:  # repeat the cancelled write, with its idempotency key, to learn the version
                     self._version = yield from policy.execute(replace(self._pending, timeout=timeout))
                 if self._version:
                     yield from policy.execute(delete_call(self._path, self._name, self._release_key, self._version, timeout))

@@ -151,7 +151,7 @@ class Follower:
     follows = False
     """Whether this iteration waits for new data. One that does not is never cut short, because it would look complete."""
     only_reads = True
-    """Whether every request may be aborted, rather than only the long polls."""
+    """Whether the iterator only reads, so that closing the client may abort any of its requests and not just a long poll."""
 
 
 def next_page_until_closed(items: Pages[T], closed: StopSignal) -> Plan[Sequence[T] | None]:
@@ -213,8 +213,8 @@ class PlanRunner(Generic[T]):
 def until_stopped(plan: Plan[T], stop: StopSignal, *, only_idle: bool = False) -> Plan[T | None]:
     """Run a plan, but return ``None`` instead of continuing once ``stop`` is set.
 
-    With ``only_idle``, the plan is ended only where it would wait for new data. A finite iteration never does that, and is
-    therefore never truncated.
+    With ``only_idle``, the plan is ended only during a long poll or a pause that waits for new data. An iterator that stops at
+    the end of the existing data has neither, and is therefore never truncated.
     """
     runner = PlanRunner(plan)
     while runner.advance():

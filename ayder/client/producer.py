@@ -142,7 +142,7 @@ class _Block(BackgroundContext[W]):
         buffer = self._buffer
         buffer.remove_sender(self)
         is_normal_exit = error is None or (isinstance(error, SystemExit) and not error.code)
-        if isinstance(error, SystemExit | GeneratorExit):
+        if isinstance(error, SystemExit | GeneratorExit):  # unlike Ctrl-C or a cancellation, these wait for a full flush
             self.abandoned = False
         try:
             yield from buffer.flush(self.at_most(math.inf), gives_up=self.abandoned)
@@ -205,7 +205,10 @@ class _Buffer:
             self.wakeup.set()
 
     def flush(self, limit_s: float = math.inf, *, gives_up: bool = False) -> Plan[None]:
-        """Wait until the records queued so far are stored. With ``gives_up``, fail the producer if the wait is cut short."""
+        """Wait up to ``limit_s`` seconds until the records queued so far are stored.
+
+        With ``gives_up``, a timeout or cancellation marks the producer as failed, so that it sends nothing more.
+        """
         try:
             newest = self.entries[-1]
         except IndexError:
@@ -249,7 +252,7 @@ class _Buffer:
 
     def _send_until_idle(self) -> Plan[None]:
         token, now = object(), self._session.policy.now
-        # Checking again after unregistering catches a record whose caller still saw this sender.
+        # A caller may add a record just before this sender unregisters, and start no new one. The outer loop sends that record.
         while self.entries and self.failure is None:
             self.senders.add(token)
             try:

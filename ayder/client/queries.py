@@ -81,7 +81,7 @@ def run_query(
         logger.warning("%s", warning)
     if (message := incomplete_message(body, response)) is not None:
         cause = "deleted" if response.get("deleted") else response["stopped_by"]
-        # A JSON query that sets its own limits may be paging through the topic, as may one sent to an older node.
+        # If a JSON query reached a size limit, or a limit that it set itself, only warn: its caller may be reading in pages.
         is_unexpected = "query" in body or (cause in ("deleted", "memory", "max_ms") and cause not in body)
         if is_unexpected and _covers_whole_topic(body):
             raise Incomplete(message, code=cause, status=200, details=response)

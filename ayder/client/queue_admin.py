@@ -76,7 +76,7 @@ class JobPages:
 
 
 def _job_ids(jobs: Sequence[JobReference]) -> list[dict[str, int]]:
-    """Return the ``jobs`` field of a request. The receipt of a batch stands for all of its records."""
+    """Return the partition and offset of each job. A ``Receipt`` from ``send_batch`` stands for all the records it covers."""
     counts = [job.count if isinstance(job, Receipt) else 1 for job in jobs]
     if sum(counts) > _MAX_JOBS:
         raise ValueError(f"at most {_MAX_JOBS} jobs can be given in one call, got {sum(counts)}")

@@ -9,7 +9,10 @@ block exits, the job reports the first of these outcomes that applies:
 * *nack*, which counts as a failed attempt, after any other exception or ``Job.retry``;
 * *ack* otherwise. A ``Worker`` buffers it (``acks.py``), and an open transaction that includes the job sends it instead.
 
-Records that are received ahead of their turn wait in a ``JobBatch``.
+Records that are received ahead of their turn wait in a ``JobBatch``. A *receipt* is the string that identifies a lease. In a
+queue that is ordered by partition, each partition is assigned to one worker, and its records must be acknowledged in order.
+
+Methods that return a ``Plan`` are generators that yield their requests. ``@call`` makes them blocking or async (``plans.py``).
 """
 
 from __future__ import annotations
@@ -71,8 +74,8 @@ class Queue(Resource[W]):
     ) -> Pages[Job[W]]:
         """Iterate over jobs. Process each in a ``with job:`` block, which acknowledges it durably on exit.
 
-        When the loop ends, the records that it has not reached are returned without using an attempt, and the worker gives up
-        its partitions. After a ``break`` in async code, that happens in the background.
+        When the loop ends, prefetched records are returned to the queue without counting as an attempt, and any partitions
+        that were assigned to this worker are freed. After a ``break`` in async code, that happens in the background.
 
         Args:
             lease: The lease duration (visibility timeout) in seconds. If this worker dies, the record is
@@ -144,8 +147,8 @@ class Queue(Resource[W]):
         """Return up to ``limit`` of the current dead letters to the queue, and return how many were moved.
 
         ``reason`` selects those whose reason contains the text, and ``filter`` those that match a query condition.
-        ``jobs`` selects those of particular jobs, with the errors of ``cancel`` if they are not dead. Dead letters that
-        a queue on the dead-letter topic has acknowledged are left out, unless ``include_acknowledged`` is true.
+        ``jobs`` selects them by their original partition and offset; a job that is not dead causes an error, as in ``cancel``.
+        Dead letters that a worker on the dead-letter topic has acknowledged are skipped unless ``include_acknowledged`` is true.
         """
         return redrive(self._session.policy, self.path, reason, filter, limit, jobs, include_acknowledged=include_acknowledged)
 
@@ -211,8 +214,8 @@ class Queue(Resource[W]):
 class Job(BackgroundContext[W], JsonValue):
     """A leased record. Leaving its ``with`` block acknowledges it; an exception fails the attempt and propagates.
 
-    Ctrl-C and an orderly ``SystemExit`` release the record without using the attempt. Cancellation does use it, because it may
-    be a timeout that the record causes every time.
+    Ctrl-C and an orderly ``SystemExit`` return the record to the queue without counting as a failed attempt. Cancellation does
+    count, because it may be a timeout that the record causes every time.
 
     The lease is renewed while the block runs. If it is lost, the record may be delivered to another worker. An async block is
     then cancelled, and blocking code can check ``lost``.
@@ -309,7 +312,7 @@ class Job(BackgroundContext[W], JsonValue):
         self._is_dead = True
 
     def release(self) -> None:
-        """Return the record without using the attempt at the end of the block, even if an exception leaves the block."""
+        """Return the record to the queue when the ``with`` block ends, even if it raises. This does not count as an attempt."""
         self._retry, self._is_released, self._is_dead = _nack_fields(0, ""), True, False
 
     # -- background work ---------------------------------------------------------------------------------------------
@@ -410,7 +413,7 @@ class Job(BackgroundContext[W], JsonValue):
         logger.warning("cannot %s a record of topic %s, so it may be redelivered: %s", action, self.record.topic, cause)
 
     def _send_earlier_acks(self) -> Plan[None]:
-        """Prepare for a transaction that acknowledges this job. Partition ordering accepts receipts only in order."""
+        """Send the buffered acknowledgements before a transaction acknowledges this job, as an ordered queue requires."""
         self._is_in_transaction = True
         if self._acks is not None:
             yield from self._acks.flush(self.at_most(self._lease))
@@ -584,7 +587,7 @@ class _Jobs(Follower, Generic[W]):
 
 
 def _received(reply: Reply) -> tuple[Messages, bool, bool]:
-    """Parse a receive response into its records, whether more may be due, and whether the worker owns partitions."""
+    """Parse a receive response into its records, whether more may be due, and whether the queue is ordered by partition."""
     fields = json_of(reply)
     return list(fields["messages"]), bool(fields.get("incomplete")), fields.get("order") == "partition"
 

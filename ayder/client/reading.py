@@ -3,13 +3,16 @@
 The reader buffers one page of each partition and merges them by timestamp. Within a partition, records are always in offset
 order. ``Reader.next_page`` goes through these stages:
 
-1. **Starting.** It finds the partitions, fetches the first page of each, and applies a ``tail:N`` start.
+1. **Starting.** It finds the partitions, fetches the first page of each, and for the start position ``tail:N`` drops
+   all but the last N records.
 2. **Catching up.** It refills each partition whose buffer is empty, and merges. A finite read ends here, at the end offsets that
    it first saw.
-3. **Following.** It waits for new records and then catches up again. All partitions are covered by one long poll with a
-   topic-wide cursor. A single partition has a long poll of its own. Otherwise the reader polls the end offsets.
+3. **Following.** It waits for new records and then catches up again. A reader of the whole topic sends one long poll with a
+   *topic-wide cursor*, a string from the node that holds a position in every partition. A reader of one partition long-polls
+   that partition. Any other reader polls the end offsets.
 
 Responses are checked for signs that the topic was recreated, because the offsets would then refer to different records.
+A recreated topic has a new ID. A topic that is kept only in memory also has an *epoch*, which changes when it loses its records.
 """
 
 from __future__ import annotations
@@ -115,6 +118,7 @@ class _Partition(Generic[R]):
     newest: int = -1
     """The last offset that was read."""
     waiting: deque[R] = field(default_factory=deque)
+    """The buffered records."""
 
     @property
     def needs_fetch(self) -> bool:
@@ -139,7 +143,7 @@ class Reader(Follower, Generic[R]):
         self._topic_id = self._epoch = ""
         """The identity of the topic when reading began; empty until a node reports it."""
         self._commit_id = ""
-        """The ``topic_id`` of a group's records. Only nodes that accept it in commits report it with a page."""
+        """The topic ID to send when these records are committed. It stays empty with older nodes, which would reject it."""
         self._cursor: str | None = None
         """The topic-wide cursor, once all partitions have been read to the end. It is empty if the node does not support one."""
 
@@ -180,7 +184,7 @@ class Reader(Follower, Generic[R]):
         surplus = available - int(wanted)
         while surplus > 0:
             dropped = self._in_order(surplus)
-            if not dropped:  # the remaining offsets hold records that were redriven for another group
+            if not dropped:  # the remaining offsets hold requeued dead letters, which are hidden from this reader
                 break
             surplus -= len(dropped)
             yield from self._fill_all()
@@ -242,7 +246,7 @@ class Reader(Follower, Generic[R]):
         partition.next_offset = int(reply.headers["ayder-next-offset"])
         if not records:
             partition.end = partition.next_offset
-        elif self.follows or partition.end < 0:
+        elif self.follows or partition.end < 0:  # a finite read keeps the end offset that it saw first
             partition.end = end
 
     def _records(self, reply: Reply) -> list[R]:
@@ -250,7 +254,7 @@ class Reader(Follower, Generic[R]):
         return records_of(self._topic, reply.body, factory)
 
     def _require_identity(self, topic_id: str, epoch: str) -> None:
-        """Raise ``NotFound`` if the topic's ID or epoch has changed, so that the offsets read so far no longer apply."""
+        """Raise ``NotFound`` if the topic was recreated (a new ID) or, being in memory only, lost its records (a new epoch)."""
         self._topic_id, self._epoch = self._topic_id or topic_id, self._epoch or epoch
         if topic_id not in ("", self._topic_id):
             raise self._recreated("was deleted and recreated while it was being read")
@@ -317,7 +321,7 @@ class Reader(Follower, Generic[R]):
         if reads_all:  # everything in a partition that was added meanwhile is new, wherever the others started
             start = None if self._options.start is None else "earliest"
             self._partitions |= {number: _Partition(number, start) for number in ends if number not in self._partitions}
-        # Only now is every record before the cursor certain to be fetched, even if this plan is cancelled.
+        # Store the cursor last. If a cancellation came before the end offsets were updated, it would skip unfetched records.
         self._cursor = cursor
 
     def _latest_cursor(self) -> Plan[str]:

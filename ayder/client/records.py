@@ -1,4 +1,8 @@
-"""Record types, the encoder for typed batches, and the decoder for binary pages."""
+"""Record types, and their encodings in produce requests and consume responses.
+
+Records are sent as a *typed batch*: one JSON object per line, with a record's value, key and headers. They are received as a
+*binary page*: a sequence of *frames*, each of which holds consecutive records of one partition, stored by column.
+"""
 
 from __future__ import annotations
 
@@ -50,6 +54,7 @@ _WRITE: Mapping[type, Callable[[Any], str]] = {str: encode_basestring, int: str}
 _DELAY_HEADERS = ("ayder-deliver-after-ms", "ayder-deliver-at")
 _FRAME = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
+"""The flags in a frame's header that say which optional columns the frame has."""
 _EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 R = TypeVar("R")
 
@@ -94,7 +99,7 @@ class Message:
     """The time before which queues do not deliver the record."""
 
     def line(self) -> bytes:
-        """Encode the record as one line of a typed batch. Raises ``TypeError`` if the value cannot be encoded as JSON."""
+        """Encode the record as one JSON line of a batch request. Raises ``TypeError`` if the value cannot be encoded."""
         written = [f'"{name}":{_WRITE.get(type(field), _to_json)(field)}' for name, field in self.fields().items()]
         return f"{{{','.join(written)}}}".encode()
 
@@ -186,7 +191,7 @@ def text_or_base64(name: str, data: bytes) -> dict[str, object]:
 
 
 def records_of(topic: str, page: bytes, factory: Callable[..., R]) -> list[R]:
-    """Decode a binary page. ``factory`` creates a record from the same arguments as ``Record``."""
+    """Decode a consume response in the binary format. ``factory`` creates a record from the same arguments as ``Record``."""
     records: list[R] = []
     at = 0
     while at < len(page):
@@ -223,7 +228,7 @@ def _frame(topic: str, frame: bytes, factory: Callable[..., R]) -> Iterator[R]:
 def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> list[bytes]:
     """Split the column of a binary page that begins at byte ``at`` into its items.
 
-    ``ends`` are the items' end positions relative to ``start``, and items are ``gap`` bytes apart.
+    ``ends`` are the items' end positions, numbered so that the first item begins at ``start``. Items are ``gap`` bytes apart.
     """
     shift = at - start
     starts = [at, *(end + gap + shift for end in ends[:-1])]
@@ -231,6 +236,7 @@ def _cut(frame: bytes, at: int, start: int, ends: Sequence[int], gap: int) -> li
 
 
 def _headers(packed: bytes) -> Iterator[tuple[str, str]]:
+    """Decode a record's headers, each of which is stored as ``u8 length | name | u16 length | value``."""
     at = 0
     while at < len(packed):
         name_end = at + 1 + packed[at]

@@ -95,7 +95,7 @@ class RetryPolicy:
     ) -> None:
         """Create a policy that sends ``token`` to ``nodes`` and, by default, retries for ``timeout`` seconds.
 
-        ``now`` is a monotonic clock. ``again`` is the function with which ``OutcomeUnknown.repeat`` runs a request again.
+        ``now`` is a monotonic clock. ``again`` runs the result of ``execute``; ``OutcomeUnknown.repeat`` uses it to retry.
         """
         self._nodes = nodes
         self._liveness = Liveness(nodes, now)
@@ -168,7 +168,8 @@ class RetryPolicy:
     def _attempt(self, call: Call[Any], node: str, left: float) -> Plan[Reply]:
         """Send a request once. Raises ``Unreachable`` or ``Broken``.
 
-        An export is requested with an end marker, because a proxy may end a broken transfer as if it were complete.
+        For a topic export, ask the node to add a final marker line, and check for it: a proxy may end a broken transfer as if
+        it were complete.
         """
         is_export = _needs_end_marker(call)
         if is_export:
@@ -184,7 +185,7 @@ class RetryPolicy:
         if parameters:
             url += ("&" if "?" in call.path else "?") + _query(parameters)
         headers = {"authorization": f"Bearer {self._token}", **call.headers} if self._token else call.headers
-        # without a retry, an early timeout would only leave the outcome unknown
+        # A request that cannot be retried waits until the deadline, because giving up sooner would gain nothing.
         silence_s = SILENCE_S + call.wait_s if call.repeatable else left
         exchange = Exchange(call.method, url, headers, call.body, min(CONNECT_S, left), min(silence_s, left), call.wait_s > 0)
         if len(self._nodes.known) > 1:
@@ -226,7 +227,7 @@ def _needs_end_marker(call: Call[Any]) -> bool:
 
 
 def _without_end_marker(reply: Reply) -> Reply:
-    """Remove the marker that a response announces. Raises ``Broken`` if the body does not end with it."""
+    """Remove the last line of an export, which the ``Ayder-End-Marker`` header gives. Raises ``Broken`` if it is missing."""
     marker = reply.headers.get("ayder-end-marker")
     if marker is None:  # nodes before release 0.4.0 ignore ``end_marker``
         return reply

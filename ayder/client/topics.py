@@ -82,7 +82,7 @@ class Topic(Resource[W]):
         request_key = idempotency_key or self._session.new_key()
         raw_key = None if key is None else key_bytes(key) or None
         has_metadata = headers or timestamp_ms is not None or delay is not None
-        if has_metadata or (raw_key and not _fits_in_query(raw_key)):  # only a typed batch can carry these
+        if has_metadata or (raw_key and not _fits_in_query(raw_key)):  # only the batch endpoint's JSON lines can carry these
             message = Message(value, key, headers, partition, timestamp_ms, delay)
             return self._send(batch_call(self._path, message.line(), request_key, _receipt, ack=ack, timeout=timeout), [message])
         parameters = {"partition": partition, "key": raw_key, "ack": ack}

@@ -55,7 +55,7 @@ _api = cache(_Api)
 def traced_send(
     policy: RetryPolicy, call: Call[T], topic: str, messages: Sequence[Message] = (), *, is_batch: bool = False
 ) -> Plan[T]:
-    """Execute a produce request in a ``send`` span. ``messages`` are the records of a typed batch, if the request is one."""
+    """Execute a produce request in a ``send`` span. ``messages`` are its records, or empty if the body is one bare value."""
     attributes = {"messaging.batch.message_count": len(messages)} if is_batch else {}
     span = _start("send", topic, "PRODUCER", attributes)
     carrier = _carrier(span)
@@ -167,7 +167,8 @@ def _fitting(carrier: dict[str, str], messages: Sequence[Message]) -> dict[str, 
     """Return those trace headers in ``carrier`` that can be added to every one of these records without exceeding a limit."""
     own = [dict(message.headers or {}) for message in messages if message.headers]
     is_large = len(messages) * sum(map(len, carrier.values())) > _MAX_BATCH_CONTEXT_BYTES
-    if is_large or any("traceparent" in headers for headers in own):  # the rest would not belong to a record's own context
+    # A record that has its own ``traceparent`` keeps it, and the other trace headers would then describe the wrong trace.
+    if is_large or any("traceparent" in headers for headers in own):
         carrier = {name: value for name, value in carrier.items() if name == "traceparent"}
-    has_room = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # one more may hold a delay
+    has_room = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # leaves room for a delay header
     return carrier if has_room else {}

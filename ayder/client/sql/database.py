@@ -2,6 +2,9 @@
 
 A statement is simply run. If DuckDB reports a missing table, the topic of that name is downloaded (``TopicCopy``), its view is
 created, and the statement is run again. DuckDB blocks, so it is only used in the thread of a ``Worker``.
+
+A view has a column for each field of the records' JSON values, and those *metadata columns*, such as ``_key`` and ``_offset``,
+that the query names. Methods that return a ``Plan`` are generators that yield their requests and waits (``plans.py``).
 """
 
 from __future__ import annotations
@@ -102,6 +105,7 @@ class Database:
         last = yield from self.execute_all_but_last(query)
         if _SHOW_TABLES.fullmatch(last.query):
             names = yield from list_names(self._policy, "/broker/topics", "topic")
+            # List the user's tables and all topics, but not the internal tables that ``load`` and ``write`` create.
             listing = """FROM (SHOW TABLES) WHERE name NOT LIKE '% of %' AND name <> 'query result'
                 UNION SELECT unnest(?::VARCHAR[]) ORDER BY 1"""
             return (yield from self.run(partial(self.connection.sql, listing, params=[names])))
@@ -154,7 +158,7 @@ class Database:
         yield from self.load(name, metadata, field_names(tree), selection)
 
     def metadata_of(self, query: str, topic: str) -> Plan[set[str]]:
-        """Return the metadata columns of a topic that any statement of a query refers to."""
+        """Return which of a topic's metadata columns, such as ``_key`` and ``_offset``, any statement of a query refers to."""
 
         def find() -> set[str]:
             texts = [statement.query for statement in self.connection.extract_statements(query)]
@@ -324,7 +328,7 @@ def _check_natural_joins(tree: Node, metadata: Mapping[str, Collection[str]]) ->
 def _with_plain_integers(relation: Relation, use: Callable[[Relation], T]) -> T:
     """Call ``use`` with 128-bit integers narrowed to 64 bits if they fit, and otherwise as decimals.
 
-    Every sum of integers has that type, which Arrow lacks and which Parquet files would store as a rounded double.
+    In DuckDB every sum of integers has 128 bits. Arrow has no such type, and Parquet files would store a rounded double.
     """
     try:
         return use(with_columns(relation, partial(converted, conversions=wide_integers_as("BIGINT"))))

@@ -1,7 +1,9 @@
-"""Converts a binary page of records to Arrow columns, without a Python loop over its records.
+"""Converts a *page*, a consume response in the binary format, to Arrow columns without a Python loop over its records.
 
-A page is a sequence of frames. Each frame has a header, arrays with the end position of each value, key and header block, and
-then those bytes. ``records.py`` decodes the same format record by record.
+A page is a sequence of frames. Each frame has a header, arrays with the end position of each record's value, key and headers,
+an array of timestamps, and then the keys, headers and values. ``records.py`` decodes the same format record by record.
+
+A *redriven copy* is a dead letter that was appended to its topic again for one queue only. Queries skip it.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ import pyarrow.compute as pc
 
 _FRAME: Final = struct.Struct("<IIQqIBBHIII")
 _KEYS, _HEADERS, _TIMES = 1, 2, 4
+"""The flags in a frame's header that say which optional arrays the frame has."""
 _ERASED_HEADERS: Final = b"\x0cayder-erased\0\0"
 _ONLY_FOR: Final = b"\x0eayder-only-for"
 """The encoded name of the header that marks a redriven copy."""
@@ -86,7 +89,7 @@ class PageColumns:
         value_ends = take(4 * count)
         key_ends = take(4 * count) if flags & _KEYS else bytes(4 * count)
         header_ends = take(4 * count) if flags & _HEADERS else bytes(4 * count)
-        self._times.append(take(8 * count) if flags & _TIMES else b"\xff" * (8 * count))
+        self._times.append(take(8 * count) if flags & _TIMES else b"\xff" * (8 * count))  # -1 means the frame's timestamp
         self._keys.add(key_ends, take(int.from_bytes(key_ends[-4:], "little") - keys_start), keys_start)
         self._headers.add(header_ends, take(int.from_bytes(header_ends[-4:], "little") - headers_start), headers_start)
         self._values.add(value_ends, page[at:end], values_start)
@@ -144,7 +147,7 @@ class PageColumns:
         return pc.if_else(pc.less(own, _integers([0])[0]), self._per_record([frame.time_ms for frame in self._frames]), own)
 
     def hidden(self) -> set[int]:
-        """Return the indexes of the records that queries skip: erased records and redriven copies."""
+        """Return the indexes of the records that queries skip: erased records, and dead letters that were appended again."""
         if not any(_ERASED_HEADERS in headers or _ONLY_FOR in headers for headers in self._headers.data):
             return set()
         return {

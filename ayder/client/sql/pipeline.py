@@ -1,14 +1,16 @@
-"""Follows a topic, transforms its records with SQL, and writes the rows together with the group's position.
+"""Runs a *pipeline*, which reads a source topic, transforms each record with SQL, and writes the rows to another topic.
 
-A pipeline is in one of two states:
+Its *position* is the committed offsets of a consumer group. The types of the source's columns are inferred from the records
+and stored in the KV store, so that they survive a restart. A ``Misfit`` is a record that does not fit these types, or whose rows
+cannot be computed or written. A pipeline is in one of two states:
 
 * **Resuming.** It reads the group's position and the stored column types, and opens a reader there.
 * **Running.** Each step takes the next records and sends one transaction with their rows, the new position, and the column
   types if they have changed.
 
 A transaction requires that the position and the types are still those that the pipeline last saw. If it fails for that reason
-(another copy ran, or the group was reset), or its outcome is unknown, the pipeline resumes. That condition alone makes the
-output exactly once, so transactions need no idempotency key.
+(another process runs the same pipeline, or the group was reset), or its outcome is unknown, the pipeline goes back to resuming.
+That condition alone ensures that each row is written exactly once, so transactions need no idempotency key.
 
 Invariant: all the rows of a record are in the transaction that moves the position past it. When a step fails because of some
 record, it is tried with half as many, until that record is alone. The record then goes to the dead-letter topic or stops the
@@ -51,7 +53,7 @@ logger = logging.getLogger("ayder.client")
 class _Produce(msgspec.Struct, omit_defaults=True, gc=False):
     topic: str
     value_b64: bytes
-    """A node decodes a request with many commas slowly, to keep serving others, and base64 has none."""
+    """Sent as base64, which has no commas, because a node parses a body with many commas by a slower, interruptible method."""
     timestamp_ms: int
     key: str | None = None
     key_b64: bytes | None = None
@@ -97,13 +99,13 @@ class Pipeline:
                 yield from self._resume()
                 yield from self._follow()
             except Overtaken:
-                continue  # resuming reports the loss, unless another copy has processed those records
+                continue  # retention deleted unread records; resuming reports that, unless another process has handled them
             except Conflict as error:
                 if error.code != "condition_failed":
                     raise
                 logger.info("group %s was moved by another client; resuming from its position", self._options.group)
             except (Unavailable, OutcomeUnknown) as error:
-                if not (self._partitions and self._options.follow):
+                if not (self._partitions and self._options.follow):  # `_partitions` is 0 until the first successful start
                     raise
                 logger.warning("the pipeline will resume from its group's position: %s", error)
                 self._step_records = max(1, self._step_records // 2)  # a proxy may drop a large request without a response
@@ -185,7 +187,7 @@ class Pipeline:
     # -- running --------------------------------------------------------------------------------------------------
     def _follow(self) -> Plan[None]:
         while not self._options.is_stopped() and (batch := (yield from self._source.next_batch())) is not None:
-            has_rows = self._reads_undecodable and any(batch.errors)
+            has_rows = self._reads_undecodable and any(batch.errors)  # with `_value`, undecodable records yield rows too
             if not self._is_bound and (self._learn(batch) or has_rows):
                 yield from self._bind()
             while batch.records:
@@ -198,6 +200,7 @@ class Pipeline:
                         continue
                     yield from self._commit(part.records, [], [self._dead_letter(part.records[0], misfit)])
                     done = 1
+                # Try twice as many records next. The step size shrinks only if this step could not take all that it was given.
                 at_least = self._step_records if done == len(part.records) else 1
                 self._step_records = min(_MAX_ROWS, max(2 * done, at_least))
                 batch = batch.part(done, None)
@@ -224,6 +227,7 @@ class Pipeline:
         try:
             yield from self._commit(batch.records[:count], operations, dead_letters)
         except Invalid as error:
+            # `operation` is the index of the rejected operation, and the output rows come first in the transaction.
             is_about_row = error.details.get("operation", len(operations)) < len(operations) and error.code != "not_supported"
             if not (is_about_row or error.status == 413):
                 raise
@@ -231,9 +235,9 @@ class Pipeline:
         return count
 
     def _check_types(self, batch: Batch) -> Plan[tuple[int, dict[int, Misfit]]]:
-        """Return the length of the prefix that can be processed with the same types, and by index, its records that do not fit.
+        """Return how many leading records can be processed with one set of column types, and which of them do not fit, by index.
 
-        The types change only at the start of a step, so that a record's rows do not depend on the records after it.
+        Only the first record may change the types, so that a record's rows never depend on the records after it.
         """
         misfits = {}
         if not self._reads_undecodable:

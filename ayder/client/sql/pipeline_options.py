@@ -1,4 +1,4 @@
-"""The arguments and the result of a pipeline. This module does not need the ``sql`` extra."""
+"""The arguments and result of ``Client.sql_into``, which runs a SQL pipeline. This module does not need the ``sql`` extra."""
 
 from __future__ import annotations
 

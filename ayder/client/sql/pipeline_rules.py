@@ -1,4 +1,6 @@
-"""Finds the source of a pipeline's statement, and rejects statements whose rows depend on more than one of its records.
+"""Checks the SQL statement of a pipeline, which transforms each record of one topic, its *source*, on its own.
+
+A statement is rejected if an output row could depend on more than one source record. The checks walk DuckDB's syntax tree.
 
 A relation *streams* if it derives from the source. Projections, filters, ``unnest``, and joins that keep or drop each source
 record on its own may be applied to such a relation. Everything is allowed on the others, which are read only once.
@@ -82,7 +84,7 @@ class Rules:
         )
 
     def check_indirect_reads(self, query: Node) -> None:
-        """Reject the ways to read the source that ``check`` cannot follow. They would see only the current record."""
+        """Reject macros that read the source topic, and ``query()``. They would see one record instead of the whole topic."""
         bodies = list(self._parser.macro_bodies(query))
         if self._streams(bodies, _NO_CTES):
             raise self._rejection("a macro that reads the source")

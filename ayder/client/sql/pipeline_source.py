@@ -1,9 +1,11 @@
-"""Reads a pipeline's source as JSON objects, from the position of its group, and keeps track of that position.
+"""Reads the source topic of a SQL pipeline as JSON objects, and tracks its *position*: a consumer group's committed offsets.
 
 Partitions are merged by timestamp, so that the output keeps the order of event time, on which later windows rely.
 
 A new group starts at the oldest records that it finds. Its first transaction stores that start for every partition in which
 it is not 0. From then on, a partition without a position is unread from offset 0, so any deletion of unread records is noticed.
+
+A *redriven copy* is a dead letter that was appended to the topic again for one queue only. Like an erased record, it is skipped.
 """
 
 from __future__ import annotations
@@ -38,7 +40,7 @@ class Overtaken(Exception):
 
 
 class Batch(NamedTuple):
-    """Records, with their decoded values and errors. An erased record or a redriven copy has neither."""
+    """Records, with their decoded values and errors. A record that is skipped, such as an erased one, has neither."""
 
     records: list[Record]
     values: list[bytes]
@@ -68,7 +70,7 @@ class Source:
         self._starts: dict[int, int] = {}
         """Where a new group starts in each partition, until its first transaction."""
         self._provisional: set[int] = set()
-        """The partitions whose start is still their log start. It will be replaced by the offset of the first record read."""
+        """The partitions in ``_starts`` whose entry is provisional: it becomes the offset of the first record that is read."""
         self._initially_empty: set[int] = set()
         """The partitions that were empty when a new group first looked at them."""
         self._info: dict[str, Any] = {}
@@ -105,7 +107,7 @@ class Source:
         return self.committed[partition] + 1 if partition in self.committed else self._starts.get(partition, 0)
 
     def _choose_starts(self) -> None:
-        """Start a new group at the log start of each partition.
+        """If the group has no committed offsets, start it at the oldest retained offset of each partition.
 
         A partition that was empty keeps its earlier start, so that the deletion of records that arrived later is noticed.
         """
@@ -206,7 +208,7 @@ class Source:
         return (yield from self._decoded(records))
 
     def _decoded(self, records: list[Record]) -> Plan[Batch]:
-        """Return the records with their values as JSON objects. The node's export endpoint decodes those that are not yet."""
+        """Return the records with their values as JSON objects. Values in other formats are decoded by a topic export."""
         batch = Batch(records, [b""] * len(records), [""] * len(records))
         undecoded: dict[int, dict[int, int]] = {}
         """For each partition, the index of each record by its offset."""

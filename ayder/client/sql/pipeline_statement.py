@@ -1,7 +1,8 @@
-"""Runs a pipeline's statement on batches of records.
+"""Runs the SQL statement of a pipeline on batches of records from its *source*, the topic that it transforms.
 
 The statement becomes a correlated subquery in which the source has a single record. DuckDB still evaluates the whole batch at
 once, but the rows cannot depend on the batching, and each row is known to belong to one record, whose key and time it inherits.
+Any other topics, tables or files in the statement are *reference tables*, which are copied once at the start.
 """
 
 # ruff: noqa: S608 - the SQL is the caller's own, and runs in their process
@@ -56,7 +57,7 @@ class Rows(NamedTuple):
 
 
 class Statement:
-    """A checked statement whose reference tables have been read. Create one with ``prepare``."""
+    """A pipeline's validated SQL statement, with all its tables except the source topic loaded. Create one with ``prepare``."""
 
     def __init__(self, database: Database, source: str, tree: Node, parameters: object) -> None:
         self.source = source
@@ -69,7 +70,7 @@ class Statement:
         self._query = ""
 
     def bind(self, types: ColumnTypes) -> Plan[None]:
-        """Build the query for these types. If the statement does not fit them, raise ``Invalid`` and keep the earlier query."""
+        """Compile the statement for these column types. If that fails, raise ``Invalid`` and keep the previous query."""
         return self._database.run(partial(self._bind, types))
 
     def _bind(self, types: ColumnTypes) -> None:

@@ -1,4 +1,4 @@
-"""The column types of a pipeline's source, which stay the same from batch to batch.
+"""The column types of the topic that a SQL pipeline reads. They must stay the same from batch to batch.
 
 Types are *learned* from a sample, in which an integer may still become a double and a date may become text. After that they
 can only be *refined*: a field that has been absent or null takes the type of its first value. Any other value that the types
@@ -60,6 +60,7 @@ class ColumnTypes:
 
     def suspects(self, values: list[bytes]) -> Iterator[int]:
         """Yield the indexes of the JSON objects that may not fit. The others certainly do."""
+        # The repr finds timestamp fields at any depth. The decoder accepts a lower-case T or Z in them, but DuckDB does not.
         if "timestamp'" in repr(self.fields) and any_matches(values, LOWER_CASE_TIME):
             yield from range(len(values))
             return
@@ -71,7 +72,10 @@ class ColumnTypes:
                 yield index
 
     def refined(self, value: bytes) -> ColumnTypes:
-        """Return the types refined to fit the JSON object ``value``, or ``self`` if it fits already. Raises ``Misfit``."""
+        """Return these types plus those of any fields that first have a value in the JSON object ``value``.
+
+        Return ``self`` if nothing changes. Raises ``Misfit`` if a field's existing type would have to change.
+        """
         fields = dict(self.fields)
         try:
             document = decode_any(value)
@@ -87,7 +91,7 @@ class ColumnTypes:
     def learned(self, values: list[bytes], fixed: Collection[str]) -> ColumnTypes:
         """Return the types that fit a sample of JSON objects, apart from values that conflict with earlier ones.
 
-        The fields named in ``fixed`` are only refined.
+        The fields named in ``fixed`` keep any type that they already have, instead of being widened.
         """
         types, others = ColumnTypes(dict(self.fields), None), Fields()
         for value in values:

@@ -1,4 +1,8 @@
-"""Finds the names that a query uses, so that the other fields of a topic need not be converted."""
+"""Finds the names that a query uses, so that the other fields of a topic need not be converted to columns.
+
+``tree`` is DuckDB's syntax tree of the query, as nested dictionaries. The *metadata columns* of a topic are ``_key``,
+``_partition``, ``_offset``, ``_timestamp`` and ``_value``. If a field has such a name, the column gets more leading underscores.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ _UNNAMED_COLUMNS: Final = ("STAR", "POSITIONAL_REFERENCE", "TABLE_FUNCTION", "PI
 
 
 def metadata_names(query: str, tree: Node, topic: str) -> set[str]:
-    """Return the metadata columns that a query refers to, except as columns of other tables, such as ``other._offset``."""
+    """Return the metadata columns of ``topic``, such as ``_offset``, that a query uses. ``other._offset`` does not count."""
     # DuckDB has no tree for statements other than SELECT, so any of their words may be a column.
     columns = words(query) if tree["error"] else _columns_of(tree, topic.lower())
     return {match[1] for column in columns if (match := _METADATA.fullmatch(column.lower()))}

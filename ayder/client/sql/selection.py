@@ -21,7 +21,7 @@ class Selection(NamedTuple):
     """The part of a topic to download. The default is all of it."""
 
     rows: int | None = None
-    """Set if the query is satisfied by any this many records."""
+    """If the query has a plain ``LIMIT``, the number of records that it needs. It does not matter which ones."""
     since_ms: int | None = None
     until_ms: int | None = None
     """The exclusive upper bound on ``_timestamp``."""
@@ -31,7 +31,10 @@ EVERYTHING: Final = Selection()
 
 
 def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> Selection:
-    """Return the selection for a query that is a single ``SELECT`` and names the topic once, and otherwise ``EVERYTHING``."""
+    """Return the part of ``topic`` that a query needs, judging by its ``LIMIT`` or its conditions on ``_timestamp``.
+
+    The result is ``EVERYTHING`` unless the query is a single ``SELECT`` that names the topic once.
+    """
     if tree["error"] or len(tree["statements"]) > 1:
         return EVERYTHING
     tables = [node for node in nodes(tree) if node.get("type") == "BASE_TABLE" and node["table_name"].lower() == topic.lower()]

@@ -1,8 +1,8 @@
 """Copies a topic, up to its current end, into temporary Arrow files.
 
-A copy gives every scan of a query the same records, and the column types are known before the query starts. Records arrive as
-binary pages, which cost the node almost nothing. A page that is not plain JSON is fetched again through the export endpoint,
-which decodes it.
+A copy gives every scan of a query the same records, and the column types are known before the query starts. Records arrive in
+*pages*, binary consume responses, which cost the node almost nothing. A page whose values are not plain JSON is fetched again
+through the export endpoint, which decodes them. Erased records and *redriven* ones (dead letters appended again) are left out.
 
 A copy with a ``Selection`` skips records that the query cannot use. Its types come from the records that it downloads and the
 newest ones of each partition, which have any fields that were added lately.
@@ -92,14 +92,13 @@ class _Spool:
 
 
 class TopicCopy:
-    """One topic's records, in two consecutive tables that both have the requested metadata columns.
+    """A local copy of one topic's records, in up to two Arrow tables named ``parsed`` and ``json``.
 
-    Type inference parses every value anyway. While the fields that the query reads keep the same simple types, they are
-    therefore stored as columns, in the table ``parsed``, which spares DuckDB from parsing them again. All later records are in
-    the table ``json``, whose column ``json`` holds their values.
+    Records first go to ``parsed``, which has a column for each field that the query reads and so spares DuckDB from parsing
+    them. Once a field has a complex type or changes its type, all further records go to ``json``, as JSON text. Both tables
+    have the requested metadata columns, such as ``_key`` and ``_offset``.
 
-    Undecodable records are included only if ``_value`` is requested. That column holds their stored values and is otherwise
-    null.
+    Undecodable records are included only if ``_value`` is requested. That column holds their bytes, and is null for the others.
     """
 
     def __init__(
@@ -188,6 +187,7 @@ class TopicCopy:
                     newest = yield from self._get(f"/{partition['partition']}/records", _NEWEST, _BINARY)
                     yield from self._worker.run_brief(partial(self._add_types, PageColumns(newest.body).values))
             now = yield from self._get_json("")
+            # The ID changes if the topic is recreated, and the epoch if a topic that is only in memory loses its records.
             if any(now.get(field) != info.get(field) for field in ("topic_id", "epoch")):
                 raise self._recreated()
             if not self._spools:
@@ -329,7 +329,7 @@ class TopicCopy:
         return True
 
     def _is_parsing(self) -> bool:
-        """Return whether values of the current type belong in the table ``parsed``."""
+        """Return whether records can still be stored with one column per field, instead of as JSON text."""
         if self.fields is None or "json" in self._spools:
             return False
         fields = self.inference.needed_fields()
@@ -345,7 +345,7 @@ class TopicCopy:
         self._write("parsed", columns | metadata)
 
     def _copy_decoded(self, page: _Page, export: bytes) -> None:
-        """Copy a page from its export, which has a line for each record that is neither erased nor redriven."""
+        """Copy a page of records, taking their values from ``export``, the same records as decoded to JSON lines by the node."""
         columns, lines = PageColumns(page.body), decode_export(export)
         values = [bytes(line.value) for line in lines]
         rejected = set(self._add_types(values))

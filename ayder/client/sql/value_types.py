@@ -87,7 +87,7 @@ class TypeInference:
             else:
                 kind = struct_type({name: (f"f{at}", "json") for at, name in enumerate(self.type["struct"])} | fields)
         self._decoder = msgspec.json.Decoder(kind)
-        self.has_timestamps = "timestamp'" in checked
+        self.has_timestamps = "timestamp'" in checked  # searching the repr finds them at any depth
 
     def decode(self, values: Sequence[bytes]) -> list[Any] | None:
         """Return the values as structs, or ``None`` unless they all fit the current type."""
@@ -98,7 +98,7 @@ class TypeInference:
 
     def decode_lines(self, lines: bytes, count: int) -> list[Any] | None:
         """Do the same as ``decode``, faster, for ``count`` values that contain no line feeds and are separated by them."""
-        # msgspec ignores line boundaries. This sequence cannot be inside a JSON value, so no value spans two lines.
+        # msgspec would accept a value that spans two lines. None does if every line feed is between a } and a {.
         if lines.count(b"}\n{") != count - 1:
             return None
         try:
@@ -127,7 +127,7 @@ class TypeInference:
                 continue
             self.type = widened(self.type, document, 0)
             inspected += 1
-            if inspected.bit_count() == 1:  # compiling is slow, and some topics have new fields in every record
+            if inspected.bit_count() == 1:  # only at powers of two: compiling is slow, and every record may have new fields
                 self._compile()
         self._compile()
         return rejected
@@ -145,6 +145,7 @@ def without_repeated_fields(values: list[bytes]) -> list[bytes]:
 
     def rewritten(text: bytes) -> bytes:
         encoded = msgspec.json.encode(_decode_exactly(text))
+        # Decoding drops repeated fields, and with them their colons. Colons that were escaped in strings are now literal.
         return encoded if encoded.count(b":") < text.count(b":") + text.lower().count(b"\\u003a") else text
 
     def checked(text: bytes) -> bytes:

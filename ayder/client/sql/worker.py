@@ -1,4 +1,7 @@
-"""Runs blocking work on behalf of a plan, so that it does not block an event loop or delay Ctrl-C."""
+"""Runs blocking work in a thread, so that it does not block an event loop or delay Ctrl-C.
+
+The callers are *plans*: generators that yield their waits, so that blocking and async clients can share them (``plans.py``).
+"""
 
 from __future__ import annotations
 
@@ -17,7 +20,7 @@ class Worker:
     """One thread that runs functions in order. Plans poll for the results, which works with every backend."""
 
     def __init__(self, *, may_block: bool) -> None:
-        """Set ``may_block`` if the plan has a thread of its own, so that brief work need not change threads."""
+        """``may_block`` is true for a blocking client, whose own thread can do brief work and wait without polling."""
         self._may_block = may_block
         self._executor = ThreadPoolExecutor(1, "ayder sql")
 
