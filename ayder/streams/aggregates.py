@@ -1,11 +1,11 @@
-"""Aggregate functions. Each group of records has one accumulator per measure.
+"""Aggregate functions. A *measure* is such a function over a field, and each group of records has one accumulator per measure.
 
 Results are exact, except for the ``approx_`` measures (``streams/sketches.py``).
 
-Sums keep integers and decimals separate and are not rounded below 100 significant digits; averages have
-20. ``min`` and ``max`` compare values as filters do, and order numbers before strings. ``first`` and ``last`` order by event
-time, then by arrival. Percentiles use the nearest-rank method. ``null``, missing fields and unusable values are ignored. With
-no values the result is ``null``, or 0 for ``count`` and ``distinct``.
+Sums of decimals are rounded to 100 significant digits, and averages to 20. ``min`` and ``max`` compare values as filters do, and
+order numbers before strings. ``first`` and ``last`` order by event time, then by arrival. Percentiles use the nearest-rank
+method. ``null``, missing fields and unusable values are ignored. With no values the result is ``null``, or 0 for ``count`` and
+``distinct``.
 
 ``add`` reports the accumulator's growth so that the caller can bound memory. ``merge`` is equivalent to adding all values to
 one accumulator, and ``load`` restores exactly what ``dump`` saved. A query can have 100,000 accumulators, and garbage
@@ -48,7 +48,7 @@ _ENTRY_BYTES: Final = 100
 
 
 class Accumulator(Protocol):
-    """The running state of one measure for one group."""
+    """The running state of one aggregate function, such as ``sum(amount)``, for one group of records."""
 
     def add(self, value: Any, time_ms: int, arrival: int) -> int:
         """Add a value, which may be ``MISSING``. Return the growth in bytes, which is negative if memory was freed.
@@ -70,12 +70,12 @@ class Accumulator(Protocol):
 
 
 def accumulator(measure: Measure) -> Accumulator:
-    """Return an empty accumulator for a measure."""
+    """Return an empty accumulator for an aggregate function."""
     return accumulator_factory(measure)()
 
 
 def accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
-    """Return the accumulator constructor for a measure, so that it is looked up once instead of once per group."""
+    """Return the accumulator constructor for an aggregate function, so that it is looked up once instead of once per group."""
     match measure.op:
         case "count":
             return _Count if measure.field is None else _CountValues
@@ -393,7 +393,7 @@ class Percentile(Struct, gc=False):
         return _NUMBER_BYTES + held_bytes(number)
 
     def _sort(self, unsorted: Numbers) -> None:
-        """Sort these numbers and store them as a new chunk."""
+        """Sort these numbers, append them to ``chunks`` as one item, and reset ``unsorted``."""
         ordered = sorted(unsorted)
         chunk = array("q", ordered) if isinstance(unsorted, array) else tuple(ordered)  # the collector skips tuples
         if self.chunks is None:
@@ -443,12 +443,12 @@ class Percentile(Struct, gc=False):
         count = sum(map(len, chunks))
         if not count:
             return None
-        rank = (self.percent * count + 99) // 100 - 1
+        rank = (self.percent * count + 99) // 100 - 1  # the percentage of ``count``, rounded up, as a zero-based index
         return finite_or_none((yield from _ranked(chunks, rank)))
 
 
 def _ranked(chunks: Sequence[Sequence[Any]], rank: int) -> Generator[None, None, Any]:
-    """Return the value at index ``rank`` in the sorted order of all chunks together. Uses quickselect, without merging them."""
+    """Return the value that would be at index ``rank`` if the sorted sequences in ``chunks`` were merged. Uses quickselect."""
     low, high = [0] * len(chunks), [len(chunk) for chunk in chunks]
     while True:
         middles = sorted(

@@ -31,7 +31,7 @@ class BatchDecoder:
         """Return the objects, or ``None`` if the caller must decode the values one at a time."""
         longest = max(map(len, values))
         try:
-            if longest <= MAX_JSON_DEPTH:  # too short to exceed any of the codec's limits
+            if longest <= MAX_JSON_DEPTH:  # each level of nesting takes a byte, so these values are within the codec's limits
                 b"\n".join(values).decode()  # msgspec does not validate the UTF-8 of the fields that it skips
                 return list(map(self._decode_used_fields, values))
             if sum(map(len, values)) > _MAX_BATCH_BYTES:

@@ -4,9 +4,9 @@
 windows never close.
 
 With many groups, the time per record is dominated by cache misses, of which there is one for each object between a key and its
-totals. Here a key maps to a row number, and a row's count and integer totals (its *cells*) are adjacent in one array. A measure
-whose state is not a 64-bit integer uses ordinary accumulators instead. ``Group`` objects are created only for the result, and
-are the same as those that ``Grouping`` would produce.
+totals. Here a key maps to a row number, and a row's count and integer totals (its *cells*) are adjacent in one array. A *measure*
+(aggregate function) whose state is not a 64-bit integer uses the accumulators of ``aggregates.py`` instead. ``Group`` objects are
+created only for the result, and are the same as those that ``Grouping`` would produce.
 """
 
 from __future__ import annotations
@@ -95,11 +95,11 @@ class _Cells:
 
 
 class _Column:
-    """The state of one measure for all groups.
+    """The state of one aggregate function for all groups. Each group is one row.
 
-    The measure starts in the integer cells. At the first batch that they cannot hold, for example because it has a decimal, it
-    switches to one accumulator per row for good. Every value in the cells therefore precedes every value in the accumulators,
-    which matters when ``min`` or ``max`` finds both ``7`` and ``7.0``.
+    If possible, the state is one integer per row, in the shared table ``cells``. The first batch that does not fit there, for
+    example because it has a decimal, switches permanently to one accumulator object per row. Values in ``cells`` therefore always
+    arrived before those in the accumulators, which matters because ``min`` and ``max`` keep the first of ``7`` and ``7.0``.
     """
 
     def __init__(self, measure: Measure, cells: _Cells) -> None:
@@ -141,7 +141,7 @@ class _Column:
         return sum(map(type(targets[0]).add, targets, values, times, arrivals))
 
     def _add_to_cells(self, rows: Sequence[int], values: list[Any], kinds: set[type]) -> bool:
-        """Add all values, or return false and add none."""
+        """Add each value to its row's integer total. Return false and add none if the totals could not be 64-bit integers."""
         if self._update is not None and not kinds - _NULLS <= {int}:
             return False
         null_rows = []
@@ -162,23 +162,23 @@ class _Column:
         return True
 
     def accumulator(self, row: int) -> Accumulator:
-        """Return an accumulator with all values of a row."""
+        """Return an accumulator for the group in this row, including the values that were added to its integer total."""
         later: Accumulator | None = None
         if self._uses_cells:
-            values = self._cells.at(row, 0) - self._nulls[row]
+            value_count = self._cells.at(row, 0) - self._nulls[row]
         else:
             later = self._accumulators[row]
             was_in_cells = row < len(self._nulls)
-            values = self._counts_in_cells[row] - self._nulls[row] if was_in_cells else 0
-        if not values:
+            value_count = self._counts_in_cells[row] - self._nulls[row] if was_in_cells else 0
+        if not value_count:
             return later or self._make()
         accumulator, cell = self._make(), self._cells.at(row, self._index)
         if self._op == "count":
-            accumulator.load(values)
+            accumulator.load(value_count)
         elif self._update is _add_to_sums:
-            accumulator.load((values, cell, None))
+            accumulator.load((value_count, cell, None))  # as ``_Sum.dump``: count, sum of integers, sum of decimals
         else:
-            accumulator.load((cell, cell, None))
+            accumulator.load((cell, cell, None))  # as ``_Extreme.dump``: number, its original form, string
         if later is not None:
             accumulator.merge(later)
         return accumulator
@@ -226,7 +226,7 @@ class ColumnarGroups:
     def add(self, records: list[Any], times: list[int], on_no_number: Callable[[int, str, Any], None]) -> None:
         """Add records with these event times.
 
-        ``on_no_number(index, field, value)`` is called for each value that a numeric measure skips.
+        ``on_no_number(index, field, value)`` is called for each non-numeric value that a function such as ``sum`` skips.
         """
         if not records:
             return
@@ -304,7 +304,7 @@ class ColumnarGroups:
                 column.grow()
 
     def finish(self) -> Iterator[Group | None]:
-        """Yield each window's groups in order of arrival, or ``None`` in place of a group that cannot be within the limit."""
+        """Yield each window's groups in order of arrival, with ``None`` for those that the query's ``limit`` is sure to drop."""
         is_single = len(self._key_getters) == 1
         groups = ((bounds, key, row) for bounds, table in self._tables.items() for key, row in table.items())
         for (bounds, key, row), is_candidate in zip(groups, self._candidates(), strict=False):
@@ -335,7 +335,7 @@ class ColumnarGroups:
             yield key <= cutoff
 
     def _first_sort_column(self) -> Callable[[int], Any] | None:
-        """Return a function that reads the first sort column of a row, if it is a measure or count that is quick to compute."""
+        """Return a function that reads a row's first ``order_by`` column, or ``None`` unless that is a cheap aggregate."""
         aggregate = self._aggregate
         if not aggregate.order_by:
             return None

@@ -17,8 +17,8 @@ from ayder.streams.spec import MAX_ROWS, MAX_SCAN_MS, JoinRequest, QueryRequest
 def completeness(*, has_more: bool, stopped_by: str | None, shortfall: str | None, deleted: Mapping[str, int]) -> dict[str, Any]:
     """Return the response fields that describe completeness.
 
-    ``shortfall`` describes the limit that stopped the request, or is ``None`` if the caller is reading in pages. ``deleted``
-    has, for each source, the number of records that retention deleted before they were read.
+    ``stopped_by`` names the limit that stopped the request, and ``shortfall`` is a message about it, or ``None`` if the client
+    can fetch the rest as further pages. ``deleted`` counts, by source, the records that retention deleted before they were read.
     """
     fields: dict[str, Any] = {"truncated": has_more, "stopped_by": (stopped_by or "limit") if has_more else None}
     reasons = []

@@ -35,14 +35,14 @@ def time_of(field: str | None, unit: TimeUnit | None = None, rules: Rules = NEWE
 
 
 def count_early_1970(times: Sequence[int]) -> int:
-    """Count the event times that fall in early 1970, and so were probably not milliseconds."""
+    """Count the times that fall in early 1970 when read as Unix milliseconds, which suggests that their unit is another."""
     if min(times) >= EARLY_1970.stop:
         return 0
     return sum(map(EARLY_1970.__contains__, times))
 
 
 def assigner(window: Window) -> Assigner:
-    """Return the window assigner for a tumbling, hopping or calendar window."""
+    """Return a function that maps an event time to the ``(start, end)`` of its tumbling, hopping or calendar windows."""
     if window.type in ("day", "week", "month"):
         around = Periods(window.type, window.time_zone).around
         return lambda time_ms: (around(time_ms),)
@@ -50,9 +50,9 @@ def assigner(window: Window) -> Assigner:
     size, slide = window.size_ms, window.slide_ms or window.size_ms
 
     def assign(time_ms: int) -> tuple[tuple[int, int], ...]:
-        last = time_ms - time_ms % slide
-        first = last - (size - 1 - time_ms % slide) // slide * slide
-        return tuple([(start, start + size) for start in range(first, last + 1, slide)])
+        last_start = time_ms - time_ms % slide
+        first_start = last_start - (size - 1 - time_ms % slide) // slide * slide
+        return tuple([(start, start + size) for start in range(first_start, last_start + 1, slide)])
 
     return assign
 

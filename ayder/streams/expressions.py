@@ -4,7 +4,9 @@ Numbers are exact: integers and decimals of any size compare by value. A string 
 it is compared with a number (``"10"`` equals ``10.0``, but ``"007"`` does not equal ``7``), and when it is ordered against
 another such string (``"9"`` is less than ``"10"``). Otherwise two strings compare by code point, so ``"3.10"`` does not equal
 ``"3.1"``. ``true`` and ``false`` compare as the strings of their names. ``null``, arrays, objects, NaN and missing fields match
-no comparison, not even ``ne``. Older versions of the rules (``rules.py``) differ for strings in number syntax.
+no comparison, not even ``ne``.
+
+A ``rules`` argument is the version of these semantics, from ``FIRST`` to ``FOURTH``. ``rules.py`` lists how older ones differ.
 """
 
 from __future__ import annotations
@@ -228,10 +230,9 @@ def _comparator(op: str, rules: Rules) -> Callable[[Any, Any], bool]:
 
 
 def _is_numeric_text(value: Any, rules: Rules) -> bool:
-    """Return whether a filter's value is a string in number syntax, such as ``"3.10"``, that keeps its text form.
+    """Return whether a filter's value is a string like ``"3.10"`` that is text to other strings, but a number to numbers.
 
-    Such a value is compared as text with strings, and as a number with numbers. Before version 3 of the rules it is always a
-    number.
+    That is never the case before version 3 of the query semantics (``rules``), where such a string is always a number.
     """
     return rules >= THIRD and isinstance(value, str) and not isinstance(comparable(value), str)
 
@@ -273,7 +274,7 @@ def _equality(get: Getter, constant: Comparable | None, *, wanted: bool) -> Pred
 
 
 def _in_time(get: Getter, value: Any, unit: TimeUnit | None, zone: datetime.tzinfo, *, wanted: bool) -> Predicate:
-    """Return the predicate for ``since`` (``wanted`` is true) or ``before``. A field that is not a time matches neither."""
+    """Return a test of whether a field's time is at or after ``value``, or before it if not ``wanted``. Non-times fail both."""
     border_ms = parse_timestamp(value, unit, zone=zone)
     assert border_ms is not None, value
 
@@ -318,8 +319,8 @@ def _contains(get: Getter, value: Any, context: _FilterContext) -> Predicate:
 class _FilterContext:
     """The state shared by the conditions of one filter.
 
-    It holds the rules and the time zone. For ``contains``, it also counts the characters searched, and caches the items of the
-    last long array so that each condition does not convert them again.
+    It holds the version of the query semantics and the time zone. For ``contains``, it also counts the characters searched, and
+    caches the items of the last long array so that each condition does not convert them again.
     """
 
     __slots__ = ("_long_array", "_long_array_items", "conditions", "rules", "searched_characters", "zone")

@@ -1,7 +1,8 @@
 """Detects the features of a continuous query that older releases lack.
 
 Any member can become the leader and run the query, so the handler that creates a query accepts these features only once every
-member supports them. The functions take the specification as decoded JSON.
+member supports them. A *feature level* is a cluster-wide number that is raised only when all members can read its formats. The
+functions take the specification as decoded JSON, whose ``rules`` field is the version of the query semantics (``rules.py``).
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from typing import Any, Final
 from ayder.streams.rules import SECOND, THIRD
 
 STREAMS_LEVEL: Final = 2
-"""The feature level at which every member can read version 3 of the rules, approximate measures, and state in chunks."""
+"""The feature level at which every member supports ``rules`` 3, approximate aggregates, and groups split over several KV keys."""
 _FIELDS: Final = frozenset({"each", "time_unit", "left_time_unit", "right_time_unit", "time_zone"})
 _VALUES: Final = {"op": ("missing", "since", "before"), "type": ("all", "day", "week", "month")}
 """The fields, and the values of fields, that release 0.1.0 lacks."""
@@ -21,7 +22,7 @@ _OPAQUE_FIELDS: Final = frozenset({"decode", "value"})
 
 
 def features_of_level_2(definition: dict[str, Any]) -> Iterator[str]:
-    """Yield the keywords in a valid specification that need ``STREAMS_LEVEL``, possibly repeated."""
+    """Yield the keywords in a valid query specification that releases before feature level 2 reject, possibly repeated."""
     if definition.get("rules", 0) > SECOND:
         yield f"rules {definition['rules']}"
     aggregate = definition.get("aggregate", {})

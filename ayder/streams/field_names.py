@@ -1,4 +1,4 @@
-"""Output names for projected fields, group keys and measures.
+"""Output names for projected fields, group keys and measures (aggregate functions).
 
 A field keeps the name that it has in the record. Backslashes that escape dots are removed, unless that would give two output
 fields the same name.
@@ -18,7 +18,7 @@ def field_names(paths: Sequence[str], rules: Rules = NEWEST) -> list[str]:
 
 
 def measure_names(measures: Sequence[Measure], rules: Rules = NEWEST) -> list[str]:
-    """Return the output name of each measure: its ``as`` value, or ``<op>_<field>`` by default."""
+    """Return the output name of each aggregate: its ``as`` value, or ``<op>_<field>`` by default."""
     given = [measure.name for measure in measures]
     plain = [measure.as_ or _plain(measure.name) for measure in measures]
     return _distinct(given, plain, rules)
@@ -29,6 +29,6 @@ def _plain(path: str) -> str:
 
 
 def _distinct(given: Sequence[str], plain: list[str], rules: Rules) -> list[str]:
-    """Return the names without backslashes, or the names as given if two would clash or the rules predate unescaping."""
+    """Return the unescaped names (``plain``), or the ``given`` ones if two would clash or the query semantics are version 1."""
     has_clash = len(set(plain)) < len(plain)
     return list(given) if rules == FIRST or has_clash else plain

@@ -55,7 +55,7 @@ def large_table() -> dict[Any, Any]:
     """Return an empty dict that stays quick to resize.
 
     A dict that has only ever had string keys does not store their hashes. Resizing it visits every string, which blocks the
-    event loop for 40 ms at 350,000 keys instead of 10 ms.
+    event loop for 40 ms at 350,000 keys instead of 10 ms. Adding and removing the key ``None`` makes it store them.
     """
     table: dict[Any, Any] = {None: None}
     del table[None]

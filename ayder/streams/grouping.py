@@ -1,5 +1,8 @@
 """Groups records by key fields and window, and maintains each group's accumulators.
 
+A group has one accumulator per *measure* (aggregate function). Its window closes when the *watermark*, the event time up to which
+the input is assumed to be complete, reaches the window's end.
+
 Add records with ``feed``. ``advance_watermark`` returns the groups whose windows have closed, and ``finish`` returns the
 rest. Keys are typed: ``1``, ``"1"`` and ``true`` are three groups, while ``1`` and ``1.0`` are one. ``null``, missing fields,
 arrays and objects all fall into the group ``null``.
@@ -76,7 +79,7 @@ def release_group(group: Group) -> Iterator[None]:
 
 @attrs.frozen(slots=True, eq=False)
 class _Input:
-    """A field that one or more measures read. ``count`` without a field has a dummy input."""
+    """A field that one or more aggregate functions read. For ``count`` without a field, ``get`` always returns ``None``."""
 
     get: Getter
     indexes: list[int]
@@ -111,7 +114,7 @@ class Grouping:
     ) -> None:
         """Create an empty set of groups.
 
-        With ``track_changes``, changes are recorded in ``changed`` and ``absorbed``, which the caller must clear.
+        With ``track_changes``, updated groups go into ``changed`` and merged sessions into ``absorbed``. The caller clears both.
         """
         self._measures: list[Measure] = list(aggregate.measures)
         self._makers = [factory(measure) for measure in self._measures]
@@ -176,7 +179,8 @@ class Grouping:
     def advance_watermark(self, watermark_ms: int, *, at_most: int | None = None) -> list[Group]:
         """Remove and return the groups whose windows are closed at this watermark, ordered by window end.
 
-        ``at_most`` is a soft limit on the number of groups; call again until none are returned. It does not affect lateness.
+        ``at_most`` is a soft limit on the number of groups; call again until none are returned. Groups that are left for a
+        later call accept no more records either.
         """
         return self._windows.close(watermark_ms, at_most)
 
@@ -321,11 +325,11 @@ class _Aligned:
 class _Sessions:
     """Group storage for session windows. A record within the gap of a session extends it, and may merge two sessions.
 
-    A closed session stays in place until it is returned but accepts no more records, so its content does not depend on when
-    that happens. For each key, ``_due`` holds a time no later than the end of its first session, so only due keys are
-    examined.
+    A closed session accepts no more records, even before ``close`` removes and returns it. To avoid scanning all keys, ``close``
+    uses the heap ``_due``, which has for each key a time no later than the end of its first session.
 
-    With ``prevents_overlap``, the sessions of a key never overlap, because two more kinds of record are late:
+    A record is late, and is dropped, if it joins no open session and a session of its own would already be closed. With
+    ``prevents_overlap``, two more kinds of record are late, so that no session overlaps a closed one with the same key:
 
     * A record from before the end of its key's last closed session. That end is remembered until the watermark has passed it
       by one more gap, after which the next rule covers such records.
@@ -336,7 +340,7 @@ class _Sessions:
         self._grouping = _weak(grouping)
         self._gap_ms = gap_ms
         self._by_key: dict[Key, Group | list[Group]] = {}
-        """Each key's sessions, sorted by start and never overlapping.
+        """Each key's sessions that ``close`` has not returned yet, sorted by start.
 
         A single session is stored without a list, so that the garbage collector has fewer objects to track.
         """
@@ -352,7 +356,7 @@ class _Sessions:
 
     def groups_for(self, key: Key, values: tuple[Any, ...], time_ms: int, watermark_ms: int | None) -> tuple[Group, ...]:
         sessions = self._sessions(key)
-        closed = 0 if watermark_ms is None else _closed_count(sessions, watermark_ms)
+        closed = 0 if watermark_ms is None else _closed_count(sessions, watermark_ms)  # sessions[closed:] are open
         if self._prevents_overlap and watermark_ms is not None and time_ms < watermark_ms:
             closed_until_ms = _end(sessions[closed - 1]) if closed else self._closed_until.get(key, -math.inf)
             precedes_open = closed == len(sessions) or time_ms < _start(sessions[closed])
@@ -392,7 +396,7 @@ class _Sessions:
         return [stored] if isinstance(stored, Group) else stored
 
     def _keep(self, key: Key, sessions: list[Group]) -> None:
-        """Store a key's sessions, and schedule the key for the end of the first one."""
+        """Store a key's sessions, and make sure that ``close`` examines the key once the first of them has ended."""
         if not sessions:
             self._by_key.pop(key, None)
             return
@@ -435,7 +439,7 @@ class _Sessions:
                 continue
             del self._due_at[key]
             sessions = self._sessions(key)
-            # Take only the sessions that end before the next key is due, so that all sessions are returned by their end.
+            # Take only the sessions that end before the next key is due, so that the result is ordered by end time.
             next_due_ms = self._due[0][0] - 1 if self._due else watermark_ms
             count = _closed_count(sessions, min(max(due_ms, next_due_ms), watermark_ms))
             closed += sessions[:count]

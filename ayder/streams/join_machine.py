@@ -1,15 +1,16 @@
 """The operators of ``POST /broker/join``. ``join_scan.py`` feeds them with records.
 
-An *event* is a record that has a join key and an event time, and its *partners* are the events of the other side that it joins
-with. A *block* is a range of records that is loaded into memory as a unit (``windowed_join.py``).
+An *operator* consumes batches of records synchronously, and pauses when its *time slice* of about a millisecond ends. An *event*
+is a record that has a join key and an event time, and its *partners* are the events of the other side that it joins with. A
+*block* is a range of records that is loaded into memory as a unit (``windowed_join.py``).
 
-Rows follow the log order of the *driving side*, which is the left side except in a right join. Each of its events is looked
-up in the other side (``windowed_join.py``), and gets its rows at once, in the log order of its partners. A full join then
-makes a second pass with the sides swapped, for the unmatched events of the right side.
+Rows follow the log order of the *driving side* (``driver``), which is the left side except in a right join. Each of its events
+is looked up in the other side, and gets its rows at once, in the log order of its partners. A full join then makes a second pass
+with the sides swapped, for the unmatched events of the right side.
 
-Every row belongs to one driving event, and does not depend on where reading began. A page can therefore end anywhere: the
-driving side resumes at the first event with unsent rows, and skips those of its rows that were sent. The other side keeps its
-start offsets until the last page. A full join needs both sides twice, so each page starts again and skips all rows sent.
+A large result is returned in *pages*, one per request. An event's rows do not depend on where reading began, so a page can end
+anywhere: the next one resumes the driving side at the first event with unsent rows, and skips those of its rows that were sent.
+It searches the other side from the original start offsets. A full join starts again for each page, and skips all rows sent.
 
 Invariant: an event is returned as unmatched only if it has no partner in the whole of the other side.
 """
@@ -37,7 +38,7 @@ _arrival: Final = attrgetter("arrival")
 
 
 class JoinMachine:
-    """Turns the records of the driving side into rows. Call ``start_pass`` before ``feed``."""
+    """Turns the records of one side of a join into rows, by looking up their matches. Call ``start_pass`` before ``feed``."""
 
     def __init__(self, request: JoinRequest, left: Codec, right: Codec, *, row_limit: int | None = None) -> None:
         """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another."""
@@ -78,7 +79,7 @@ class JoinMachine:
 
     @property
     def next_skip_rows(self) -> int:
-        """The number of rows that the next page must skip, if there is one."""
+        """The ``skip_rows`` for the next page's request: how many rows it will compute again that have already been sent."""
         passed = max(self._position, self.request.emit.skip_rows)
         return passed if self.is_full_join else passed - self._position_of_event
 
@@ -122,7 +123,7 @@ class JoinMachine:
         return False
 
     def _join(self, events: Events, first_offset: int) -> Iterator[None]:
-        """Add the rows of these events, yielding when the time slice ends and when ``stopped_by`` has been set."""
+        """Add the result rows for these decoded records, yielding when it is time to pause and when ``stopped_by`` is set."""
         others = self._others
         assert others is not None
         partners_of, is_outer = others.partners, self.request.join.type != "inner"
@@ -144,7 +145,7 @@ class JoinMachine:
     def _add_rows(
         self, key: JoinKey, time_ms: int, record: dict[str, Any], offset: int, partners: Sequence[Partner]
     ) -> Iterator[None]:
-        """Add the rows of one event, except for those that an earlier page has returned."""
+        """Add the result rows for one record and its matches (``partners``), except those that an earlier page returned."""
         if self.request.once:
             partners = yield from self._left_first(time_ms, offset, partners)
         shown: Sequence[Partner | None] = partners  # one item per row; None is the row of an unmatched event
@@ -152,7 +153,7 @@ class JoinMachine:
             shown = () if partners else (None,)
         elif partners:
             self.pairs += len(partners)
-            if len(partners) > 1:  # records that are appended between two pages then come last
+            if len(partners) > 1:  # in log order, records appended between two pages come last and do not shift ``skip_rows``
                 shown = sorted(partners, key=_arrival)
         elif self.request.join.type != "inner":
             shown = (None,)
@@ -174,7 +175,7 @@ class JoinMachine:
         self._position_of_event = self._position
 
     def _left_first(self, time_ms: int, offset: int, partners: Sequence[Partner]) -> Generator[None, None, list[Partner]]:
-        """Return only the partners for which the left record's ``(time, offset)`` is not after the right record's."""
+        """Apply ``dedupe_once`` to a record's matches: keep those where the left ``(time, offset)`` is not after the right."""
         position, is_kept = (time_ms, offset), ge if self._side == LEFT else le
         kept = []
         for first in range(0, len(partners), PARTNERS_PER_CALL):
@@ -201,10 +202,10 @@ class JoinMachine:
 
 
 class Indexer:
-    """The operator that builds the ``TimeIndex`` of the side in which partners are looked up.
+    """Consumes the side of a join in which matches are looked up, and builds its ``TimeIndex``.
 
-    It also keeps the first blocks in memory, so that a small topic is decoded only once. ``counts`` is false in the second pass
-    of a full join, whose records are already in the side's statistics.
+    It also keeps the first records in memory, so that a small topic is decoded only once. ``counts`` says whether to add the
+    records to the side's statistics. It is false in the second pass of a full join, because the first pass has counted them.
     """
 
     def __init__(self, side: JoinSide, others: WindowedJoin, *, counts: bool) -> None:
@@ -226,7 +227,7 @@ class Indexer:
 
 
 class BlockLoader:
-    """The operator that reads a block into memory."""
+    """Consumes the records of one ``Block`` (a range of offsets) and adds them to ``others``, where matches are looked up."""
 
     def __init__(self, side: JoinSide, others: WindowedJoin, block: Block) -> None:
         self.stopped_by: str | None = None
@@ -244,7 +245,8 @@ class BlockLoader:
 
 
 def _partners_in(side: JoinSide, batch: Batch, events: Events) -> list[Partner]:
-    """Convert a batch's events to partners. ``Partner.arrival`` has 64 bits for the offset and 16 for the partition."""
+    """Convert a batch's decoded records to the form in which a join keeps them in memory."""
+    # From high to low bits, ``Partner.arrival`` holds the log time, the partition (16 bits) and the offset (64 bits).
     arrivals, first_offset, body_of = batch.arrivals, batch.first_offset, side.body_of
     start = (batch.partition << 64) + first_offset
     return [

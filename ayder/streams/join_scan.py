@@ -1,10 +1,11 @@
-"""Reads the sources of a one-off join and feeds them to its operators (``join_machine.py``).
+"""Reads the two topics of a ``POST /broker/join`` request and feeds them to the operators in ``join_machine.py``.
 
-A pass first indexes the whole of one side. It then reads the other side in log order, and pauses to load blocks whenever an
-event's window is not in memory.
+A *pass* first indexes one side: it divides the records into *blocks* of consecutive offsets, and notes each block's range of
+event times. It then reads the other side, the *driving side*, in log order. Whenever a record's possible matches are not in
+memory, it pauses to load their blocks. A full join makes a second pass with the sides swapped.
 
-The pages of a join would each have to index the same records, so the node keeps the indexes of the last few unfinished joins.
-They only save time: a node that lacks one builds it again, and returns the same rows.
+A large result is returned in *pages*, one per request. Each would have to index the same records, so the node keeps the indexes
+of the last few unfinished joins. They only save time: a node that lacks one builds it again, and returns the same rows.
 
 A full join numbers its rows from the start, so all its pages must stop reading at the same offsets. The caller passes these
 back as ``end_offsets``. For callers that do not, the node keeps them with the indexes.
@@ -32,7 +33,7 @@ from ayder.streams.windowed_join import LEFT, RIGHT, Block, TimeIndex, WindowedJ
 
 _MAX_UNFINISHED_JOINS: Final = 8
 _FEW_PARTITIONS: Final = 32
-"""Number of partitions up to which blocks are scaled too. Each partition has a block in memory, so more need smaller blocks."""
+"""Maximum partition count at which ``_SCALE`` also enlarges blocks. Each partition keeps at least one block in memory."""
 _SCALE: Final = 4
 """Factor by which a join's reads and batches are larger than usual."""
 
@@ -71,7 +72,7 @@ class UnfinishedJoins:
 
 @attrs.define(slots=True, eq=False)
 class JoinScan:
-    """One page of a join. Records that retention deletes before they are read are counted in ``cursors``."""
+    """Computes one page of a join's result. Records that retention deletes before they are read are counted in ``cursors``."""
 
     machine: JoinMachine
     cursors: tuple[Sequence[Cursor], Sequence[Cursor]]
@@ -89,7 +90,7 @@ class JoinScan:
         self.machine.is_overdue = partial(_has_passed, self.deadline)
 
     async def run(self) -> None:
-        """Fill the operator's rows. Errors from ``RecordSource.read`` propagate."""
+        """Compute the page's rows into ``machine.rows``. Errors from ``RecordSource.read`` propagate."""
         machine = self.machine
         if not machine.is_full_join:
             await self._run_pass(machine.driver, self.cursors[machine.driver])
@@ -129,7 +130,7 @@ class JoinScan:
         await execute(operator, merge, self.scheduler, deadline, [side.decoder.codec for side in self.machine.sides])
 
     async def _run_pass(self, side: int, cursors: Sequence[Cursor]) -> None:
-        """Index the other side, and then feed the records of ``side`` to the operator, loading blocks as it needs them."""
+        """Index the opposite side by event time, and then look up the matches of each record of ``side`` in it."""
         machine, other_side = self.machine, 1 - side
         others = WindowedJoin(self.indexes[other_side], machine.request.window.size_ms)
         try:
@@ -163,7 +164,7 @@ class JoinScan:
         return indexer.stopped_by
 
     async def _load(self, side: int, others: WindowedJoin) -> str | None:
-        """Load the blocks that the operator needs. Return the limit that prevents this, if any."""
+        """Load the records of ``side`` around the time ``machine.needed_ms``. Return ``"memory"`` if they do not fit."""
         machine = self.machine
         missing = others.move_to(machine.needed_ms)
         if missing:
@@ -184,9 +185,9 @@ class JoinScan:
         return None
 
     def _note_read(self, block: Block, others: WindowedJoin) -> None:
-        """Count a block as read, and double the cache of blocks if too many are read repeatedly.
+        """Note that a range of records has been loaded, and double their cache if too many are loaded repeatedly.
 
-        That happens when the event times of the driving side are far out of order.
+        That happens when the records whose matches are being looked up have event times that are far out of order.
         """
         if block in self._blocks_read:
             self._records_read_again += block.end_offset - block.first_offset

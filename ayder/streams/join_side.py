@@ -48,7 +48,7 @@ class Skipped(NamedTuple):
 
 
 class Events(NamedTuple):
-    """The events among the first ``records_read`` records of a batch, in columns."""
+    """The records that have a join key and an event time, among the first ``records_read`` of a batch, as parallel lists."""
 
     records_read: int
     indexes: Sequence[int]
@@ -136,7 +136,7 @@ class JoinSide:
         return Events(index + 1, indexes, keys, times, records, skipped)
 
     def _read_at_once(self, batch: Batch) -> Events | None:
-        """Decode a batch of plain JSON column by column. Return ``None`` unless every record is an event."""
+        """Decode a batch of plain JSON column by column. Return ``None`` unless every record has a join key and a time."""
         if self._batch_decoder is None:
             return None
         records = self._batch_decoder.decode(batch.values)
@@ -159,7 +159,7 @@ class JoinSide:
         return Events(len(records), range(len(records)), keys, times, records, [])
 
     def count_events(self, keys: Sequence[JoinKey], times: Sequence[int]) -> None:
-        """Count events with these keys and times."""
+        """Update the statistics with the join keys and event times of records that can be joined."""
         if not times:
             return
         self.events += len(times)

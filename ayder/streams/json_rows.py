@@ -50,7 +50,7 @@ def group_key_parts(paths: Sequence[str], group: Group) -> list[str]:
 
 
 def group_row(paths: Sequence[str], names: Sequence[str], group: Group, measured: Sequence[Any] | None = None) -> bytes:
-    """Encode a group's row. ``names`` are the measure names, and ``measured`` holds their results if already computed."""
+    """Encode a group's row. ``paths`` name its key fields and ``names`` its aggregates, whose results may be in ``measured``."""
     if measured is None:
         measured = [accumulator.result() for accumulator in group.accumulators]
     values = dict(zip(paths, group.values, strict=True))
@@ -73,7 +73,7 @@ def join_key_fields(parts: Sequence[Any]) -> bytes:
 
 
 def join_row(key_fields: bytes, left: JoinedRecord | None, right: JoinedRecord | None, missing: bytes) -> bytes:
-    """Encode the row for a pair or an unmatched event. ``missing`` is the JSON to use for the absent side."""
+    """Encode the row for a pair or an unmatched record. ``missing`` is the JSON to use for the absent side."""
     if left is None:
         assert right is not None
         return b'{%b,"left_ts_ms":null,"right_ts_ms":%d,"left":%b,"right":%b}' % (key_fields, right[0], missing, right[1])

@@ -52,7 +52,7 @@ class Batch:
     keys: list[bytes] | None = None
     """Record keys, or ``None`` if they were not requested."""
     arrivals: Sequence[int] = ()
-    """The log time at which each record was appended."""
+    """When each record was appended, on the log's clock. Unlike ``times``, producers cannot set these and they never decrease."""
 
 
 class Machine(Protocol):

@@ -3,9 +3,11 @@
 Log time is when a record was appended, on a clock that never goes back. Merging by it makes the order of records across
 partitions, and across the two sides of a join, deterministic.
 
-Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or when the source's budget
-is exhausted; a cursor's ``next_offset`` never passes an unconsumed record. Guarantees C-1 and C-2
-(``docs/reference/guarantees.md``) depend on these.
+A *source* is one input topic of a query. Each of its partitions has a ``Cursor``, which reads ahead one *chunk* of records at a
+time. A batch is a slice of one chunk.
+
+Invariants: each cursor yields records in offset order; reading stops at the cursor's end offset or at the source's record limit
+(``Budget``); a cursor's ``next_offset`` never passes an unconsumed record. A page of results therefore never skips a record.
 """
 
 from __future__ import annotations
@@ -62,7 +64,7 @@ class Budget:
 
 @attrs.define(slots=True, eq=False)
 class Cursor:
-    """A position in a partition, with the chunk that has been read ahead."""
+    """A position in a partition, with the records that have been read ahead (``chunk``)."""
 
     source: int
     partition: int
@@ -122,7 +124,7 @@ class Merge:
         return bool(self._without_chunk or (self._heap and self.cursors[self._heap[0][1]].chunk is None))
 
     async def fill(self) -> None:
-        """Read chunks until the next batch is known. Errors from ``RecordSource.read`` propagate."""
+        """Read from the partitions until the next batch is known. Errors from ``RecordSource.read`` propagate."""
         for number in self._without_chunk:
             await self._read(number)
         self._without_chunk.clear()
@@ -157,7 +159,7 @@ class Merge:
         chunk, first = cursor.chunk, cursor.chunk_index
         assert chunk is not None
         last = min(len(chunk.values), first + min(self._batch_records, cursor.budget.records, cursor.batch_records))
-        if self._heap:
+        if self._heap:  # end the batch where another partition has an earlier record
             arrival, other = self._heap[0]  # on a tie, the lower cursor goes first
             until = arrival if number < other else arrival - 1
             last = max(first + 1, min(last, bisect_right(chunk.arrivals, until, first, last)))

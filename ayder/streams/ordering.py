@@ -26,7 +26,10 @@ _NULL: Final = (2, 0)
 
 
 def sort_key(value: Any, *, descending: bool) -> tuple[int, Any]:
-    """Return a key that sorts values in the requested direction when the keys are sorted in ascending order."""
+    """Return a key that sorts values in the requested direction when the keys are sorted in ascending order.
+
+    The key's first item ranks the types: numbers and strings are 0 and 1, or 1 and 0 if ``descending``, and ``null`` is 2.
+    """
     compared = comparable(value)
     if compared is None:
         return _NULL
@@ -42,7 +45,7 @@ def sort_key(value: Any, *, descending: bool) -> tuple[int, Any]:
 def column_getters(aggregate: Aggregate) -> dict[str, int | Callable[[Group], Any]]:
     """Return the columns that groups can be sorted by.
 
-    The name of a measure maps to its index, and any other name to a function that reads the column from a group.
+    The name of an aggregate function maps to its index, and any other name to a function that reads the column from a group.
     """
     keys = field_names(aggregate.group_by)
     getters: dict[str, int | Callable[[Group], Any]] = {
@@ -66,7 +69,7 @@ def _key_field(at: int) -> Callable[[Group], Any]:
 
 
 class Sorter:
-    """A merge sort over short runs. With a small ``limit``, it keeps only the best entries so far."""
+    """Sorts groups in short lists (runs), and merges these lazily. With a small ``limit``, it keeps only the best so far."""
 
     def __init__(self, limit: int | None) -> None:
         self._limit = limit

@@ -1,4 +1,7 @@
-"""Reads a partition as columnar chunks for queries and joins."""
+"""Reads a partition for queries and joins, in *chunks*: consecutive records as parallel lists of values, times and keys.
+
+The log stores records in *runs*, which are batches that were appended together. *Log time* is when a record was appended.
+"""
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ class PartitionReader:
         self._with_keys = with_keys
 
     async def read(self, offset: int, max_records: int, max_bytes: int) -> Chunk:
-        """Read a chunk starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
+        """Read records starting at ``offset``. Raises ``AyderError``: storage_damaged, topic_not_found."""
         limit = max(1, min(max_records, self._end_offset - offset))
         fetcher, partition = self.fetcher, self.partition
         page = fetcher.from_memory(partition, offset, limit, max_bytes)
@@ -53,10 +56,10 @@ async def merge_of(cursors: Sequence[Cursor], *, scale: int = 1) -> Merge:
 
 
 def chunk_of(page: Page, end_offset: int, *, with_keys: bool = False) -> Chunk:
-    """Convert the records of a page below ``end_offset`` to a columnar chunk.
+    """Convert the records of a page below ``end_offset`` to parallel lists of values, times and keys.
 
-    The value of an erased record is ``ERASED``. So is that of a copy that was redriven from a dead-letter topic, so that no
-    operator counts a record twice.
+    An erased record gets the value ``ERASED``, which queries skip. So does a copy that was redriven from a dead-letter topic,
+    because queries already count the original.
     """
     values: list[bytes] = []
     times: list[int] = []

@@ -4,6 +4,10 @@ The result has *rows*, which are the matching records, and *groups*, which are t
 ways. ``Grouping`` handles every query, one record at a time. ``ColumnarGroups`` is faster and takes whole batches, but handles
 only simple aggregates of plain JSON over a whole topic (``_can_batch``).
 
+A *measure* is an aggregate function over a field. The *watermark* is the event time up to which the input is assumed to be
+complete: windows that end by then are *closed*, and further records for them are *late*. The counters behind the query's warnings
+(``matched``, ``first_object``, ``unseen_in_*`` and others) are inherited from ``QueryTally``.
+
 Invariants: rows are never truncated, and the memory and response size limits are exceeded by at most one record, or by one
 batch in an aggregate over a whole topic.
 """
@@ -58,7 +62,7 @@ class QueryMachine(QueryTally):
     def __init__(
         self, request: QueryRequest, codec: Codec, *, row_limit: int | None = None, ends: Mapping[int, int] | None = None
     ) -> None:
-        """Create the operator. It stops as soon as it has ``row_limit`` rows, without looking for another match.
+        """Prepare the query. It stops as soon as it has ``row_limit`` rows, without looking for another match.
 
         ``ends`` has the end offset of each partition with records to read. If it is given, the watermark waits for the slowest
         of them, so that records that are in time order within their partition are never late.
@@ -104,12 +108,13 @@ class QueryMachine(QueryTally):
         request, aggregate = self._request, self._request.aggregate
         fields = len(list(comparisons_in(request.conditions))) + len(aggregate.group_by) + len(aggregate.measures)
         window = request.window
-        has_one_open_window = window is None or (window.type not in ("hopping", "session") and window.allowed_lateness_ms is None)
+        # Each record must belong to exactly one window, and that window must never close.
+        has_simple_windows = window is None or (window.type not in ("hopping", "session") and window.allowed_lateness_ms is None)
         return (
             request.is_whole_topic
             and self.decoder.is_json
             and not (self._estimates_size or self._max_rows or aggregate.each)
-            and has_one_open_window
+            and has_simple_windows
             and fields <= _MAX_BATCHED_FIELDS
         )
 
@@ -141,7 +146,8 @@ class QueryMachine(QueryTally):
         if self._columnar is not None and self._columnar.memory_bytes > self.memory_limit:
             self.stopped_by = "memory"
             return 0
-        if self._batch_decoder is not None and self.first_object is not None:  # warnings need all fields of one record
+        # The batch decoder omits unused fields, so it is used only once ``first_object`` holds a whole record for the warnings.
+        if self._batch_decoder is not None and self.first_object is not None:
             records = self._batch_decoder.decode(batch.values)
             if records is not None and self._feed_decoded(batch, records):
                 return len(records)
@@ -183,7 +189,7 @@ class QueryMachine(QueryTally):
             self._columnar.add(records, times, count_non_numeric)
             return
         column = TimeColumn.parse(times if self._time_values is None else self._time_values(records), window.time_unit)
-        if column is None or column.min_ms < EARLY_1970.stop:  # some times may need a warning
+        if column is None or column.min_ms < EARLY_1970.stop:  # invalid times and those in 1970 get a warning
             indexes, records, times = self._with_event_times(batch, indexes, records)
         elif not self._orders_by_time and self._columnar.is_one_window(column.min_ms, column.max_ms):
             times = [column.min_ms] * len(records)  # only the window matters, so the times need no conversion
@@ -295,7 +301,7 @@ class QueryMachine(QueryTally):
         if self._progress:
             partition, _ = self._position
             self._progress[partition] = time_ms = int(max(time_ms, self._progress[partition]))
-        if self._slowest_other_ms > -math.inf:
+        if self._slowest_other_ms > -math.inf:  # otherwise another partition has not had an event time yet
             watermark.observe(int(min(time_ms, self._slowest_other_ms)))
 
     def render_groups(self) -> Iterator[None]:
@@ -337,7 +343,7 @@ class QueryMachine(QueryTally):
         getters = column_getters(self._request.aggregate)
         columns = [(getters[order.column], order.descending) for order in self._request.aggregate.order_by]
         for group in groups:
-            if group is None:  # skipped, because it cannot be within the limit
+            if group is None:  # ``ColumnarGroups`` has already found that ``limit`` would drop this group
                 yield
                 continue
             key: list[Any] = []

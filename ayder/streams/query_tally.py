@@ -26,8 +26,8 @@ class QueryTally:
     def __init__(self, request: QueryRequest, codec: Codec, rules: Rules = NEWEST, *, reads_all: bool) -> None:
         """Create an empty tally.
 
-        ``reads_all`` is true if the query covers a whole topic. Only then are the filter's fields tracked, because a field that
-        is absent from one page of records is not likely to be misspelt.
+        ``reads_all`` is true if the query covers a whole topic. Only then is a filtered field that never has a value reported as
+        probably misspelt, because a valid field may well be absent from one page of records.
         """
         aggregate, window = request.aggregate, request.window
         self.decoder = SourceDecoder(codec, explain=request.explain)

@@ -45,7 +45,7 @@ def query_warnings(request: QueryRequest, run: QueryMachine, *, has_more: bool) 
 
 
 def input_warnings(request: QueryRequest, run: QueryTally, *, has_all_rows: bool) -> Iterator[str]:
-    """Yield the warnings about the records that a one-off or continuous query has read."""
+    """Yield the warnings about the records that a query has read. ``has_all_rows`` is false if a limit stopped it early."""
     yield from _about_source("source", run.decoder)
     yield from _about_null(request.conditions)
     if run.first_object is not None:
@@ -123,12 +123,12 @@ def _about_source(name: str, decoder: SourceDecoder) -> Iterator[str]:
 
 
 def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any], *, has_all_rows: bool) -> Iterator[str]:
-    """Name the fields that had no value in any record. Numeric measures have a warning of their own."""
+    """Warn about the fields that never had a value, and suggest similar names from ``record``, the first one that was read."""
     places = [(path, "filter") for path in run.unseen_in_filter.paths]
     if run.matched:
         for path in run.unseen_in_groups.paths:
             place = "aggregate.group_by" if path in request.aggregate.group_by else "aggregate.measures"
-            if path not in run.without_number:
+            if path not in run.without_number:  # the fields of numeric aggregates have a warning of their own
                 places.append((path, place))
     if run.matched and has_all_rows:
         places += [(path, "transform.left_fields") for path in run.unseen_in_rows.paths]
@@ -138,7 +138,7 @@ def _about_unseen(request: QueryRequest, run: QueryTally, record: dict[str, Any]
     names = [name for name in islice(record, _MAX_NAMES) if len(name) <= _MAX_NAME_CHARACTERS]
     for path, place in places[:_MAX_NAMES]:
         if place == "filter" and (path in tested_for_presence or not run.matched):
-            continue
+            continue  # the field's absence is expected, or ``_about_filter`` reports it
         records = "matching record" if place != "filter" and request.conditions else "record"
         similar = [] if path in names else difflib.get_close_matches(path, names, n=1)
         yield f"{place}: no {records} has a value in {path}" + (f"; did you mean {similar[0]}?" if similar else "")
@@ -184,7 +184,7 @@ def _about_filter(conditions: Iterable[Condition], record: dict[str, Any]) -> It
 
 
 def _other_type(condition: Condition, held: Any) -> str | None:
-    """Explain why no value of this type can match the condition, or return ``None`` if one can."""
+    """Explain why no field value of the same type as ``held`` can match the condition, or return ``None`` if one can."""
     compared, value = comparable(held), condition.value
     if compared is None:
         return None

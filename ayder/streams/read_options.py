@@ -1,7 +1,7 @@
 """Derives the payload decoding options of a request from the field paths that it uses.
 
-They matter for Protobuf. A field has two names, and is given the one that the request uses. Proto3 also omits a field that
-holds its default, such as 0, so the codec must be told which fields to restore.
+They matter for Protobuf. A field has a ``.proto`` name and a JSON name, and is decoded under the one that the request uses.
+Proto3 also omits a field that holds its default, such as 0, so the codec must be told which fields to restore.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ def paths_of(part: object) -> list[str]:
 
 
 def _paths_in(value: Any) -> Iterator[tuple[str, bool]]:
-    """Yield each path in a request, and whether its value is needed even if it is the default for its type."""
+    """Yield each path in a request, and whether that field must be restored when Protobuf omits it for being 0 or empty."""
     if isinstance(value, list):
         for item in value:
             yield from _paths_in(item)

@@ -1,10 +1,10 @@
 """Cooperative scheduler that runs queries and joins on the event loop in time slices of one millisecond.
 
-All queries on a node share one fair lock, and only its holder computes. Other tasks therefore wait for at most one slice per
+All queries on a node share one fair lock, and compute only under it. Other tasks therefore wait for at most one slice per
 event-loop iteration, however many queries are running.
 
-Invariant: at most ``MAX_RUNNING`` requests run and at most ``MAX_WAITING`` wait. Long scans are counted separately, so that they
-never keep short queries waiting.
+Invariant: at most ``MAX_RUNNING`` requests run and at most ``MAX_WAITING`` wait. Long scans, such as aggregates over a whole
+topic, are counted separately, so that they never keep short queries waiting.
 """
 
 from __future__ import annotations
@@ -94,9 +94,9 @@ def _overloaded(limiter: trio.CapacityLimiter) -> AyderError:
 async def execute(
     machine: Machine, merge: Merge, scheduler: QueryScheduler, deadline: float, codecs: Sequence[Codec] = ()
 ) -> None:
-    """Feed the operator until the records run out, it stops, or the deadline (``trio.current_time``) passes.
+    """Feed ``machine`` from ``merge`` until the records run out, it stops, or the deadline (``trio.current_time``) passes.
 
-    ``codecs`` are the operator's codecs, by source. Values that are slow to decode are decoded in a thread between slices.
+    ``codecs`` are the machine's codecs, by source. Values that are slow to decode are decoded in a thread between time slices.
     """
     preferred = [codec.preferred if isinstance(codec, FallbackCodec) else codec for codec in codecs]
     slow_codecs = {source: codec for source, codec in enumerate(preferred) if isinstance(codec, SlowCodec)}

@@ -123,6 +123,7 @@ def _canonical(key: Any) -> bytes:
 
 
 def _register(registers: bytearray, encoded: bytes) -> None:
+    """Add a value to HyperLogLog. Its hash's low bits select a register, which keeps the most leading zeros seen, plus one."""
     hashed = int.from_bytes(blake2b(encoded, digest_size=8).digest(), "big")
     index, rank = hashed % _REGISTERS, _RANK_BITS + 1 - (hashed >> _INDEX_BITS).bit_length()
     registers[index] = max(registers[index], rank)
@@ -167,7 +168,7 @@ class PercentileSketch(msgspec.Struct, gc=False):
         self.buckets = _decode_buckets(state)
 
     def result(self) -> int | Decimal | None:
-        rank = (self.percent * sum(self.buckets.values()) + 99) // 100
+        rank = (self.percent * sum(self.buckets.values()) + 99) // 100  # rounded up
         for bucket in sorted(self.buckets):
             rank -= self.buckets[bucket]
             if rank <= 0:

@@ -73,7 +73,7 @@ class Source(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def is_whole_topic(self) -> bool:
-        """Whether the source selects no partitions, start position or number of records."""
+        """Whether the source covers the whole topic: it does not restrict the partitions, start position or record count."""
         return self.partitions == "all" and (self.group, self.offset, self.offsets, self.limit) == (None, None, None, None)
 
 
@@ -271,7 +271,7 @@ class JoinRequest(Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def once(self) -> bool:
-        """Whether a pair is emitted only if the left record came first."""
+        """Whether a join returns a matching pair only if its left record is not later than its right one."""
         return self.dedupe is not None if self.dedupe_once is None else self.dedupe_once
 
 

@@ -1,8 +1,9 @@
 """Builds the codec for a source of a query.
 
-If the source has no ``decode`` field, its values are read like those of an export (``schemas/topic_values.py``). These are tried
-in order: the topic's schema, its earlier versions, the schema that a Confluent header identifies, and plain JSON.
-Unlike in an export, Protobuf fields have their canonical JSON names by default, unless the topic holds unframed JSON.
+A source is an input topic, and its ``decode`` field says how to decode the values. Without that field, these are tried in order:
+the topic's schema, its earlier versions, the schema that a Confluent header identifies, and plain JSON. A topic export does the
+same (``schemas/topic_values.py``), but uses the ``.proto`` names of Protobuf fields. Queries default to their lowerCamelCase JSON
+names, unless the topic holds JSON without Confluent headers.
 """
 
 from __future__ import annotations

@@ -63,7 +63,7 @@ class _Checker:
             yield Violation(path, "is nested too deeply")
         elif struct is not None and isinstance(value, dict):
             yield from self._in_struct(value, struct, path, objects + 1)
-        elif items is not None and isinstance(value, list) and any(_shape(items)):
+        elif items is not None and isinstance(value, list) and any(_shape(items)):  # items other than plain scalars
             if len(value) > MAX_ITEMS:
                 yield Violation(path, f"has {len(value)} items, but at most {MAX_ITEMS} are allowed")
             for at, item in enumerate(value[:MAX_ITEMS]):

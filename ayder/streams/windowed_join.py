@@ -7,7 +7,7 @@ differs from ``"1"``.
 The side in which partners are looked up is first read once, to build a ``TimeIndex``: the range of event times in each *block*
 of a few hundred consecutive records. ``WindowedJoin`` then holds only the blocks that overlap the current event's window, and
 a few recently used ones. Any other block is read from the log again when it is needed. Records that are out of order therefore
-cost time or memory, but never a pair.
+cost time or memory, but no match is missed.
 
 Invariants: every partner of an event whose time is within ``WindowedJoin.covered`` is in memory; ``memory_bytes`` is an upper
 estimate.
@@ -78,7 +78,7 @@ def key_parts(key: JoinKey) -> list[Any]:
 
 
 class Partner(Struct, frozen=True, order=True, gc=False):
-    """An event that is held in memory. Partners sort by event time."""
+    """A record that is held in memory as a possible match for the other side of a join. Instances sort by event time."""
 
     time_ms: int
     arrival: int
@@ -100,7 +100,7 @@ class Block(Struct, eq=False, gc=False):
 
 
 class TimeIndex:
-    """The blocks of one side of a join, searchable by event time. It holds offsets and times, but no keys or values."""
+    """Divides one side of a join into blocks of consecutive records, searchable by event time. It holds no keys or values."""
 
     def __init__(self) -> None:
         self.blocks: list[Block] = []
@@ -114,7 +114,7 @@ class TimeIndex:
     def add(self, start: Position, count: int, size_bytes: int, times: Sequence[int]) -> tuple[Block, bool]:
         """Index ``count`` consecutive records from ``start`` on, and return their block and whether it is new.
 
-        ``times`` has the event times of those of the records that are events.
+        ``times`` has their event times, without those of the records that cannot be joined. It must not be empty.
         """
         partition, offset = start
         block, is_new = self._open, False
@@ -145,17 +145,17 @@ _time_ms: Final = attrgetter("time_ms")
 
 
 class _LoadedBlock(Struct, gc=False):
-    """The events of a block that is in memory, in the batches in which they were added."""
+    """The join keys and records that were loaded for one ``Block``, kept so that they can be evicted together."""
 
     batches: list[tuple[tuple[JoinKey, ...], tuple[Partner, ...]]]
     memory_bytes: int = 0
 
 
 class WindowedJoin:
-    """The events of one side of a join that are in memory, by key.
+    """A cache of the records of one side of a join, by join key. Records are loaded and evicted in blocks of consecutive offsets.
 
-    To move to another event time, call ``move_to``, exhaust ``evict``, ``add`` the events of the missing blocks, and call
-    ``update_covered``.
+    To look up a time outside ``covered``, call ``move_to``, exhaust ``evict``, ``add`` the records of the missing blocks, and
+    call ``update_covered``.
     """
 
     def __init__(self, index: TimeIndex, size_ms: int) -> None:
@@ -173,7 +173,7 @@ class WindowedJoin:
         self._time_ms = 0
 
     def partners(self, key: JoinKey, time_ms: int) -> Sequence[Partner]:
-        """Return the partners of an event whose time is within ``covered``."""
+        """Return the records with this key that are within the join window of ``time_ms``, which must be in ``covered``."""
         known = self._tables[hash(key) % _TABLES].get(key)
         if known is None:
             return ()
@@ -184,7 +184,7 @@ class WindowedJoin:
         return known[first : bisect_right(known, time_ms + size_ms, first, key=_time_ms)]
 
     def has_keys(self, keys: Sequence[JoinKey]) -> list[bool]:
-        """Return for each key whether an event in memory has it."""
+        """Return for each key whether a record in memory has it."""
         tables = self._tables
         return [key in tables[hash(key) % _TABLES] for key in keys]
 
@@ -193,7 +193,7 @@ class WindowedJoin:
         return block in self._loaded
 
     def move_to(self, time_ms: int) -> list[Block]:
-        """Mark the blocks that may hold partners of an event at this time as needed, and return those that must be loaded."""
+        """Protect the blocks within the join window of this time from eviction, and return those that are not in memory yet."""
         needed = self.index.overlapping(time_ms - self._size_ms, time_ms + self._size_ms)
         self._needed, self._time_ms = set(needed), time_ms
         missing = []
@@ -205,7 +205,7 @@ class WindowedJoin:
         return missing
 
     def add(self, block: Block, keys: Sequence[JoinKey], events: Sequence[Partner]) -> None:
-        """Add events, with their keys, to memory. A block may be loaded in several calls."""
+        """Cache records of ``block`` (``events``) under their join keys. A block may be loaded in several calls."""
         tables = self._tables
         for key, event in zip(keys, events, strict=True):
             table = tables[hash(key) % _TABLES]
@@ -225,7 +225,7 @@ class WindowedJoin:
         self.memory_bytes += size
 
     def evict(self, spare_bytes: int) -> Iterator[None]:
-        """Free the blocks that are not needed, except for ``spare_bytes`` of them, yielding where the caller may pause."""
+        """Free the blocks outside the window of the last ``move_to``, except for ``spare_bytes``. Yields to allow pauses."""
         needed_bytes = sum([self._loaded[block].memory_bytes for block in self._needed if block in self._loaded])
         while self.memory_bytes - needed_bytes > spare_bytes:
             _, loaded = self._loaded.popitem(last=False)  # the needed blocks come last
@@ -261,7 +261,7 @@ class WindowedJoin:
         self.covered = (missing_before_ms + self._size_ms + 1, missing_after_ms - self._size_ms - 1)
 
     def release(self) -> Iterator[None]:
-        """Free all events incrementally, because freeing 100,000 objects at once would block the event loop."""
+        """Free all records incrementally, because freeing 100,000 objects at once would block the event loop."""
         for table in self._tables:
             yield from clear_incrementally(table)
         while self._loaded:

@@ -1,12 +1,15 @@
 """Removes erased keys from a continuous query's groups, buffered join events and table rows.
 
-The leader scans the stored state before the query continues, and commits the deletions as steps of that query. Every member
-therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with the index
-of the last erasure processed (``broker/erasure_streams.py``).
+An *erasure* permanently deletes the records with certain keys. A query may hold copies in its state, which is a set of numbered
+KV entries: *groups* with their aggregates, *chunks* that hold the further values of large groups (``group_state.py``), or
+*events*, which are the records that a join has buffered. Its *table* is the KV namespace to which it writes rows.
 
-A group is deleted if one of its key fields equals an erased key. A join event is deleted if its record key or a part of its
-join key does. Other groups lose only the values that equal the key, because the origin of the remaining values is not
-tracked.
+The leader scans these before the query continues, and commits the deletions as *steps*, the query's numbered atomic updates.
+Every member therefore applies them, and any step computed from the older state is rejected. The last step stores a marker with
+the log index of the last erasure processed (``broker/erasure_streams.py``).
+
+A group is deleted if one of its key fields equals an erased key. An event is deleted if its record key or a part of its join key
+does. Other groups lose only the values that equal the key, because the origin of the remaining values is not tracked.
 """
 
 from __future__ import annotations
@@ -118,6 +121,7 @@ class StateEraser:
     _seq: int = 0
     """Sequence number of the query's last step (atomic update)."""
     _metadata: bytes = b""
+    """The counters and watermark that each step stores, which ``Stream`` calls ``facts``."""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
     """Commands buffered for the next step."""
 
@@ -150,14 +154,14 @@ class StateEraser:
                 await trio.lowlevel.checkpoint()
 
     async def _search_groups(self, ops: Sequence[str], erased: _ErasedKeys) -> None:
-        """Delete or rewrite the groups and chunks that hold an erased key. ``ops`` has the function of each measure."""
-        owners = set[int]()
+        """Delete or rewrite the stored groups that hold an erased key. ``ops`` names the query's aggregate functions."""
+        kept_owners = set[int]()  # the group numbers whose chunks must be kept
         for page in operator_state(self.store, self.stream.incarnation):
             pause_at = time.perf_counter() + SLICE_S
             for number, state in page:
                 stored = unpack(state)
                 clean = _clean_group if number < FIRST_CHUNK else _clean_chunk
-                kept = clean(stored, ops, erased, owners)
+                kept = clean(stored, ops, erased, kept_owners)
                 if kept != stored:
                     await self._add(self._state_command(number, None if kept is None else pack(kept)))
                 if time.perf_counter() > pause_at:
@@ -166,9 +170,9 @@ class StateEraser:
             await trio.lowlevel.checkpoint()
 
     async def _search_events(self, spec: StreamJoin, erased: _ErasedKeys, topic_ids: set[int]) -> None:
-        """Delete the join events that match an erased key.
+        """Delete the records that a join has buffered, if they match an erased key.
 
-        Events stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
+        Those stored by release 0.1.0 have no record key, so all of them are deleted if they came from an erased topic.
         """
         erased_sides = self.stream.sides_of(topic_ids)
         numbers = []
@@ -184,8 +188,8 @@ class StateEraser:
             await trio.lowlevel.checkpoint()
         counters, watermark, created, *paired = unpack(self._metadata)
         deletions = [self._state_command(number, None) for number in numbers]
-        # The step metadata counts the partners that the newest event has been paired with. Deleting events changes that count, so
-        # both must change in one step.
+        # If the join stopped partway through the matches of its newest event, ``paired`` holds how many it has emitted. Deleting
+        # events changes that count, so both must change in one step.
         if numbers and paired:
             machine = ContinuousJoin(spec, JsonCodec(Decode()), JsonCodec(Decode()))
             for page in operator_state(self.store, self.stream.incarnation):
@@ -204,7 +208,7 @@ class StateEraser:
         return kv_command(state_prefix(self.stream.incarnation) + number.to_bytes(STATE_KEY_BYTES, "big"), state)
 
     async def _add(self, command: tuple[int, bytes]) -> None:
-        """Buffer a command, after committing the earlier ones if the step has no room for it."""
+        """Buffer a command. If the buffer has no room for it, first commit the buffered commands as one atomic update."""
         is_full = len(self._commands) >= MAX_STEP_CHANGES or encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
         if is_full and self._commands:
             await self._step()
@@ -236,9 +240,10 @@ def _is_row_of(erased: _ErasedKeys, key: bytes, value: bytes, fields: int) -> bo
 
 
 def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
-    """Return a group's entry without erased values, or ``None`` if the whole group must be deleted.
+    """Return a group's stored state without erased values, or ``None`` if the whole group must be deleted.
 
-    If the group is kept, the owners of its chunks (``group_state.py``) are added to ``owners``, for ``_clean_chunk``.
+    A large group stores further values in separate entries, each labelled with a group number. If the group is kept, its labels
+    are added to ``owners``, so that ``_clean_chunk`` keeps those entries too.
     """
     values, start_ms, end_ms, last_ms, count, accumulated, *rest = entry
     if erased.matches_any(values):
@@ -249,7 +254,7 @@ def _clean_group(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: se
 
 
 def _clean_chunk(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: set[int]) -> Any:
-    """Return a chunk without erased values, or ``None`` if its group is gone. All groups must have been cleaned before."""
+    """Return an entry of a large group's values without the erased ones, or ``None`` if ``_clean_group`` deleted the group."""
     owner, index, values = entry
     return (owner, index, _without(ops[index], values, erased)) if owner in owners else None
 
@@ -257,8 +262,8 @@ def _clean_chunk(entry: Any, ops: Sequence[str], erased: _ErasedKeys, owners: se
 def _without(op: str, state: Any, erased: _ErasedKeys) -> Any:
     """Return an accumulator's state (``streams/aggregates.py``) without the values that equal an erased key."""
     match op:
-        case "distinct" | "approx_distinct" if type(state) is tuple:  # a sketch that has become bytes holds no values
-            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])
+        case "distinct" | "approx_distinct" if type(state) is tuple:  # a large sketch is bytes, and holds only hashes
+            return tuple([value for value in state if type(value) is tuple or not erased.matches_value(value)])  # (bool,) stays
         case "first" | "last":
             return (None, None) if erased.matches_value(state[1]) else state
         case "min" | "max":

@@ -1,4 +1,4 @@
-"""Stores the open groups of a continuous query, so that a step writes only what changed.
+"""Stores the open groups of a continuous query, so that each *step* (atomic update of the query) writes only what changed.
 
 The state is a set of numbered *entries* in the KV store. A group is one entry, keyed by its number.
 
@@ -7,10 +7,10 @@ collected enough new values, the values therefore move from the group's entry in
 once. A chunk names the group that wrote it as its *owner*, and a group's entry lists its owners: itself, and any sessions that
 were merged into it. A chunk whose owner no group lists is garbage, and is deleted over the following steps.
 
-From version 4 of the rules, a closed session leaves an entry with a count of 0 for as long as a record could otherwise start a
-session that overlaps it.
+From version 4 of the query semantics, a closed session window leaves an entry with a count of 0 for as long as a record could
+otherwise start a session that overlaps it.
 
-Releases before 0.3.0 cannot read chunks, so chunks need feature level 2. Without them, the format is that of those releases.
+Releases before 0.3.0 cannot read chunks, so none are written until the cluster's feature level (its format version) is 2.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ from ayder.streams.state_codec import pack, unpack
 FIRST_CHUNK: Final = 1 << 62
 """Number of the first chunk. Chunks sort after all groups, so their owners are known when they are loaded."""
 _GROUP_FIELDS: Final = 6
-"""Length of ``Group.dump``. The owners follow, if the group has chunks."""
+"""Length of ``Group.dump``, whose last item holds the accumulators' states. The owners follow, if the group has chunks."""
 _MAX_GROUP_BYTES: Final = 1 << 20
 _MAX_INLINE_VALUES: Final = 64
 _MAX_INLINE_BYTES: Final = 16 << 10
@@ -48,11 +48,11 @@ _last: Final = itemgetter(-1)
 
 
 class GroupTooLarge(StepTooLarge):
-    """A group's values do not fit in one entry, and the feature level does not allow chunks."""
+    """A group's values do not fit in one KV entry, and the cluster's feature level is too low to split them over several."""
 
 
 class _ChunkedDistinct(Distinct, gc=False):
-    """A distinct count whose ``dump`` omits the values that are stored in chunks."""
+    """A distinct count whose ``dump`` omits the values that have already been saved in separate KV entries."""
 
     inline: list[Any] | None = None
     """The values that have not been moved to a chunk yet, or ``None`` if the group has no chunks."""
@@ -73,10 +73,10 @@ class _ChunkedDistinct(Distinct, gc=False):
 
 
 class _ChunkedPercentile(Percentile, gc=False):
-    """A percentile whose ``dump`` omits the values that are stored in chunks.
+    """A percentile whose ``dump`` omits the values that have already been saved in separate KV entries.
 
-    Its result is needed after every step, so all numbers are kept in order. The inherited ``chunks`` attribute, which has nothing
-    to do with stored chunks, holds them as sorted runs that do not overlap.
+    Its result is needed after every update, so all numbers are kept in order. The inherited ``chunks`` attribute, which is
+    unrelated to those entries, holds them as one sorted sequence that is cut into short lists.
     """
 
     inline: list[Any] | None = None
@@ -120,7 +120,7 @@ class _ChunkedPercentile(Percentile, gc=False):
 
     def result(self) -> Any:
         runs = self.chunks or []
-        rank = (self.percent * sum(map(len, runs)) + 99) // 100 - 1
+        rank = (self.percent * sum(map(len, runs)) + 99) // 100 - 1  # rounded up, as a zero-based index
         for run in runs:
             if rank < len(run):
                 return finite_or_none(run[rank])
@@ -129,7 +129,7 @@ class _ChunkedPercentile(Percentile, gc=False):
 
 
 def chunked_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
-    """Return the constructor of the accumulator that a continuous query uses for a measure."""
+    """Return the constructor of the accumulator that a continuous query uses for an aggregate function."""
     factory = accumulator_factory(measure)
     empty = factory()
     if isinstance(empty, Percentile):
@@ -138,13 +138,16 @@ def chunked_accumulator_factory(measure: Measure) -> Callable[[], Accumulator]:
 
 
 def owners_of(entry: Sequence[Any]) -> Sequence[int]:
-    """Return the owners of the chunks that belong to an unpacked group entry."""
+    """Return the group numbers under which a group stored values outside its main KV entry, given that entry's decoded value.
+
+    There are none for a small group, and there can be several if session windows were merged.
+    """
     return entry[_GROUP_FIELDS] if len(entry) > _GROUP_FIELDS else ()
 
 
 @attrs.define(slots=True, eq=False)
 class _Chunks:
-    """The chunks of one group."""
+    """The extra KV entries that hold one group's values: the group numbers that they are labelled with, and their own numbers."""
 
     owners: list[int]
     numbers: array[int] = attrs.field(factory=lambda: array("Q"))
@@ -152,9 +155,9 @@ class _Chunks:
 
 
 class GroupState:
-    """Writes and loads the entries of a ``Grouping``'s groups, and estimates their memory use.
+    """Saves a ``Grouping``'s groups as numbered KV entries, loads them, and estimates their memory use.
 
-    ``changes`` is a step's new state by entry number, in which ``None`` deletes an entry.
+    Methods add their writes to the argument ``changes``, which maps an entry's number to its new value, or to ``None`` to delete.
     """
 
     def __init__(self, grouping: Grouping, measures: Sequence[Measure], limits: StateLimits) -> None:
@@ -220,7 +223,7 @@ class GroupState:
         self.memory_bytes += size
 
     def absorb(self, number: int, into: int) -> None:
-        """Give the chunks of a session to the session that it was merged into."""
+        """Transfer the separately stored values of session ``number`` to the session that it was merged into."""
         absorbed = self._chunks.pop(number, None)
         if absorbed is None:
             return
@@ -231,7 +234,7 @@ class GroupState:
             kept.memory_bytes += absorbed.memory_bytes
 
     def delete(self, number: int, changes: dict[int, bytes | None]) -> None:
-        """Delete a group that is no longer open. Its chunks become garbage."""
+        """Delete a group that is no longer open. ``collect_garbage`` later deletes its separately stored values."""
         if number in self._sizes:
             self.memory_bytes -= self._sizes.pop(number)
             changes[number] = None
@@ -255,18 +258,18 @@ class GroupState:
             changes[heapq.heappop(self._session_ends)[1]] = None
 
     def collect_garbage(self, at_most: int, changes: dict[int, bytes | None]) -> None:
-        """Delete some of the chunks that belong to no group."""
+        """Delete up to ``at_most`` of the KV entries that hold the values of groups that no longer exist."""
         changes.update(dict.fromkeys(self.garbage[-at_most:]))
         del self.garbage[-at_most:]
 
     def load(self, number: int, state: bytes) -> Group | None:
-        """Restore an entry. Return its group, or ``None`` for a chunk or a closed session. Groups must come before chunks."""
+        """Restore a KV entry, and return the group if it is an open group's main entry. Call this in order of ``number``."""
         entry = unpack(state)
         if number >= FIRST_CHUNK:
             self._load_chunk(number, entry, state)
             return None
         values, _, end_ms, _, count, *_ = entry
-        if not count:
+        if not count:  # written by ``save_session_end``
             self._grouping.restore_session_end(values, end_ms)
             heapq.heappush(self._session_ends, (end_ms, number))
             return None
@@ -291,7 +294,7 @@ class GroupState:
             self._count_chunk(self._chunks[group.number], number, len(values), state)
 
     def finish_loading(self) -> None:
-        """Free the index that ``load`` uses to match chunks to their groups."""
+        """Free the index that ``load`` uses to match separately stored values to their groups."""
         self._loaded_owners.clear()
 
     def release(self) -> Iterator[None]:

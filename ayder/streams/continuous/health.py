@@ -1,4 +1,7 @@
-"""Reports the continuous queries that have failed or are dropping records. Every member derives this from replicated state."""
+"""Reports the continuous queries that have failed or are dropping records, for example because these are late or undecodable.
+
+A query (``Stream``) commits its work in numbered *steps*, each of which replicates its counters, so every member can report this.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +21,7 @@ DROP_WARNING_MS: Final = 10 * 60_000
 
 @attrs.frozen
 class Progress:
-    """A continuous query's counters and watermark as of its last step."""
+    """A continuous query's counters and watermark as of its last committed update."""
 
     counters: Counters
     watermark_ms: int | None
@@ -34,7 +37,7 @@ def progress_of(stream: Stream) -> Progress:
 
 @attrs.frozen
 class _Drops:
-    """The number of records that a query had dropped by step ``seq``, and the wall-clock time of the last one (0 if unknown)."""
+    """How many records a query had dropped by its update number ``seq``, and when it last dropped one (0 if unknown)."""
 
     seq: int
     count: int
@@ -45,17 +48,17 @@ class _Drops:
 class StreamHealth:
     """Tracks when each query last dropped a record.
 
-    Queries with older rules do not store that time, because older releases could not read it. For those, it is the time at
-    which this node saw their counters rise.
+    Queries that use version 1 or 2 of the query semantics do not store that time, because older releases could not read it. For
+    those, it is the time at which this node saw their counters rise.
     """
 
     streams: Callable[[], StreamTable]
     now_ms: Callable[[], int]
     _drops: dict[int, _Drops] = attrs.field(factory=dict)
-    """The last reading of each query's counters, by incarnation."""
+    """The last reading of each query's counters, by ``Stream.incarnation``, the query's unique id."""
 
     def refresh(self) -> None:
-        """Read the counters of the queries that have taken a step. Call this regularly."""
+        """Read the counters of the queries that have committed new work. Call this regularly."""
         self._drops = {stream.incarnation: self._drops_of(stream) for stream in self.streams().by_name.values()}
 
     def _drops_of(self, stream: Stream) -> _Drops:

@@ -1,5 +1,8 @@
 """The continuous join operator, which emits each matching pair of records exactly once.
 
+The join commits its output rows and state changes in atomic *steps* of limited size. The *watermark* is the event time up to
+which its input is assumed to be complete.
+
 An *event* is a record that has a join key and an event time. Two events from different sides are *partners* if their keys are
 equal and their times are at most ``size_ms`` apart. An event is in one of these states:
 
@@ -12,9 +15,9 @@ equal and their times are at most ``size_ms`` apart. An event is in one of these
 
 Unless records are late, the rows are those of ``/broker/join``, in the order in which pairs are found.
 
-The state includes each record's key so that erasure can find it. Release 0.1.0, which can take over a query during an
-upgrade, expects exactly six fields and uses the offset only for ordering, so the key is stored as the offset's fractional
-part.
+A stored event includes its record's key, so that it can be deleted when that key is erased. Release 0.1.0, which can take over a
+query during an upgrade, expects exactly six fields per event. It uses the offset only for ordering, so the key is stored as the
+offset's fractional part.
 
 Invariants: no pair is emitted twice; at most one event is pairing; after each step, every event that is pairing or buffered is
 stored in the state under its number.
@@ -93,13 +96,13 @@ def _without_key(stored: int | Decimal) -> tuple[int, bytes | None]:
 
 
 def keys_of_event(state: bytes) -> tuple[int, list[Any], bytes | None]:
-    """Return a stored event's side, join key parts and record key (``None`` if it was not stored)."""
+    """Decode a record that a join has buffered, and return its side, join key parts and record key (``None`` if not stored)."""
     side, key, _, offset, *_ = unpack(state)
     return side, key_parts(key), _without_key(offset)[1]
 
 
 class ContinuousJoin:
-    """The operator of a continuous join. It holds the buffered events and the changes that have not been committed yet."""
+    """The operator of a continuous join. It holds the buffered records and the changes that have not been committed yet."""
 
     takes_keys = True
 
@@ -186,7 +189,7 @@ class ContinuousJoin:
         return taken
 
     def _accept(self, event: _Event, partition: int) -> None:
-        """Buffer a new event and start pairing it, unless it is late."""
+        """Buffer a new record and start emitting its matches, unless it is late."""
         watermark_ms = self.watermark.value
         if watermark_ms is not None and event.time_ms < watermark_ms - self._size_ms:
             self.counters.late += 1
@@ -222,7 +225,7 @@ class ContinuousJoin:
         return [partner for partner in partners if (partner.time_ms, partner.offset) <= position]
 
     def _pair_newest(self, slice_ended: Callable[[], bool]) -> None:
-        """Emit a row for the newest event and each remaining partner, until the step is full or the time slice ends."""
+        """Emit a row for each remaining match of the newest record, until the pending output is full or ``slice_ended()``."""
         event, unpaired = self._newest, self._unpaired
         while unpaired and event is not None and not self._is_full():
             partner = unpaired.pop()
@@ -239,7 +242,7 @@ class ContinuousJoin:
                 break
 
     def _drop_expired(self) -> None:
-        """Evict events that can no longer match, until the step is full."""
+        """Evict the buffered records that can no longer match, until the pending changes reach their limit."""
         watermark_ms = self.watermark.value
         if watermark_ms is None or self._unpaired:
             return
@@ -316,9 +319,9 @@ class ContinuousJoin:
             yield
 
     def step_metadata_without(self, numbers: Collection[int]) -> Any:
-        """Return the step metadata as it will be once the events with these numbers are deleted.
+        """Return what ``step_metadata`` would return if the buffered records with these numbers were deleted.
 
-        The operator must not be used afterwards.
+        That changes the count of the newest record's matches that have been emitted. This object must not be used afterwards.
         """
         if self._newest is not None and self._newest.number not in numbers:
             self._paired -= sum(partner.number in numbers for partner in self._partners(self._newest)[: self._paired])

@@ -1,7 +1,7 @@
 """Finds the records that were deleted before a continuous query read them, and skips them on request.
 
-A skip is a step that only advances the query's offsets. It needs no operator, so it is stored without waiting until the query
-has loaded its state. Like any step, it is rejected if another step is applied first.
+A query commits its work in numbered atomic updates, called *steps*. A skip is a step that only advances the query's offsets, so
+it need not wait until the query has loaded its state. Like any step, it is rejected if another with its number is applied first.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def count_lost(state: StateMachine, stream: Stream) -> int:
 
 
 async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: SetStreamState) -> StreamChanged:
-    """Resume a query and move it past its lost records. Return once both changes are stored. Raises ``AyderError``."""
+    """Resume a query and skip the records that retention deleted unread. Return once both are stored. Raises ``AyderError``."""
     resumed = proposer.propose(resume)
     try:
         # The first attempt directly follows ``resume`` in the log, so that nothing can come between the two.
@@ -66,7 +66,7 @@ async def resume_skipping_lost(state: StateMachine, proposer: Proposer, resume: 
 
 
 async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
-    """Move a query past its lost records, if it has any. Return ``False`` if the step was rejected."""
+    """Move a query past the records that retention deleted unread. Return false if the log rejected that update."""
     stream = state.streams.by_name.get(name)
     if stream is None or not (inputs := _inputs_with_lost_records(state, stream)):
         return True

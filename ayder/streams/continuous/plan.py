@@ -34,7 +34,7 @@ _CACHED_SPECS: Final = 128
 Listings and erasures decode every specification, and a large one takes milliseconds.
 """
 _SOURCE_SHIFT: Final = 48
-"""Number of low bits of ``Input.offset_key`` that hold the partition's uid."""
+"""Number of low bits of ``Input.offset_key`` that hold the partition's uid, which combines its topic id and its number."""
 
 
 @lru_cache(_CACHED_SPECS)
@@ -44,7 +44,7 @@ def decode_spec(text: bytes) -> StreamQuery | StreamJoin:
 
 
 async def build_machine(spec: StreamQuery | StreamJoin, schemas: Schemas, limits: StateLimits | None = None) -> ContinuousMachine:
-    """Build an operator with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
+    """Build a query's executor with empty state, looking up named schemas in ``schemas``. May raise ``SpecRefused``."""
     options = read_options(spec, spec.rules)
 
     async def codec(source: Source, name: str) -> Codec:
@@ -72,7 +72,7 @@ class Input:
 def inputs_of(state: StateMachine, spec: StreamQuery | StreamJoin) -> list[Input]:
     """Return the input partitions, each positioned where a new query would start.
 
-    Raises ``AyderError``: topic_not_found, partition_not_found, or not_supported for a rocket topic, which is not durable.
+    Raises ``AyderError``: topic_not_found, partition_not_found, or not_supported for a topic that is not durable.
     """
     inputs = []
     for source_number, source in enumerate(sources_of(spec)):
@@ -85,12 +85,12 @@ def inputs_of(state: StateMachine, spec: StreamQuery | StreamJoin) -> list[Input
 
 
 def stored_inputs(state: StateMachine, stream: Stream) -> list[Input]:
-    """Return a query's input partitions, each positioned where the query continues after its last step.
+    """Return a query's input partitions, each positioned at the offset that the query last committed.
 
     Partitions that were added since then start at 0. Raises like ``decode_spec`` and ``inputs_of``.
     """
     inputs = inputs_of(state, decode_spec(stream.spec))
-    topics_read = {whole_topic(key) for key in stream.next_offsets}
+    topics_read = {whole_topic(key) for key in stream.next_offsets}  # ``whole_topic`` masks the partition number
     for input_ in inputs:
         if whole_topic(input_.offset_key) in topics_read:
             input_.next_offset = stream.next_offsets.get(input_.offset_key, 0)
@@ -121,7 +121,7 @@ def _partition_numbers(source: Source, count: int) -> list[int]:
 
 
 def _start(state: StateMachine, source: Source, number: int, partition: Partition) -> int:
-    """Return the offset at which a new query starts: the one in its source, the one after its group's commit, or 0."""
+    """Return the offset at which a new query starts: the one that it specifies, its consumer group's position, or 0."""
     if source.offset is not None:
         return source.offset
     if source.offsets and str(number) in source.offsets:

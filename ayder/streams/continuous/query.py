@@ -1,4 +1,4 @@
-"""The continuous query operator, which filters and groups records and emits rows in steps.
+"""The continuous query operator, which filters and groups records. Its rows and state are committed in atomic *steps*.
 
 A query writes its rows to a topic, to a *table* (a KV namespace), or to both. What it emits depends on its kind:
 
@@ -8,11 +8,12 @@ A query writes its rows to a topic, to a *table* (a KV namespace), or to both. W
   Records for a closed window are counted as late.
 * With grouping but no window, groups never close, and each step emits the current value of the groups that changed.
 
-A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark reaches the
-window's end, and then waits in ``_closed``. It is *emitted* by the first step that has room for it, and is then forgotten.
+A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark (the
+event time up to which the input is assumed to be complete) reaches the window's end, and then waits in ``_closed``. It is
+*emitted* by the first step that has room for it, and is then forgotten.
 
 Each step stores the groups that it changed (``group_state.py``). Invariants: a closed group is deleted from the state in the
-step that emits it, and a step exceeds ``max_changes`` changes of each kind by at most one record's changes.
+step that emits it, and a step has at most ``max_changes`` changes of each kind, plus those of its last record.
 """
 
 from __future__ import annotations
@@ -224,7 +225,7 @@ class ContinuousQuery(QueryTally):
         return effects
 
     def _take_groups(self) -> Effects:
-        """Build the step of a grouping query from the sessions that were merged and the groups that closed or changed."""
+        """Return the rows and state changes for the sessions that were merged and the groups that closed or changed."""
         effects, grouping, state = Effects(), self._grouping, self._state
         for number, into in grouping.absorbed.items():
             if number in self._table_keys:
@@ -253,7 +254,7 @@ class ContinuousQuery(QueryTally):
         return effects
 
     def _emit_closed(self, effects: Effects) -> None:
-        """Emit and delete as many closed groups as fit in the step."""
+        """Add the rows of closed groups to ``effects`` and delete their state, until a count or size limit is reached."""
         changed, row_bytes = self._grouping.changed, 0
         self._has_backlog = False
         for _ in range(min(len(self._closed), self.max_changes)):

@@ -1,11 +1,11 @@
-"""Validates a continuous query's rows against the output topic's schema, at creation and in every step.
+"""Validates a continuous query's rows against the output topic's schema, at creation and before each write.
 
 Rows are JSON. A query is rejected at creation if none of its rows could match. At that point the rows' field names are known,
 but most of their values are not. Example rows are therefore checked, one for each JSON type of those values. The query is
 rejected if every example fails and they reveal one mismatch that does not depend on the input, such as an unknown field.
-Mismatches that depend on values are found before each step is proposed.
+Mismatches that depend on values are found when the real rows are checked.
 
-Invariant: rows are validated against the schema that the topic has when their step is proposed.
+Invariant: rows are validated against the schema that the topic has when they are proposed to the Raft log.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class RowCheck:
         if None in mismatches:
             return
         certain = {_path_and_reason(details): details for details in mismatches if details and _is_certain(details, unknown)}
-        if len(certain) == 1:
+        if len(certain) == 1:  # if they differ between examples, they depend on the values after all
             raise _impossible({"topic": topic, **next(iter(certain.values()))})
 
     async def check_rows(self, topic: str, rows: Sequence[bytes]) -> None:

@@ -1,7 +1,8 @@
 """The task that runs one continuous query on the leader: read records, compute a step, commit it, repeat.
 
 A *step* is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
-and table, the changed operator state, and the next source offsets.
+and KV table, the changed operator state, the next source offsets, and metadata (``Stream.facts``, empty before the first step).
+The *operator* (``machine``) is the synchronous object that turns records into rows.
 
 The task is in one of these states:
 
@@ -18,8 +19,8 @@ The task is in one of these states:
 A *round* is one pass through *reading* and the state that follows it. In any state, the supervisor may cancel the task, or the
 task may end with one of these exceptions:
 
-* ``StreamInterrupted``: a step was rejected or its outcome is unknown, or an erasure or a skip changed the replicated state. A
-  new task starts after a backoff.
+* ``StreamInterrupted``: a step was rejected or its outcome is unknown, keys must be erased from the state, or a user made the
+  query skip deleted records. A new task starts after a backoff.
 * ``StreamFailed``: the query cannot continue until a user acts. It is marked as failed.
 
 Invariants:
@@ -114,7 +115,7 @@ class StreamInterrupted(Exception):
 async def read_round(
     machine: ContinuousMachine, fetcher: Fetcher, inputs: list[Input], now_ms: Callable[[], int], *, records: int, seconds: float
 ) -> bool:
-    """Feed new records to the operator, within the given limits, and advance its clock.
+    """Feed new records to ``machine``, at most ``records`` and for at most ``seconds``, and then tell it the wall-clock time.
 
     Advances each input's ``next_offset`` and returns whether all inputs were read to the end. May raise ``AyderError`` or
     ``StepTooLarge``.
@@ -151,7 +152,7 @@ class _Parts:
 
 @attrs.define(slots=True, eq=False, kw_only=True)
 class StreamRunner:
-    """Runs one continuous query. ``stream`` is its replicated state, which is updated by every applied step."""
+    """Runs one continuous query. ``stream`` is its replicated state, which changes whenever the query commits."""
 
     state: StateMachine
     proposer: Proposer
@@ -233,7 +234,7 @@ class StreamRunner:
             raise StreamInterrupted(error.message) from error
 
     async def _begin(self) -> _Parts:
-        """Build the query and load the state saved by earlier steps."""
+        """Build the query and load its last committed state."""
         stream = self.stream
         spec = decode_spec(stream.spec)
         await self.release()
@@ -250,7 +251,7 @@ class StreamRunner:
         return parts
 
     async def _begin_with_smaller_steps(self, max_changes: int, error: EntryTooLarge) -> _Parts:
-        """Rebuild the query from its last applied step with smaller steps, after one did not fit in a log entry."""
+        """Reload the query's committed state and lower its changes per commit, after a commit did not fit in a log entry."""
         if max_changes == 1:
             raise StreamFailed(
                 f"the result of a single record exceeds the maximum log entry size of {error.details['max_bytes']} bytes; "
@@ -299,10 +300,10 @@ class StreamRunner:
 
     # -- one round --------------------------------------------------------------------------------------------------
     async def _run_round(self, parts: _Parts) -> None:
-        """Read records and commit a step if anything changed; otherwise wait for records."""
+        """Read records and commit the results, or wait for records if nothing changed."""
         if pending_erasures(self.state, self.stream, self.erased.done_index):
             raise StreamInterrupted("the query is restarting to remove erased records from its state")
-        if self.stream.seq != self._seq:
+        if self.stream.seq != self._seq:  # ``lost_records.py`` has committed a step for this query
             raise StreamInterrupted("the query is restarting after skipping lost records")
         self._check_topics(parts)
         self._take_new_partitions(parts)
@@ -352,7 +353,7 @@ class StreamRunner:
 
     # -- one step ---------------------------------------------------------------------------------------------------
     async def _step(self, parts: _Parts, next_offsets: dict[int, int]) -> None:
-        """Propose the operator's pending changes as a step and wait until it is applied."""
+        """Propose the pending rows, state changes and ``next_offsets`` as one atomic update, and wait until it is applied."""
         effects = parts.machine.take()
         metadata = pack(parts.machine.step_metadata())
         await trio.lowlevel.checkpoint()  # each stage copies the step, which may have tens of megabytes
@@ -371,7 +372,7 @@ class StreamRunner:
         self._records_before = records_in
 
     async def _propose(self, step: StreamStep, commands: list[tuple[int, bytes]], output: Topic | None, effects: Effects) -> bool:
-        """Propose a step, retrying while the node has no room for it. Return whether it was accepted."""
+        """Propose an atomic update of the query, retrying while the node has no room for it. Return whether it was accepted."""
         while True:
             if output is not None:
                 await self.row_check.check_rows(output.name, [row.value for row in effects.rows])
@@ -388,7 +389,7 @@ class StreamRunner:
             await trio.sleep(_RETRY_S)
 
     def _commands(self, parts: _Parts, effects: Effects) -> list[tuple[int, bytes]]:
-        """Encode a step's changes as log commands."""
+        """Encode a query's output rows and state changes as log commands."""
         commands = [] if parts.output is None else _runs(parts.output, effects.rows)
         if parts.table is not None:
             space = namespace_prefix(parts.table.namespace)

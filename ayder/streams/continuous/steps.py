@@ -1,9 +1,11 @@
 """The contents and limits of a continuous query's steps, and the interface of the operators that compute them.
 
-An operator is fed records until its step is full or the caller stops. ``take`` then returns everything that changed since the
-last step, and the caller commits it as one atomic command group. Another operator that loads the saved state and step
-metadata continues exactly where this one stopped. Invariant: between steps, an operator holds exactly the state that it has
-saved.
+A *step* is one atomic update: rows for the output topic and the *table* (a KV namespace), and changes to the query's state. An
+*operator* is fed records until its step is full or the caller stops. ``take`` then returns everything that changed since the last
+step, and the caller commits it. Another operator that loads the saved state and step metadata continues exactly where this one
+stopped. A ``rules`` argument is the version of the query semantics (``streams/rules.py``).
+
+Invariant: between steps, an operator holds exactly the state that it has saved.
 """
 
 from __future__ import annotations
@@ -38,17 +40,17 @@ _MAX_TIMESTAMP_MS: Final = (1 << 53) - 1
 
 
 class StepTooLarge(Exception):
-    """One record causes more changes than fit in a step, or the state exceeds the operator's memory limit."""
+    """One record causes more changes than a continuous query can commit at once, or the query's state exceeds a limit."""
 
 
 @attrs.frozen
 class StateLimits:
-    """Limits of an operator's state. The defaults apply to dry runs."""
+    """Limits of a continuous query's state. The defaults apply to dry runs."""
 
     max_groups: int = 1_000_000
     max_memory_bytes: int = MEMORY_BYTES
     allows_chunks: bool = True
-    """Whether every member can read the chunks of ``group_state.py``."""
+    """Whether a large group may be split over several KV entries (``group_state.py``), which older releases cannot read."""
 
     def check_memory(self, memory_bytes: int, holder: str, advice: str) -> None:
         """Raise ``StepTooLarge`` if ``memory_bytes`` exceeds the limit. ``holder`` says what uses the memory, for the message."""
@@ -120,9 +122,9 @@ class Counters:
             self._dropped_before, self.dropped_at_ms = self.dropped, now_ms
 
     def dump(self, rules: Rules) -> tuple[int, ...]:
-        """Return the counters to store with a step, in the order of the constructor's arguments.
+        """Return the counters to store, in the order of the constructor's arguments.
 
-        A query with older rules stores only the first few, because an older release may take it over and expects no more.
+        Older versions of the query semantics (``rules``) store fewer, because an older release may take over such a query.
         """
         counts = (self.records_in, self.rows_out, self.undecodable, self.late, self.without_time, self.without_key)
         if rules >= FOURTH:
@@ -131,7 +133,7 @@ class Counters:
 
 
 class StepRows:
-    """Collects the current step's rows for the output topic, the table, or both."""
+    """Collects a continuous query's uncommitted rows for the output topic, the table, or both."""
 
     def __init__(self, *, to_topic: bool, to_table: bool) -> None:
         self._to_topic = to_topic
@@ -147,7 +149,7 @@ class StepRows:
         self._size_bytes += len(row.key) + len(row.value)
 
     def is_full(self, max_rows: int) -> bool:
-        """Return whether the step has reached its row or size limit."""
+        """Return whether the collected rows have reached the count or size limit of one commit."""
         return len(self._rows) >= max_rows or self._size_bytes >= MAX_STEP_BYTES
 
     def take(self) -> Effects:
@@ -175,7 +177,7 @@ class ContinuousMachine(Protocol):
     """Number of late records since the operator was built."""
 
     def feed(self, batch: Batch) -> int:
-        """Consume records until the step is full or the time slice ends, and return how many. May raise ``StepTooLarge``."""
+        """Consume records until a commit is due or it is time to pause, and return how many. May raise ``StepTooLarge``."""
 
     def advance_clock(self, now_ms: int, reads: Sequence[PartitionRead]) -> None:
         """Advance the wall clock after a round of reading, which ``reads`` describes for each input partition."""
@@ -202,7 +204,7 @@ class ContinuousMachine(Protocol):
         """Restore one entry of the saved state. Call this for each of them, in the order of their numbers, before ``resume``."""
 
     def resume(self, metadata: Any) -> None:
-        """Restore the counters and watermark from the ``step_metadata`` of the last committed step."""
+        """Restore the counters and watermark from the last ``step_metadata`` that was committed."""
 
     def release(self) -> Iterator[None]:
         """Free the state incrementally, yielding where the caller may pause. The operator must not be used afterwards."""
@@ -225,7 +227,7 @@ def key_of(parts: Sequence[str]) -> str:
 def table_key_of(key: bytes, rules: Rules) -> bytes:
     """Return the KV key under which a row is stored in the output table.
 
-    An empty row key becomes ``""``. Under version 1 of the rules it becomes ``all``, as if the query had no key fields.
+    An empty row key becomes ``""``. Under version 1 of the query semantics it becomes ``all``, as if the query had no key fields.
     """
     return truncate_key(key if key or rules == FIRST else _EMPTY_TEXT)
 

@@ -1,4 +1,4 @@
-"""The warnings of a continuous query: those of a one-off query (``query_warnings.py``), and what it is waiting for."""
+"""The warnings of a continuous query: those that any query can have (``query_warnings.py``), and what it is waiting for."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _MAX_PARTITIONS: Final = 20
 
 
 def stream_warnings(spec: StreamQuery | StreamJoin, run: ContinuousMachine) -> list[str]:
-    """Return the warnings about the records that a continuous query has read since its operator was built."""
+    """Return the warnings about the records that a continuous query has read since it was last loaded on this node."""
     if isinstance(spec, StreamQuery):
         assert isinstance(run, ContinuousQuery)
         warnings = list(input_warnings(spec, run, has_all_rows=True))

@@ -9,6 +9,10 @@ leader needs no other information. On each node, a query is in one of these stat
   query is marked as failed through the log. If it is interrupted, the query is *backing off*.
 * *Backing off* (``_backoffs``): it gets a new task after a delay, which doubles with each interruption.
 
+In names, a continuous query is called a *stream*. Its *incarnation* is a unique number that distinguishes it from an earlier
+query of the same name. A *pending erasure* is a request to erase record keys that has yet to be applied to the query's stored
+state.
+
 Invariants: a query has at most one task on a node, and an error in a query ends only that task, never the node.
 """
 
@@ -103,7 +107,7 @@ class StreamSupervisor:
     records: int = 0
     """Records consumed by those steps (metrics)."""
     _tasks: dict[int, _Task] = attrs.field(factory=dict)
-    """The running tasks, keyed by incarnation, which distinguishes a query from an earlier one of the same name."""
+    """The running tasks, keyed by incarnation."""
     _backoffs: dict[int, _Backoff] = attrs.field(factory=dict)
     """The last backoff of each interrupted query, keyed by incarnation."""
     _poked: trio.Event = attrs.field(factory=trio.Event)
@@ -158,8 +162,8 @@ class StreamSupervisor:
     async def suspended(self) -> AsyncIterator[None]:
         """Stop all continuous queries until the context exits.
 
-        Steps that the queries have already proposed precede, in the log, anything proposed inside the context. This waits
-        only a few seconds for the tasks to exit; a query that takes longer notices a new erasure by itself.
+        Whatever the queries have already proposed precedes, in the log, anything proposed inside the context, such as an erasure
+        of records. This waits only a few seconds for the tasks to exit; a query that takes longer notices the erasure by itself.
         """
         self._suspensions += 1
         try:
@@ -189,7 +193,8 @@ class StreamSupervisor:
     def _reconcile(self, nursery: trio.Nursery) -> None:
         """Cancel the tasks that should no longer run, and start the missing ones."""
         driver, state = self.driver, self.state
-        is_suspended = self._suspensions or self.proposals.has_fence  # an erasure that timed out may still be applied
+        # ``has_fence``: an erasure is proposed but not yet applied. That can outlast ``suspended()`` if its request timed out.
+        is_suspended = self._suspensions or self.proposals.has_fence
         serving = driver.ready and not self.proposer.shutting_down and not is_suspended
         term = driver.consensus.current_term
         wanted = {stream.incarnation: stream for stream in state.streams.by_name.values() if serving and self._has_work(stream)}
@@ -205,7 +210,7 @@ class StreamSupervisor:
                 nursery.start_soon(self._run_task, task)
 
     def _has_work(self, stream: Stream) -> bool:
-        """Return whether a query is running or has pending erasures."""
+        """Return whether a query is running, or has erased keys to remove from its state."""
         if stream.state == RUNNING:
             return True
         if self.supervisor.is_due(_TASK, stream.name):
@@ -289,7 +294,7 @@ class StreamSupervisor:
             while page := self.kv.store.page(space, after, _KEYS_DELETED_AT_ONCE, 1 << 20).entries:
                 existing = {stream.incarnation for stream in streams.by_name.values()}
                 after = page[-1].key
-                for entry in page:
+                for entry in page:  # after ``space``, a key has an 8-byte incarnation and an 8-byte entry number
                     incarnation = entry.key[len(space) : len(space) + 8]
                     if int.from_bytes(incarnation, "big") in existing:
                         after = space + incarnation + b"\xff" * 8  # skip past this query's keys

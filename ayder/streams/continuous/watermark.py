@@ -1,7 +1,7 @@
 """The watermark of a continuous query: the event time that all its inputs have reached, minus the allowed lateness.
 
-An *input* is a partition, or a whole source under versions 1 and 2 of the rules. A *round* is one pass of the runner over all
-inputs, after which it calls ``advance_clock``. An input is in one of two states:
+An *input* is a partition, or a whole source topic under versions 1 and 2 of the query semantics (``rules``). A *round* is one
+pass of the query's task over all inputs, after which it calls ``advance_clock``. An input is in one of two states:
 
 * *Active*: it holds the watermark back to its own highest event time. It becomes idle once it has been read to the end and has
   had no records for ``idle_ms``. An ``idle_ms`` of 0 disables this.
@@ -63,7 +63,7 @@ class InputWatermark(Protocol):
         """Advance the wall clock. ``horizon_ms`` is the watermark at which all pending rows are due, if there are any."""
 
     def silent_partitions(self) -> Sequence[SourcePartition]:
-        """Return the partitions that held back the watermark in the last round because they get no records."""
+        """Return the partitions that hold back the watermark because they get no records, as of the last ``advance_clock``."""
 
     def dump(self) -> Any:
         """Return the state as a tuple of three items that ``state_codec`` can encode. The last item is ``value``."""
@@ -73,7 +73,7 @@ class InputWatermark(Protocol):
 
 
 def input_watermark(rules: Rules, sources: int, lateness_ms: int, idle_ms: int) -> InputWatermark:
-    """Return the watermark that this version of the rules prescribes."""
+    """Return a watermark that tracks each partition, or each source before version 3 of the query semantics (``rules``)."""
     if rules < THIRD:
         return CombinedWatermark(sources, lateness_ms, idle_ms)
     watermark = PartitionWatermarks(lateness_ms, idle_ms)
@@ -103,9 +103,11 @@ class PartitionWatermarks:
     """Tracks event time per partition, so that records that are in order within their partition are not late.
 
     Only records with an event time count as activity; otherwise a partition whose records are all filtered out would hold
-    back the watermark forever. An idle partition is not ignored outright, but assumed to have reached the latest event time
-    of ``idle_ms`` ago. A producer that resumes after a pause, with one request per partition, therefore loses nothing. The
-    timeouts start again after ``load``, because producers may have been unable to write while the query was down.
+    back the watermark forever. A partition without activity for ``idle_ms`` is idle. It is not ignored, but assumed to have
+    reached the highest event time that any partition had ``idle_ms`` ago. When a producer resumes after a pause, its write to one
+    partition therefore does not make its writes to the others late.
+
+    The idle timeouts start again after ``load``, because producers may have been unable to write while the query was down.
     """
 
     def __init__(self, lateness_ms: int, idle_ms: int) -> None:
@@ -118,7 +120,7 @@ class PartitionWatermarks:
         self._history: deque[tuple[int, int]] = deque()
         """Wall-clock times within the last ``idle_ms``, each with the highest event time of all partitions by then."""
         self._settled_ms: float = -math.inf
-        """Highest event time that has left ``_history``."""
+        """The highest event time as of ``idle_ms`` ago, which is that of the last entry removed from ``_history``."""
         self._last_event_at_ms = 0
         """Wall-clock time of the last round with an event in any partition."""
         self._had_event = False
@@ -202,7 +204,7 @@ class PartitionWatermarks:
         history, interval_ms = self._history, self._idle_ms // _SAMPLES_PER_TIMEOUT + 1
         if newest_ms > (history[-1][1] if history else self._settled_ms):
             if history and history[-1][0] // interval_ms >= now_ms // interval_ms:
-                history.pop()
+                history.pop()  # keep only one entry per interval
             history.append((now_ms, newest_ms))
         while history and now_ms - history[0][0] >= self._idle_ms:
             self._settled_ms = history.popleft()[1]
@@ -220,7 +222,7 @@ class PartitionWatermarks:
 
 
 class CombinedWatermark:
-    """The watermark of rules 1 and 2, which track one event time per source, whatever the partition."""
+    """The watermark under versions 1 and 2 of the query semantics, which track one event time per topic, not per partition."""
 
     def __init__(self, sources: int, lateness_ms: int, idle_ms: int) -> None:
         self._combined = Watermark(lateness_ms)

@@ -35,8 +35,8 @@ ANY_TIME_MS: Final = 10 * 366 * 86_400_000
 _MAX_RECORDS: Final = 100_000
 """Maximum number of rows in a response, and of records per topic in the dry run of a continuous join.
 
-The limits are part of the stored definitions of continuous joins, so they must not change. A one-off join removes those of its
-sources.
+The value is part of the stored definitions of continuous joins, so it must not change. For a join that is not continuous, the
+caller removes the limit per topic.
 """
 _MAX_BYTES: Final = 32 << 20
 _EXAMPLE: Final = "orders join customers on orders.customer = customers.id select orders.total, customers.name"

@@ -1,6 +1,7 @@
 """Parses one-line queries such as ``orders where n > 3 group by item select sum(n) as total``.
 
-The result contains the body of ``POST /broker/query``. Queries that this grammar cannot express are written in JSON.
+The result contains the body of ``POST /broker/query``. Queries that this grammar cannot express are written in JSON. In the
+grammar, a middle dot separates alternatives.
 
     query     TOPIC clause ... · or as in SQL: select ITEM, ... from TOPIC clause ...
     clause    where CONDITION · group by FIELD, ... · select ITEM, ... · window TIME [in ZONE] [on FIELD [in UNIT]]
@@ -89,7 +90,7 @@ def parse_query(text: str) -> ParsedQuery:
 
 
 def parse_with_words(text: str) -> tuple[ParsedQuery, list[Word]]:
-    """Parse a query, and also return its ambiguous words. The body treats them as text, or as single field names."""
+    """Parse a query, and also list the unquoted words that could be text, a field or arithmetic. ``words.py`` resolves them."""
     parser = _Parser(text.rstrip().removesuffix(";"))
     return ParsedQuery(parser.query(), parser.order, parser.limit), parser.words
 

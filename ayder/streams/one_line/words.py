@@ -3,8 +3,8 @@
 The syntax alone cannot tell: ``tea`` in ``item = tea`` is text, but ``paid`` in ``billed != paid`` is a field. Likewise,
 ``user-agent`` is a field, but ``price-cost`` is arithmetic, which is not supported.
 
-A word that is compared with a field stays text if that field ever holds it as a value. Otherwise it becomes a field if some
-record has a field of that name.
+In ``a = b``, the word ``b`` stays text if the field ``a`` ever has the value ``"b"``. Otherwise it becomes a field if some record
+has a field named ``b``.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ _MAX_OBSERVATIONS: Final = 200_000
 
 
 class _Evidence:
-    """Collects the facts about one word from the sampled records."""
+    """Collects what sampled records reveal about whether an unquoted word of a query is text, a field name or arithmetic."""
 
     def __init__(self, word: Word) -> None:
         self.word = word
@@ -77,9 +77,10 @@ class _Evidence:
 
 
 class WordResolver:
-    """An operator that reads records until the meaning of every word is certain. Then call ``resolve``."""
+    """Decides whether a query's unquoted words are text or field names. ``feed`` it records until it stops, then ``resolve``."""
 
     def __init__(self, words: list[Word], codec: Codec) -> None:
+        # The words of ``in`` lists sort last, so that they are the ones that are cut off.
         words = sorted(words, key=lambda word: word.condition is not None and word.condition["op"] == "in")[:_MAX_WORDS]
         self.stopped_by: str | None = None
         self._decode = codec.decode
