@@ -134,7 +134,7 @@ async def _by_schema_id(decode: Decode, schemas: Schemas, options: ReadOptions) 
 def _by_writers_message(
     descriptor_set: bytes, text: str, decode: Decode, schemas: Schemas, options: ReadOptions, fallback: Codec
 ) -> Codec:
-    """Return a codec for framed Protobuf values that looks up each value's message name in the writer's schema.
+    """Return a codec for Protobuf values with a Confluent header, which identifies the writer's schema and a message in it.
 
     ``descriptor_set`` and ``text`` are the reader's schema, and ``fallback`` decodes with that schema alone. It is used for all
     values if the request names a message, and otherwise for values whose id is not that of a registered Protobuf schema.
@@ -163,7 +163,7 @@ class _FramedJson:
 class _Bounded:
     """Wraps a codec to reject values so large that decoding them would block the event loop.
 
-    With ``repairs_json``, values are JSON, and the same quirks are tolerated as in plain JSON (see ``readable``).
+    With ``repairs_json``, a value that fails is decoded again after repairs such as removing a byte-order mark (``readable``).
     """
 
     def __init__(self, codec: Codec, *, repairs_json: bool) -> None:

@@ -131,7 +131,7 @@ def protobuf_reasons(reader: bytes, writer: bytes, *, is_older: bool = False) ->
 
 
 def _messages(descriptor_set: bytes) -> dict[str, Any]:
-    """Return the schema's own message types by full name, excluding the entry types that protoc generates for maps."""
+    """Return a schema's message types by full name, except imported ones and the entry types that protoc generates for maps."""
     own = own_file_of(descriptor_set)
     by_name: dict[str, Any] = {}
 

@@ -36,7 +36,7 @@ def zigzag(number: int) -> bytes:
 
 
 def schema_id_of(value: bytes) -> int:
-    """Return the schema id of a framed value, or raise ``Undecodable``."""
+    """Return the schema id in a value's Confluent header, or raise ``Undecodable``."""
     if len(value) < _HEADER.size or value[0]:
         raise Undecodable("no Confluent header: expected a zero byte and a four-byte schema id")
     number: int = _HEADER.unpack_from(value)[1]
@@ -44,13 +44,13 @@ def schema_id_of(value: bytes) -> int:
 
 
 def without_header(value: bytes) -> bytes:
-    """Return a framed value's payload, or raise ``Undecodable``."""
+    """Return a value without its Confluent header, or raise ``Undecodable``."""
     schema_id_of(value)
     return value[_HEADER.size :]
 
 
 def split_message_indexes(value: bytes) -> tuple[tuple[int, ...], bytes]:
-    """Return a framed Protobuf value's message indexes (at least one) and its payload, or raise ``Undecodable``."""
+    """Split a Protobuf value into its Confluent header's message indexes (at least one) and payload, or raise ``Undecodable``."""
     if len(value) <= _HEADER.size or value[0]:
         raise Undecodable("no Confluent header: expected a zero byte, a four-byte schema id and message indexes")
     count, position = _read_zigzag(value, _HEADER.size)

@@ -72,7 +72,7 @@ class JsonCodec:
             return self._decode_repaired(value, error)
 
     def _decode_repaired(self, value: bytes, error: Exception) -> object:
-        """Retry a value that the strict parser rejected, after repairing common quirks with ``readable``."""
+        """Retry a value that the strict parser rejected, after repairing its encoding, ``NaN`` and lone surrogates."""
         try:
             text = value if self._only_strict_json else readable(value)
             if text is not value:

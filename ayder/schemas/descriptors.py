@@ -35,7 +35,7 @@ def files_of(descriptor_set: bytes) -> list[File]:
 
 
 def own_file_of(descriptor_set: bytes) -> File:
-    """Return the schema's own file from a descriptor set that has already been validated."""
+    """Return the last file of a validated descriptor set, which is the schema itself rather than one of its imports."""
     return descriptor_pb2.FileDescriptorSet.FromString(descriptor_set).file[-1]
 
 
@@ -82,10 +82,11 @@ def message_called(file: descriptor.FileDescriptor, name: str) -> descriptor.Des
 
 
 def message_name_at(file: File, indexes: Sequence[int]) -> tuple[str, str]:
-    """Return the package and relative name of the message at these message indexes, or raise ``Undecodable``.
+    """Return the package and relative name of the message that a Confluent header selects, or raise ``Undecodable``.
 
-    The entry types that protoc generates for map fields have an index too, but are never a payload's type. An index that points
-    at one shows that the producer does not count them, so it is applied again without them.
+    The first index is a message's position in the file, and each further one is a position among its nested messages. The entry
+    types that protoc generates for map fields have a position too, but are never a payload's type. An index that points at one
+    shows that the producer does not count them, so it is applied again without them.
     """
     names: list[str] = []
     nested: Sequence[Any] = file.message_type

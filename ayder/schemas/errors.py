@@ -1,7 +1,7 @@
 """Decoding and request validation errors, and the limits on schemas and JSON payloads.
 
 Schemas come from requests and may be hostile. Each is validated before it reaches a library, and is rejected if it cannot be
-validated (guarantee H-6).
+validated (H-6 in ``docs/reference/guarantees.md``).
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ def describe_binary_error(payload: bytes, error: Exception, *, is_framed: bool =
 def check_json_complexity(value: bytes) -> None:
     """Raise ``Undecodable`` for JSON with so many small values that decoding it would block the event loop.
 
-    Commas, opening brackets and decimal points are counted. Those inside strings are ignored unless there are very many
-    strings.
+    The number of values is estimated by counting commas, opening brackets and decimal points. Those inside strings are ignored,
+    unless there are too many strings to separate them quickly.
     """
     if len(value) <= ALWAYS_READ_BYTES or len(value.translate(None, _OTHER_BYTES)) <= _MAX_JSON_PARTS:
         return

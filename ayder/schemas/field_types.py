@@ -1,4 +1,4 @@
-"""Describes the type of a schema's decoded values, in the same terms for Avro and Protobuf. Exports report it.
+"""Describes the type of a schema's decoded values, in the same terms for Avro and Protobuf, for topic exports.
 
 A type is a name (``"int64"``, ``"timestamp"``, ``"decimal(9,2)"``) or an object with one key: ``{"struct": {name: type}}``,
 ``{"list": type}`` or ``{"map": type}``. ``"mixed"`` stands for scalars of several types, and ``"json"`` for any value.

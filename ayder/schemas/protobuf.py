@@ -1,7 +1,8 @@
 """Decodes binary or canonical JSON Protobuf payloads to plain (JSON-like) values.
 
-The message indexes of a framed payload refer to the *writer's* schema. They give a message name, and the reader's message
-with that name decodes the payload. See Protocol Buffers, "ProtoJSON Format", and the Confluent wire format.
+A *framed* payload starts with a Confluent header. Its *message indexes* give the position of the payload's message type in the
+*writer's* schema, the one that it was encoded with. The message of the same name in the *reader's* schema, the one that the codec
+was built with, then decodes it. See Protocol Buffers, "ProtoJSON Format", and ``confluent.py``.
 """
 
 from __future__ import annotations
@@ -63,9 +64,9 @@ class ProtobufCodec:
         """Build a codec, or raise ``SchemaRefused``.
 
         ``descriptor_set`` is a serialized ``FileDescriptorSet`` whose last file is the schema itself. ``message_name`` is a
-        full or short name. It is optional if the file has one message, or if payloads are framed, in which case their message
-        indexes select the message (from ``writer_descriptor_set``, if given). ``field_aliases`` maps a field, by either of
-        its names, to its name in the result or to a list of alternative spellings in JSON payloads.
+        full or short name. It is optional if the file has one message, or if payloads have a Confluent header, which then
+        selects the message (from ``writer_descriptor_set``, if given). ``field_aliases`` maps a field's ``.proto`` or JSON name
+        either to its name in the result, or to a list of alternative spellings in JSON payloads.
         """
         files = files_of(descriptor_set)
         pool = self._pool = pool_of(files)
@@ -120,7 +121,7 @@ class ProtobufCodec:
             raise Undecodable(reason) from error
 
     def to_binary(self, payload: bytes) -> bytes:
-        """Convert an unframed JSON payload to the binary encoding, or raise ``Undecodable``."""
+        """Convert a JSON payload without a Confluent header to the binary encoding, or raise ``Undecodable``."""
         value = self._class()
         try:
             self._parse_json(payload, value)
@@ -182,7 +183,7 @@ class ProtobufCodec:
         return payload, kind
 
     def _message_at(self, indexes: tuple[int, ...]) -> descriptor.Descriptor:
-        """Return the reader's message type for the writer's message at these indexes, or raise ``Undecodable``."""
+        """Return the message type named like the one at this position in the writer's schema, or raise ``Undecodable``."""
         package, name = message_name_at(self._writer_file, indexes)
         full_name = f"{package}.{name}" if package else name
         kind = message_called(self._file, full_name) or message_called(self._file, name)

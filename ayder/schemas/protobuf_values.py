@@ -1,4 +1,4 @@
-"""Converts Protobuf messages to plain values, and limits the number of values per payload.
+"""Converts Protobuf messages to plain (JSON-like) values, and limits the number of values per payload.
 
 The output follows canonical JSON (lowerCamelCase names, enums by name, Base64 bytes, RFC 3339 timestamps), except that 64-bit
 integers stay integers so that they compare and join with other formats. A field that the request refers to by its ``.proto``
@@ -74,7 +74,7 @@ class PlainMessages:
             return [field.json_name]
         if kind.full_name not in self._json_names:
             self._json_names[kind.full_name] = {sibling.json_name for sibling in kind.fields}
-        if field.name in self._json_names[kind.full_name]:
+        if field.name in self._json_names[kind.full_name]:  # the two names are equal, or it would clash with another field
             return [field.json_name]
         return [field.name, field.json_name] if field.json_name in self._names else [field.name]
 
@@ -147,7 +147,7 @@ class PlainMessages:
             raise Undecodable(f"the payload has more than {_MAX_VALUES} messages, items and defaults")
 
     def _field(self, field: descriptor.FieldDescriptor) -> Converter | None:
-        """Return the converter for a field, or ``None`` if its values are already plain."""
+        """Return a function that makes a field's values JSON-like, or ``None`` if they already are."""
         kind = field.message_type
         if kind is not None and kind.GetOptions().map_entry:
             key_text = _boolean_text if kind.fields_by_name["key"].type == _Field.TYPE_BOOL else str
@@ -185,7 +185,7 @@ class PlainMessages:
 
 
 def _scalar(field: descriptor.FieldDescriptor) -> Converter | None:
-    """Return the converter for a scalar field, or ``None`` if its values are already plain."""
+    """Return a function that makes a scalar field's values JSON-like, or ``None`` if they already are."""
     if field.type == _Field.TYPE_BYTES:
         return lambda value: base64.b64encode(value).decode()
     if field.cpp_type == _Field.CPPTYPE_FLOAT:

@@ -4,7 +4,7 @@ All data is in a namespace that clients cannot access. One key holds the *direct
 versions (``subjects.py``), and one key per version holds its *content*, the schema itself. A change first writes the new
 content under an unused key and, once that is applied, replaces the directory with a compare-and-set. Every directory on any
 node, snapshot or backup therefore refers only to contents that exist. If the directory changed in the meantime, the change is
-validated again and retried.
+validated again and retried. A *subject* is one name in the directory, with its versions and its compatibility rule.
 
 Invariants: a registered version never changes; ids are never reused; after any ``AyderError`` other than commit_timeout,
 nothing was registered. Content orphaned by a crash between the two writes is never read.
@@ -226,8 +226,8 @@ class SchemaRegistry:
     async def register(self, name: str, content: SchemaContent, compatibility: Compatibility | None) -> Registration:
         """Register a schema as a new version of ``name``, unless it is already one of its versions.
 
-        ``compatibility`` becomes the subject's rule. ``None`` keeps the current rule, or selects ``backward`` for a new
-        subject. Raises ``AyderError``, such as schema_incompatible (with ``reasons``), kv_full, overloaded or no_quorum.
+        ``compatibility`` becomes the rule for this name. ``None`` keeps the current rule, or selects ``backward`` for a new
+        name. Raises ``AyderError``, such as schema_incompatible (with ``reasons``), kv_full, overloaded or no_quorum.
         After commit_timeout the outcome is unknown.
         """
         async with self._change_lock:
@@ -305,7 +305,7 @@ class SchemaRegistry:
             )
 
     async def _replace(self, after: Directory, version: int, content: tuple[bytes, bytes] | None = None) -> bool:
-        """Replace the directory with ``after``, if its KV key still has this version. Return false if it has changed.
+        """Replace the registry's index with ``after``, if its KV key still has this version. Return false if it has changed.
 
         ``content``, if given, is the KV key and value of a new schema version, and is written first.
         """

@@ -1,8 +1,9 @@
 """Codecs for registered schemas, selected by name or by each value's schema id, and compatibility between versions.
 
-A Confluent-framed value carries the id of its writer's schema. Avro resolves that schema against the reader's. Protobuf
-decodes with the reader's schema, because fields are numbered, but needs the writer's to identify the message. A value with an
-unknown id is decoded with the reader's schema alone, because the id may come from another registry.
+A *framed* value starts with a Confluent header, which holds the id of the *writer's* schema, the one that it was encoded with.
+Avro resolves that schema against the *reader's*, the one that the request asks for. Protobuf decodes with the reader's schema,
+because fields are numbered, but needs the writer's to identify the message. A value with an unknown id is decoded with the
+reader's schema alone, because the id may come from another registry.
 """
 
 from __future__ import annotations
@@ -73,7 +74,7 @@ def protobuf_codec(
 ) -> Codec:
     """Build a Protobuf codec for a compiled schema, using the options in ``decode``, or raise ``SchemaRefused``.
 
-    ``writer`` is the compiled schema that framed values were written with.
+    ``writer`` is the compiled schema that the values were written with, to which their Confluent headers refer.
     """
     reject_writer_schema(decode)
     return ProtobufCodec(
@@ -113,7 +114,7 @@ def is_slow(codec: Codec | None, value: bytes) -> bool:
 
 @attrs.define(eq=False)
 class CodecBySchemaId:
-    """Decodes each framed value with the codec for its schema id, which is built when the id first occurs."""
+    """Decodes each value with the codec for the schema id in its Confluent header, which is built when the id first occurs."""
 
     _schemas: Schemas
     _make: Callable[[Registered], Codec]

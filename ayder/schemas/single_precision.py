@@ -15,7 +15,7 @@ def shortest_decimal(value: float) -> float:
     single = _single(value)
     if not math.isfinite(single):
         return value
-    for digits in range(6, 9):
+    for digits in range(6, 9):  # ``g`` drops trailing zeros, so 6 covers shorter numbers too, and 9 is always enough
         short = float(f"{single:.{digits}g}")
         if _single(short) == single:
             return short

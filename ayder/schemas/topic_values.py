@@ -1,7 +1,8 @@
 """Converts a topic's stored values to single-line JSON, using the topic's schema if it has one, and back.
 
 Setting or changing a topic's schema does not rewrite its records. A value that the current schema cannot decode is therefore
-tried with the earlier versions and then as plain JSON.
+tried with the earlier versions, then with the schema that its Confluent header names if it is *framed* (has such a header), and
+finally as plain JSON. The *writer's* schema is the one that a value was encoded with, and the *reader's* is the one to decode to.
 """
 
 from __future__ import annotations
@@ -56,7 +57,7 @@ def topic_decode(schema: TopicSchema, reader: Registered) -> Decode:
 def earlier_decodes(schemas: Schemas, decode: Decode, reader: Registered) -> list[Decode]:
     """Return a copy of ``decode`` for each version before ``reader``, newest first, with that version as the writer's schema.
 
-    Only unframed Avro needs these. Protobuf is decoded without the writer's schema, and a framed value identifies its own.
+    Only Avro without a Confluent header needs these. Protobuf is decoded without the writer's schema, and a header identifies it.
     """
     if decode.type != "avro" or decode.framing != "none":
         return []

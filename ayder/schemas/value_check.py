@@ -1,9 +1,10 @@
 """Validates produced values against their topic's schema. Topics without a schema are not validated.
 
 A JSON value may omit fields that have a default, so that producers can keep using the previous version. Versions and schema
-ids are looked up in the state applied on this node, which is the leader.
+ids are looked up in the state applied on this node, which is the leader. A *framed* value starts with a Confluent header, and is
+checked against the schema version whose id that holds.
 
-Invariants: if one value in a request is invalid, none is accepted; validation yields to the event loop after each time slice.
+Invariants: if one value in a request is invalid, none is accepted; validation yields to the event loop about every millisecond.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ class SchemaCheck:
         checker.check(value)
 
     def _checker_for(self, schema: TopicSchema, value: bytes) -> _Checker:
-        """Return the checker for a value. Raise ``Undecodable`` if it is framed with an id that the topic does not accept."""
+        """Return the checker for a value. Raise ``Undecodable`` if its header has a schema id that the topic rejects."""
         checker = self._checker(schema, None)
         return self._checker(schema, schema_id_of(value)) if schema.framing == "confluent" else checker
 

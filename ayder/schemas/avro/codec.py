@@ -57,6 +57,7 @@ class AvroCodec:
         writer = reader if writer_schema_text is None else checked_schema(writer_schema_text)
         self._framed = framing == "confluent"
         self._json = encoding == "json"
+        # The reader's schema is first resolved against itself, which gives the converters for its own defaults.
         resolution = Resolution(reader, reader, {}, lenient=options.like_first_release)
         defaults = JsonReader(reader, resolution.tag, apply_defaults=True)  # rejects defaults of the wrong type
         if writer is not reader:

@@ -1,6 +1,6 @@
 """Encodes JSON values as binary Avro.
 
-It accepts the plain values that ``codec.py`` returns, so that a decoded value can be edited and produced again: Base64 for
+It accepts the *plain* values that ``codec.py`` returns, so that a decoded value can be edited and produced again: Base64 for
 bytes, numbers for decimals and ISO 8601 for dates and times. Dates and times may also be their underlying integers. A union
 value is written as ``{"branch": value}`` or as the bare value, which takes the first branch that fits. Nothing is rounded
 except to ``float`` and ``double``.
@@ -51,8 +51,8 @@ def encode_avro(schema_text: str, payload: bytes) -> bytes:
 class _Encoder:
     """Encodes one value.
 
-    ``is_default`` is true within a field's default. Defaults come from the schema, so they use Avro's own JSON encoding instead
-    of plain values: bytes are Latin-1 strings, and logical types are written as their underlying type.
+    ``is_default`` is true within a field's default. Defaults come from the schema, so they use Avro's own JSON encoding: bytes
+    are Latin-1 instead of Base64, and logical types are written as their underlying type.
     """
 
     def __init__(self, schema: Any) -> None:
@@ -166,7 +166,7 @@ def _from_default(schema: Any, value: Any) -> Any:
 
 
 def _underlying(schema: Any, value: Any) -> Any:
-    """Convert a plain value to its underlying type. A value of another form is returned unchanged, for ``_scalar`` to check."""
+    """Convert a JSON value, such as a date string or Base64, to the integer or bytes that Avro stores. Others are unchanged."""
     logical = logical_type(schema)
     if logical is None:
         if isinstance(value, str) and kind_of(schema) in ("bytes", "fixed"):
@@ -201,9 +201,9 @@ def _decimal_bytes(number: Decimal, logical: LogicalType, size: int | None) -> b
 
 
 def _time_units(text: str, logical: LogicalType) -> int:
-    """Return the units since the epoch or midnight. The fraction is read separately, as ``datetime`` drops nanoseconds."""
+    """Convert an ISO 8601 time to the number of ``logical.unit`` since the Unix epoch, or since midnight for a time of day."""
     digits = FRACTION_DIGITS[logical.unit]
-    match = _FRACTION.search(text)
+    match = _FRACTION.search(text)  # read separately, because ``datetime`` drops nanoseconds
     fraction = match[1].rstrip("0") if match else ""
     if len(fraction) > digits:
         raise ValueError(f"the time has more digits than {logical} stores")

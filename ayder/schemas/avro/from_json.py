@@ -1,8 +1,8 @@
-"""Converts JSON to the *base values* of an Avro schema, which are the values that the binary reader returns.
+"""Converts Avro's JSON encoding to *base values*: the Python values that fastavro returns for the same data in binary.
 
 ``bytes`` and ``fixed`` become ``bytes``. A union value is written as ``null``, as ``{"branch": value}``, or as the bare
-value, in which case the branches are tried in order. Like the binary reader, this returns the values of some unions together
-with a *tag* that identifies their branch (``resolution.py``). See the Avro specification 1.12, "JSON Encoding".
+value, in which case the branches are tried in order. If later conversion needs to know the branch, the value is returned as
+``(tag, {"v": value})``, where the *tag* names the branch (``resolution.py``). See the Avro specification 1.12, "JSON Encoding".
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class _WorkLimitExceeded(_Mismatch):
 
 
 class _Cost(NamedTuple):
-    """The amounts by which reading one default raises the work counters of a ``JsonReader``."""
+    """The cost of reading one field's default: how many other defaults it uses, and how many items and union branches."""
 
     defaults_used: int
     work: int
@@ -161,7 +161,8 @@ class JsonReader:
                 )
             if cost is None:
                 return read(field["default"], (path, f"{name} (its default)"))
-            # This default has been validated. Reading it again for each default that contains it would take quadratic time.
+            # Costs exist only while defaults are being validated, when the result is discarded. Reading this default again for
+            # each default that contains it would take quadratic time.
             self._count(cost.work)
             return None
         raise _Mismatch("the field is missing", (path, name))

@@ -134,7 +134,7 @@ def _plain_converter(logical: LogicalType) -> Converter:
         case "date":
             return _date
         case "time":
-            return lambda value: _format_time(value, logical.unit)[11:]
+            return lambda value: _format_time(value, logical.unit)[11:]  # without "1970-01-01T"
         case "timestamp":
             return lambda value: _format_time(value, logical.unit) + "Z"
         case _:

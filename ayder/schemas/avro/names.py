@@ -122,7 +122,7 @@ def _defined_in(schema: Any) -> Iterator[dict[str, Any]]:
 
 
 def resolved(schema: Any, known: Definitions) -> Any:
-    """Follow references and wrappers until reaching a union, a primitive or a definition."""
+    """Return the type that ``schema`` stands for, by looking up type names in ``known`` and unwrapping ``{"type": ...}``."""
     while not isinstance(schema, list):
         if isinstance(schema, str):
             return schema if schema in PRIMITIVES else known[schema]

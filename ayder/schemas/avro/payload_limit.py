@@ -44,7 +44,7 @@ class LimitedReader:
 def max_reads(layout: Any) -> int:
     """Return how many reads (numbers, lengths and strings) to allow per payload, so that it has at most ``_MAX_VALUES`` values.
 
-    ``layout`` is the schema of a ``resolution.Layout``.
+    ``layout`` is the simplified Avro schema that fastavro decodes with (``resolution.Layout``).
     """
     costs = _Costs()
     costs.of(layout)

@@ -1,4 +1,4 @@
-"""Avro schema resolution, which converts values of the writer's schema to plain values of the reader's schema.
+"""Avro schema resolution, which converts values of the writer's schema to JSON-like values of the reader's schema.
 
 ``Resolution`` composes a converter from the two schemas once, using ``None`` for parts that need no conversion. Incompatible
 types fail only when a value needs them.
@@ -64,7 +64,9 @@ class Resolution:
         self.fields: dict[int, Converter | None] = {}
         """The converter for each field of the reader's records, keyed by ``id(field)``."""
         self._convert = self._of(reader, writer)
-        if self.tagged:  # fastavro names either all records inside unions or none, so compose again
+        # fastavro returns the names of all records inside unions or of none. If any union is tagged, every union that has a
+        # record must therefore be tagged too, and the converter is composed again.
+        if self.tagged:
             self._tags_records = True
             self._named.clear()
             self._convert = self._of(reader, writer)
@@ -75,9 +77,9 @@ class Resolution:
         return value if self._convert is None else self._convert(value)
 
     def tag(self, union: list[Any], branch: int) -> str | None:
-        """Return the tag of this union branch, or ``None`` if the union is not tagged.
+        """Return the name that identifies this union branch in decoded values, which then are ``(name, {"v": value})``.
 
-        Tagged values are read as ``(tag, {"v": value})``.
+        Return ``None`` if the union's values can be converted without knowing their branch.
         """
         return f"b{self.tagged[id(union)]}_{branch}" if id(union) in self.tagged else None
 
@@ -256,7 +258,8 @@ def _symbols(reader: Any, writer: Any) -> Converter | None:
 class Layout:
     """A writer's schema reduced to its binary layout, for fastavro.
 
-    Types get short unique names. Logical types, defaults and aliases are dropped, and tagged branches become records.
+    Types get short unique names. Logical types, defaults and aliases are dropped. A union branch that must be identifiable after
+    decoding (``Resolution.tag``) is wrapped in a record, because fastavro can return the names of records.
     """
 
     def __init__(self, resolution: Resolution, writer: Any) -> None:
