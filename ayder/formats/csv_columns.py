@@ -80,7 +80,7 @@ class Column:
         return next((cell for cell in self._examples.values() if number(cell) is None), mixed_boolean)
 
     def _has_missing_values(self, number: NumberReader) -> bool:
-        """Return whether the column has markers, and otherwise only numbers or only booleans."""
+        """Return whether the column has placeholders such as ``NA``, and otherwise only numbers or only booleans."""
         return bool(self._marker and (self._examples or self._boolean) and not self._text(number))
 
     def reader(self, number: NumberReader) -> Callable[[str], Any]:

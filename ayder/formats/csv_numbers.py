@@ -82,9 +82,9 @@ def _detect_format(rows: Iterable[tuple[int, Sequence[str]]], names: Sequence[st
     """Infer the number format from the cells that are unambiguous.
 
     Informal numbers, such as ``+1.5`` and ``.5``, count only if no other number has a separator. If they do not settle the
-    format, they stay text instead of causing an error.
+    format, the result is ``json``, in which they stay text. Any other ambiguity raises ``ValueError``.
     """
-    first: dict[str, str] = {}  # the location of the first cell of each kind
+    first: dict[str, str] = {}  # the location of the first cell of each kind: "point", "comma" or "either"
     informal: set[str] = set()
     for line, row in rows:
         for name, cell in zip(names, row, strict=False):

@@ -1,4 +1,4 @@
-"""Detect CSV files as spreadsheets export them, and convert each row to a JSON object.
+"""Detect and parse CSV files in the dialects that spreadsheets export, and convert each row to a JSON object.
 
 The first row names the fields, and a row that does not match it is rejected. ``csv_columns`` decides what the cells become.
 
@@ -72,8 +72,9 @@ def csv_objects(
 
     ``decimals`` selects the number format, and ``drops_markers`` turns markers of missing values, such as ``NA``, into ``null``.
 
-    Before returning the iterator, this calls ``warn`` for columns that may not mean what they seem to, or raises ``ValueError``,
-    which describes the problem and its line.
+    The rows are validated before the iterator is returned: an invalid one raises ``ValueError`` with its line number, and
+    ``warn`` is called for each column that may get an unexpected type. ``meter`` receives estimates of the CPU time and memory
+    used.
     """
     text = decode_text(data)
     meter.allocate(sys.getsizeof(text))
@@ -135,7 +136,7 @@ class _Rows:
             match = boundary.search(text, after, after + _MAX_CELL_CHARACTERS)
             end = min(len(text), after + _MAX_CELL_CHARACTERS) if match is None else match.end()
             lines = io.StringIO(text[start:end], newline="").readlines()
-            self._meter.spend(len(lines) // 4)
+            self._meter.spend(len(lines) // 4)  # estimated microseconds
             ends_at_line_break = match is not None and match[1] is None
             if end == len(text) or ends_at_line_break:
                 yield lines
@@ -146,7 +147,7 @@ class _Rows:
                 if match is None:
                     raise ValueError(f"a cell is longer than {_MAX_CELL_CHARACTERS} characters")
                 self._is_partial = False
-                self._line_shift -= 1
+                self._line_shift -= 1  # the reader counts both pieces of the line
             start = end
 
     def __iter__(self) -> Iterator[list[str]]:
@@ -159,6 +160,7 @@ class _Rows:
         cells = list[str]()
         for piece in filter(None, self._reader):
             self._meter.spend(2 + len(piece))
+            # A partial row ends in a delimiter, after which the reader adds an empty cell that is not in the file.
             cells += [cell.strip(_BLANKS) for cell in (piece[:-1] if self._is_partial else piece)]
             if len(cells) > _MAX_COLUMNS:
                 raise ValueError(

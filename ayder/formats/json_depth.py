@@ -25,16 +25,17 @@ def nests_too_deeply(text: bytes) -> bool:
     if len(text) <= MAX_JSON_DEPTH or text.count(b"[") + text.count(b"{") <= MAX_JSON_DEPTH:
         return False
     depth, carried = 0, b""
+    # Each slice is reduced to its brackets outside strings, with bytes methods because a Python loop would be too slow.
     for start in range(0, len(text), _SLICE_BYTES):
         piece = carried + text[start : start + _SLICE_BYTES]
         if b"\\" in piece:
             piece = piece.replace(rb"\\", b"").replace(rb"\"", b"")
-        parts = piece.translate(None, _OTHER_BYTES).replace(b'""', b"").split(b'"')  # only strings with brackets are left
+        parts = piece.translate(None, _OTHER_BYTES).replace(b'""', b"").split(b'"')  # odd parts are inside strings
         steps = b"".join(parts[::2]).translate(_STEPS)
         opened = steps.count(1)
         if depth + opened > MAX_JSON_DEPTH and depth + max(accumulate(memoryview(steps).cast("b"))) > MAX_JSON_DEPTH:
             return True
-        depth += 2 * opened - len(steps)
+        depth += 2 * opened - len(steps)  # opening minus closing brackets
         # The next slice may begin inside a string, or inside an escape sequence.
         carried = (b"" if len(parts) % 2 else b'"') + (b"\\" if piece.endswith(b"\\") else b"")
     return False

@@ -82,7 +82,7 @@ def _end_of_value(text: memoryview, at: int) -> int | None:
 
 def _value_between(text: bytes, at: int, end: int | None, meter: WorkMeter) -> bytes:
     value = text[at:end].strip()
-    meter.spend(_VALUE_US + len(value) // 256)
+    meter.spend(_VALUE_US + len(value) // 256)  # plus about a microsecond per 256 bytes
     meter.allocate(len(value))
     return value
 
@@ -126,7 +126,7 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
     at, is_first_array = first, True
     while len(records) <= max_records:  # ``at`` is the position of an opening bracket or a comma
         end: int | None = _after_blanks(text, at + 1)
-        if not (text.startswith(b"[", at) and text.startswith(b"]", end)):
+        if not (text.startswith(b"[", at) and text.startswith(b"]", end)):  # unless the array is empty
             try:
                 end = _end_of_value(view, at + 1)
             except msgspec.DecodeError as error:
@@ -145,7 +145,7 @@ def array_elements(text: bytes, max_records: int, meter: WorkMeter = UNMETERED) 
             if at == len(text):
                 return records
             if text[at : at + 1] != b"[" or (is_first_array and text.find(b"\n", first, end) < 0):
-                return None
+                return None  # other text follows, or the first array is on one line, as in NDJSON of arrays
             is_first_array = False
     return records
 

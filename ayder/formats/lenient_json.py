@@ -22,6 +22,7 @@ _UTF16: Final = (
 """The beginning of a JSON object or array in UTF-16 without a byte-order mark."""
 _HIGH: Final = 0xD800 >> 10
 _LOW: Final = 0xDC00 >> 10
+"""The top six bits of a high and of a low surrogate. The other ten bits hold part of the code point."""
 _BEGINNING: Final = re.compile(rb"[\[{\"\-0-9]|(?:true|false|null)\b")
 """Matches the start of a JSON value."""
 _POSITION: Final = re.compile(r"\(byte ([0-9]+)\)$")

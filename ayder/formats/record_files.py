@@ -61,7 +61,7 @@ def _is_utf16(body: bytes) -> bool:
         return body[2:3] in (b"{", b"[")  # curl -d truncates UTF-16 JSON at the first zero byte
     is_little = body.startswith(BOM_UTF16_LE)
     character = body[zero - 1 : zero] if is_little else body[zero + 1 : zero + 2]
-    if zero % 2 != is_little:
+    if zero % 2 != is_little:  # an ASCII character has its zero at an odd offset in little-endian, and an even one otherwise
         return False
     if zero <= 3 and character == b"\n":  # this could also be the end of a two-byte binary line
         return body[zero + 2 : zero + 3] == b"\0"
@@ -71,7 +71,7 @@ def _is_utf16(body: bytes) -> bool:
 def lines_start_with_objects(text: bytes, line_feeds: int) -> bool:
     """Return whether every line starts a new object. ``line_feeds`` is the number of line feeds in ``text``.
 
-    A line that starts with ``{`` continues the previous line's value unless that line ends with ``}``.
+    A line counts only if it starts with ``{`` and the previous line ends with ``}``. Otherwise it may be part of a larger value.
     """
     return text[:1] == b"{" and line_feeds == text.count(b"}\r\n{" if b"\r" in text else b"}\n{")
 
@@ -94,6 +94,7 @@ def json_values(
     try:
         if begin == b"[":
             return _elements(text, max_records, meter, splits_lines=splits_lines)
+        # ``}{``, or ``}\r{`` in a text without line feeds, may be two objects on one line.
         is_ndjson = are_objects and b"}{" not in text and (b"\n" in text or b"}\r{" not in text)
         if begin != b"{" or is_ndjson:
             return None

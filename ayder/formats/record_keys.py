@@ -22,7 +22,7 @@ def key_from_field(value: bytes, field: str, meter: WorkMeter = UNMETERED) -> by
     rest = field
     try:
         while True:
-            meter.spend(3 + len(value) // 20)
+            meter.spend(3 + len(value) // 20)  # estimated microseconds of parsing
             fields = _decode_object(value)
             if rest in fields:
                 name, rest = rest, ""

@@ -62,7 +62,7 @@ def _element(data: bytes, at: int, tag: int | None = None) -> tuple[bytes, int]:
     if tag is not None and data[at] != tag:
         raise ValueError("the data is not an X.509 certificate")
     length, start = data[at + 1], at + 2
-    if length & 0x80:
+    if length & 0x80:  # the long form, in which the low seven bits give the number of length bytes that follow
         size = length & 0x7F
         length, start = int.from_bytes(data[start : start + size], "big"), start + size
     if start + length > len(data):
@@ -73,7 +73,7 @@ def _element(data: bytes, at: int, tag: int | None = None) -> tuple[bytes, int]:
 def _time(data: bytes, at: int) -> tuple[int, int]:
     text, after = _element(data, at)
     written = text.decode("ascii")
-    if data[at] == _UTC_TIME:
+    if data[at] == _UTC_TIME:  # a two-digit year, from 1950 to 2049
         written = ("19" if written[:2] >= "50" else "20") + written
     elif data[at] != _GENERALIZED_TIME:
         raise ValueError("a certificate's validity field does not contain a time")
