@@ -9,7 +9,7 @@ On each node, an erasure passes through these states:
 
 Installing a snapshot replaces the files, which returns every erasure to the first state.
 
-Each node does this independently. Members report their progress so that the leader can tell which of them are not finished.
+Members report their progress so that the leader can tell which of them are not finished.
 """
 
 from __future__ import annotations

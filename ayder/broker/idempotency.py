@@ -165,7 +165,8 @@ class IdempotencyKeeper:
         has_more = False
         self._scanned_term = 0  # a step that raised may have lost track of some namespaces
         while True:
-            await trio.sleep_until(trio.current_time() if has_more else next_wake(trio.current_time(), _CHECK_INTERVAL_S))
+            now = trio.current_time()
+            await trio.sleep_until(now if has_more else next_wake(now, _CHECK_INTERVAL_S))
             has_more = False
             if not self._driver.ready or self._state.level < IDEMPOTENCY_LEVEL:
                 self._full_namespaces = frozenset()

@@ -354,8 +354,9 @@ class LogCleaner:
 
     def _collector(self) -> SegmentCollector:
         self.packer.prepare_store()
-        storage = self._config.storage
-        ratio = max(storage.gc_live_ratio, _FULL_LIVE_RATIO) if self._disk.is_full() else storage.gc_live_ratio
+        ratio = self._config.storage.gc_live_ratio
+        if self._disk.is_full():
+            ratio = max(ratio, _FULL_LIVE_RATIO)
         return SegmentCollector(self._store, self.eligibility.log_starts(), ratio, self._supervisor)
 
     async def _cover_kv_export(self, kv: LogDependent, held: Sequence[SegmentInfo]) -> None:
@@ -395,7 +396,9 @@ class LogCleaner:
             return []
         # Entries before the first complete segment are no longer readable anyway.
         whole = [info for info in wanted if info.end_index >= self._store.first_index]
-        limit = self.eligibility.packing_limit() if self.packer.is_on and whole else self.sealer.collectable_index
+        limit = self.sealer.collectable_index
+        if self.packer.is_on and whole:
+            limit = self.eligibility.packing_limit()
         released = await self.eligibility.released([info for info in whole if info.end_index <= limit])
         kept = {info.segment_id for info in whole} - {info.segment_id for info in released}
         return neighbours_to_join(segments, {info.segment_id for info in wanted} - kept, max_bytes)

@@ -416,7 +416,9 @@ def _read_each(
 
 def _masked(read: RunRead, mask: Mask) -> RunRead:
     data = mask.applied(Run(read.data).uid, read.entry.base_offset, read.data)
-    return JoinedRead(read.entry, data, read.log_times) if isinstance(read, JoinedRead) else RunRead(read.entry, data)
+    if isinstance(read, JoinedRead):
+        return JoinedRead(read.entry, data, read.log_times)
+    return RunRead(read.entry, data)
 
 
 def _first_run_within(find: Callable[[int], RunEntry | None], spans: Sequence[tuple[int, int | None]]) -> RunEntry | None:

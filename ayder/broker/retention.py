@@ -119,7 +119,10 @@ class RetentionEnforcer:
                 await trio.sleep(interval_s)
 
     async def _measure_log_starts(self) -> None:
-        """Set ``Partition.measured_start`` wherever the last trim may have ended in a run with erased records."""
+        """Read the byte position of each log start that may lie in a run with erased records, into ``measured_start``.
+
+        A leader with an earlier release may have trimmed such a partition to a wrong byte position.
+        """
         affected = dict[int, Partition]()
         for erasure in self._state.erasures.known:
             for uid, end in erasure.ends.items():
@@ -321,7 +324,9 @@ class RetentionEnforcer:
 
     async def bytes_before(self, partition: Partition, offset: int) -> int:
         """Return the byte position of ``offset``, which a trim command must include."""
-        position = await self._read_position(partition, offset) if offset > partition.log_start_offset else None
+        if offset <= partition.log_start_offset:
+            return partition.bytes_before_start
+        position = await self._read_position(partition, offset)
         return partition.bytes_before_start if position is None else position
 
     async def _read_position(self, partition: Partition, offset: int) -> int | None:

@@ -233,7 +233,9 @@ class RocketPartition(Partition):
         if self._open and offset >= self._open_base:
             return self.bytes_taken - sum(map(len, self._open[offset - self._open_base :]))
         chunk = self.find(offset)
-        return self.bytes_taken if chunk is None else chunk.bytes_before + chunk.run.bytes_until(offset - chunk.base_offset)
+        if chunk is None:
+            return self.bytes_taken
+        return chunk.bytes_before + chunk.run.bytes_until(offset - chunk.base_offset)
 
     def _keep_within(self, max_bytes: int) -> None:
         """Keep the longest suffix of the partition that fits into ``max_bytes``, exact to the record."""

@@ -38,15 +38,15 @@ class Outcome(msgspec.Struct, array_like=True, frozen=True):
 
     offsets: tuple[tuple[int, int], ...] = ()
     """Partition and offset of each record, in the order of the operations."""
-    refusal: tuple[str, str, dict[str, object]] | None = None
+    rejection: tuple[str, str, dict[str, object]] | None = None
     """The error's code name, message and details, if the transaction was rejected."""
 
     @property
     def error(self) -> AyderError | None:
         """The reason why the transaction was rejected, or ``None`` if it succeeded."""
-        if self.refusal is None:
+        if self.rejection is None:
             return None
-        code, message, details = self.refusal
+        code, message, details = self.rejection
         return AyderError(ErrorCode[code], message, **details)
 
 
@@ -85,16 +85,16 @@ class Transaction:
                 operation.evaluate(view)
             except AyderError as error:
                 details = {"operation": number, **error.details}
-                return Outcome(refusal=(error.code.name, f"operation {number}: {error.message}", details))
+                return Outcome(rejection=(error.code.name, f"operation {number}: {error.message}", details))
         appends = [operation for operation in self.operations if isinstance(operation, Append)]
         return Outcome(tuple((partition_of(append.uid), view.end(append.uid) + append.place) for append in appends))
 
     def commands(self, outcome: Outcome, erasures: Sequence[Erasure]) -> list[tuple[int, bytes]]:
         """Return the encoded commands that write the outcome to the log. The first command's result goes to the waiter."""
-        effective = () if outcome.refusal else self.operations
+        effective = () if outcome.rejection else self.operations
         changes = [(operation.tag, operation.body) for operation in effective if isinstance(operation, KeyChange)]
         commands = [(KV_TRANSACTION, encode_transaction(self.use, _encode_outcome(outcome), changes))]
-        if not outcome.refusal:
+        if not outcome.rejection:
             commands += [(RUN, without_erased(run, self.copies.get(uid, ()), erasures)) for uid, _, run in self.runs]
         commands += [operation.command for operation in effective if isinstance(operation, Settle)]
         committing = [operation for operation in effective if isinstance(operation, Commit | CommitAll)]
@@ -107,7 +107,7 @@ class Transaction:
         """Record this transaction's changes in ``view``, for later transactions in the block."""
         if self.use.identity:
             view.changed.add(self.use.identity)
-        if outcome.refusal is not None:
+        if outcome.rejection is not None:
             return
         for operation in self.operations:
             view.changed.update(operation.changes)

@@ -74,7 +74,7 @@ class FirstPosition(NamedTuple):
 
 @attrs.frozen(slots=True)
 class LeasedRecord:
-    """A leased record that is about to be moved to or from a dead-letter topic."""
+    """A decoded record with its position and its lease, which is 0 if the record was only read."""
 
     partition: int
     offset: int
@@ -91,7 +91,9 @@ class LeasedRecord:
     def first_position(self) -> FirstPosition | None:
         """The content of the ``FIRST_POSITION`` header, or ``None`` if it is missing or malformed."""
         fields = _FIRST_POSITION.fullmatch(self.origin.get(FIRST_POSITION, ""))
-        return None if fields is None else FirstPosition(fields[1], int(fields[2]), int(fields[3]), int(fields[4]))
+        if fields is None:
+            return None
+        return FirstPosition(fields[1], int(fields[2]), int(fields[3]), int(fields[4]))
 
     @property
     def origin(self) -> Mapping[str, str]:
@@ -148,7 +150,7 @@ def can_dead_letter(queue: Queue, catalogue: TopicCatalogue, settings: TopicsCon
 
 
 def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> int:
-    """Return the partition that receives new records like this one, so that they stay in order with it.
+    """Return the partition to which a dead letter is redriven: the one that now receives new records with its key.
 
     That is the original partition, unless the record was placed by its key and the partition count has changed since. The log
     does not say whether the producer chose the partition, so the key is tested against the earlier counts. A topic remembers
@@ -161,7 +163,8 @@ def _redrive_partition(letter: LeasedRecord, topic: Topic, *, by_key: bool) -> i
     if by_key and earlier:
         earlier += range(original + 1, earlier[0])
     hashed = murmur2(letter.key) & 0x7FFFFFFF
-    return hashed % count if original >= count or any(hashed % before == original for before in earlier) else original
+    was_placed_by_key = any(hashed % before == original for before in earlier)
+    return hashed % count if was_placed_by_key or original >= count else original
 
 
 def _ranges(held: Sequence[LeasedRecord]) -> Iterator[tuple[int, int, int, int]]:

@@ -212,7 +212,7 @@ class Dispatcher:
         ``settlement`` holds the worker's acknowledgements. They are submitted only if records were found, ahead of the leases
         in the same log entry. Raises ``AyderError`` (queue_full, topic_not_found).
         """
-        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # see ``prefetchable``
+        is_only_attempt = options.prefetch and self.queue.settings.max_attempts == 1  # such records go alone
         batch = LeasedBatch(self._batch_resolved, 1 if is_only_attempt else options.limit)
         earlier_miss, self.cache_miss = self.cache_miss, None
         if not self._prepare(batch):
@@ -375,7 +375,8 @@ class Dispatcher:
     ) -> tuple[int, int]:
         """Lease the leading records of a range that is due, or list them in ``exhausted``. Raises ``CacheMiss``.
 
-        Return how many records were taken, which is 0 if the first one needs a batch of its own, and the remaining byte budget.
+        Return how many records were taken and the remaining byte budget. None are taken if the batch is not empty and the first
+        record must be delivered alone (see ``prefetchable``).
         """
         partition, settings = self.topic.partitions[number], self.queue.settings
         records = self.queue.in_flight[partition.uid]

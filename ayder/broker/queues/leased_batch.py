@@ -227,8 +227,10 @@ def _stored_deliveries(page: Page, correction_ms: int) -> Iterator[Delivery]:
         for at, headers in enumerate(cached.run.headers(piece.first, piece.last), piece.first):
             if _is_erased(piece, at, headers):
                 yield _FOR_NO_GROUP
+            elif headers:
+                yield delivery_of(headers, log_times[at - piece.first], correction_ms)
             else:
-                yield delivery_of(headers, log_times[at - piece.first], correction_ms) if headers else _NOT_DELAYED
+                yield _NOT_DELAYED
 
 
 def erased_prefix(page: Page) -> tuple[int, bool]:

@@ -51,8 +51,8 @@ IGNORE_OUTCOME: Final[OpWaiter] = _Ignored()
 class SingleRecordWaiter(Protocol):
     """Receives the outcome of a single-record acknowledgement, a single-record lease, or both in that order."""
 
-    def acknowledged(self, refusal: str, log_index: int) -> None:
-        """Called when the acknowledgement has been applied. ``refusal`` is the reason if the receipt was rejected, else empty."""
+    def acknowledged(self, rejection: str, log_index: int) -> None:
+        """Called when the acknowledgement has been applied. ``rejection`` is why the receipt was rejected, or empty."""
 
     def leased(self, lease: int) -> None:
         """Called with the lease number, or with 0 if a concurrent change made the record unavailable."""

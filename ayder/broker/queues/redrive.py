@@ -259,7 +259,7 @@ class _Redrive:
         return batch
 
     async def _move(self, batch: Sequence[_Selected]) -> None:
-        """Move a batch up to the first dead letter that cannot be moved, and remove those handled from the selection."""
+        """Move a batch, stopping at the first dead letter that cannot be moved. That one is not selected again."""
         letters = await self._lease(batch)
         leading, is_deleted = list[LeasedRecord](), False
         for selected in batch:
