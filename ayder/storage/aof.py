@@ -4,6 +4,10 @@ A segment is created *open*, receives appends until it is *full*, and is then *s
 have been applied. Open and full segments are both called *unsealed*. ``segment_changes.py`` seals, compacts and removes
 segments; this module appends, and passes reads to ``segments/lookup.py``.
 
+Entries are stored in *frames*, and each frame's checksum (``chain``) covers that of the previous one. A *run* is a batch of one
+partition's records inside an entry. ``log_starts`` maps each partition's *uid* (its unique ID) to its oldest retained offset.
+The *hard state* is Raft's term and vote. After a failed write or sync, the store is *poisoned* and rejects every call.
+
 Invariants:
 
 * Each ``append`` is one write and one fdatasync, regardless of its size. A new segment is started before an append, never in
@@ -99,9 +103,9 @@ class AofLogStore:
         self._closed = False
         self._end_segment_wanted = False
         self._watermark_needs_sync = False
-        """Whether the watermark must be synced before the next append.
+        """Whether the log's synced position (the watermark) must be saved durably before the next append.
 
-        Until it is synced, an open segment with a lost header is indistinguishable from one that was created but never used.
+        Until it points into a new segment, recovery would take that segment for an unused one if its header were lost.
         """
         self._may_use_reserve = False
         """Whether the next append may use the reserved disk space if the disk is full."""
@@ -123,9 +127,10 @@ class AofLogStore:
         ``node_id`` must match the ID that the log was created with. ``monotonic_ns`` is the clock that paces watermark saves.
         If ``start_over`` is true, the existing log is moved aside and replaced by an empty one.
 
-        On a standalone node ``incarnation`` is 0: ``cluster_id`` (32 hex digits) is used only to create the log, and opening
-        fails if synced data was lost. On a cluster member it is higher than at any earlier start: ``cluster_id`` is checked,
-        a new directory starts out marked as damaged, and a log that lost data is truncated.
+        ``incarnation`` is the number by which other members notice that this node has lost its log. On a standalone node it is
+        0: ``cluster_id`` (32 hex digits) is then used only to create the log, and opening fails if synced data was lost. On a
+        cluster member it is higher than at any earlier start: ``cluster_id`` is checked, a new directory starts out marked as
+        damaged, and a log that lost data is truncated.
 
         Raises ``CorruptLog``, ``StorageFull``, ``StoragePoisoned`` or ``OSError``.
         """
@@ -451,6 +456,7 @@ class AofLogStore:
         if self._may_use_reserve:
             self._may_use_reserve = False
             block_bytes = sum(len(entry.payload) for entry in entries if entry.kind is EntryKind.BLOCK)
+            # Only Raft's own entries, and the log cleaner's small ones while it frees space, may use up the whole reserve.
             is_essential = block_bytes <= (_CLEANER_ENTRY_BYTES if reserve.reclaiming else 0)
             return reserve.for_metadata if is_essential else reserve.for_commands
         if reserve.is_short or reserve.reclaiming:

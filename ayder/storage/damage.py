@@ -63,7 +63,7 @@ class _ValidPart(NamedTuple):
     """The valid data at the start of one segment."""
 
     chain_in: int
-    """The checksum of the frame that the segment was written after."""
+    """The checksum of the last log frame in the previous segment, as this segment records it."""
     end: _ValidEnd
 
 
@@ -146,7 +146,7 @@ def _put_aside(files: Files, directory: str, name: str) -> None:
 
 
 def _sync_last_segment(reader: SegmentReader, end: _ValidEnd, mark: Watermark) -> None:
-    """Make the last kept segment durable up to ``end`` by rewriting and syncing its bytes after the old watermark.
+    """Make the last kept segment durable up to ``end``, by rewriting and syncing its bytes after the synced position ``mark``.
 
     A segment that extends beyond ``end`` is left alone, because ``_shorten`` replaces it with a synced copy.
     """

@@ -6,7 +6,8 @@ Callers must follow these rules (ALICE, OSDI'14):
 * A write may be short; it returns the number of bytes written.
 * Data is not durable until ``fsync`` or ``fdatasync`` returns, and a file name is not durable until ``fsync_dir`` returns.
 
-A failed fsync cannot safely be retried (Rebello et al., ATC'20), so it poisons the store and the process exits.
+A failed fsync cannot safely be retried (Rebello et al., ATC'20), so the store then rejects every call (``Poison``) and the
+process exits.
 """
 
 from __future__ import annotations
@@ -214,7 +215,7 @@ def read_file(files: Files, path: str) -> bytes:
 
 
 def read_if_readable(files: Files, path: str) -> bytes:
-    """Like ``read_file``, but return no data on EIO, as ``pread_readable`` does."""
+    """Return the contents of a file, or no data on a disk I/O error (EIO), which callers then treat as a checksum failure."""
     with open_file(files, path, write=False) as fd:
         return pread_readable(files, fd, files.size(fd), 0)
 
@@ -338,7 +339,7 @@ class FreshReads:
         return data
 
     def forget(self) -> None:
-        """Evict the file from the page cache, so that scrubbing does not displace useful pages."""
+        """Evict the file from the page cache, so that verifying it does not displace useful pages."""
         self._files.forget_pages(self._fd, 0, 0)
 
     def taken(self) -> int:

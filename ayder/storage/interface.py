@@ -19,6 +19,7 @@ A log store must implement ``LogStore``, which is enough for a standalone node. 
 
 A *run* is a batch of consecutive records of one partition, stored inside a log entry, and ``uid`` identifies a partition.
 ``log_starts`` maps each uid to the partition's oldest retained offset. A segment is *sealed* once it is full and indexed.
+The *hard state* is Raft's current term and vote. The *reserve* is disk space set aside so that deletions work on a full disk.
 
 Invariants (guarantees S-1 to S-4 and S-9; Raft thesis, sections 3.8 and 10.2.1):
 
@@ -55,15 +56,15 @@ class RunEntry(NamedTuple):
     """An offset index entry, which locates one run (consecutive records of one partition)."""
 
     base_offset: int
-    """Offset of the run's first record, assigned when the run was applied."""
+    """Offset of the first record in the batch, assigned when its log entry was applied."""
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     bytes_before: int
-    """Bytes of keys and values written to the partition before this run. Two of these values give the size of a range."""
+    """Bytes of keys and values written to the partition before this batch. Subtract two of them to size a range."""
     log_time_ms: int
     position: int
-    """Byte position of the run in its segment."""
+    """Byte position of the batch of records in its segment."""
     length: int
-    """Stored size of the run in bytes, starting at its CRC (``model/runs.py``)."""
+    """Stored size of the batch of records in bytes, starting at its CRC (``model/runs.py``)."""
 
 
 class RunRead(NamedTuple):
@@ -74,7 +75,7 @@ class RunRead(NamedTuple):
 
 
 class JoinedRead(RunRead):
-    """Records that were written at different times and read as one run (``model/joined_runs.py``)."""
+    """One batch of records, read from the log, that compaction joined from batches written at different times."""
 
     log_times: Sequence[int]
     """The log time of each record. ``entry.log_time_ms`` equals the first of them."""
@@ -87,17 +88,18 @@ class JoinedRead(RunRead):
 
 @attrs.frozen
 class Packing:
-    """How a ``PackingLogStore`` rewrites segments."""
+    """Options for *packing*: grouping a segment's records by partition and compressing them when the segment is rewritten."""
 
     is_on: bool = False
-    """Whether every rewritten segment is packed. If false, a rewrite packs only if one of its source segments is packed."""
+    """Whether every rewritten segment is compressed. If false, a rewrite compresses only if one of its sources already is."""
     mask: Mask = attrs.field(factory=Mask)
-    """The erasures that may be incomplete, which are applied to every segment that is packed.
+    """Selects the records of erasures that may still be in progress. They are erased from every segment that is compressed.
 
-    Packed records have no log index, so an archive could not tell later which of them precede an erasure in the same segment.
+    This cannot be left until later: compressed records have no log index, so an archive could not tell which of them were
+    written before the erasure.
     """
     pause: Callable[[], None] = lambda: None
-    """Called often while a segment is packed. It may sleep, to let other threads run."""
+    """Called often while a segment is being compressed. It may sleep, to let other threads run."""
 
 
 @attrs.frozen
@@ -345,20 +347,20 @@ class CompactingLogStore(LogStore, Protocol):
         """Return the bytes of a segment's record runs that are no longer retained. Raises ``LookupError``, ``CorruptLog``."""
 
     def compacted_bytes(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Estimate the size of any segment after compaction, or return 0 if it has no retained runs.
+        """Estimate the size of any segment after compaction, or return 0 if it has no retained records.
 
         Raises like ``dead_bytes``.
         """
 
     def forget_runs(self, segment_id: int, log_starts: Mapping[int, int]) -> None:
-        """Remove unretained runs from the index of a segment that is about to be sealed.
+        """Remove the record batches that retention has deleted from the index of a segment that is about to be sealed.
 
         On a full disk, the index of many small records might not fit otherwise. All of the segment's entries must have been
         applied. ``log_starts`` lists the partitions that were trimmed.
         """
 
     def join_segments(self, segment_ids: Sequence[int], log_starts: Mapping[int, int]) -> int:
-        """Merge adjacent sealed segments into one that has only their retained runs. Returns the number of bytes freed.
+        """Merge adjacent sealed segments into one that has only their retained records. Returns the number of bytes freed.
 
         If the disk fills up, the merged segment may exist alongside old segments that are not yet removed. Reads must not
         return duplicates then, and ``live_bytes`` of those old segments is 0. Raises like ``rewrite_segment``, and
@@ -369,7 +371,7 @@ class CompactingLogStore(LogStore, Protocol):
         """Resize the disk space reserved for deletions, and return whether enough is reserved to allow client writes."""
 
     def lend_reserve(self) -> None:
-        """Make the reserve available for reclaiming space on a full disk, until ``take_reserve`` is called.
+        """Let the log cleaner use the reserved disk space to free more on a full disk, until ``take_reserve`` is called.
 
         Meanwhile ``append`` raises ``StorageFull`` instead of using that space, unless ``release_reserve`` was called first.
         """
@@ -390,16 +392,16 @@ class ErasingLogStore(LogStore, Protocol):
 
 
 class PackingLogStore(LogStore, Protocol):
-    """A log store that can join and compress the runs of sealed segments.
+    """A log store that can *pack* sealed segments: join each partition's batches of records and compress them.
 
-    For packed records, ``read_runs`` returns ``JoinedRead`` objects, and the ``find`` methods treat each record as a run.
+    For packed records, ``read_runs`` returns ``JoinedRead`` objects, and the ``find`` methods return one entry per record.
     """
 
     def set_packing(self, packing: Packing) -> None:
         """Set how segments are rewritten from now on. Served from memory."""
 
     def pack_segment(self, segment_id: int, log_starts: Mapping[int, int]) -> int:
-        """Like ``rewrite_segment``, but raises ``StorageFull`` instead of using space that other writes may need."""
+        """Compress a segment like ``rewrite_segment``, but raise ``StorageFull`` rather than use space that writes may need."""
 
 
 class Pinnable(Protocol):

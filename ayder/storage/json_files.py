@@ -76,7 +76,11 @@ class MemberFile(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Upgrade(msgspec.Struct, frozen=True):
-    """The log time since which every member has run this release. ``term`` is a standalone node's newest term, or else 0."""
+    """The log time since which every member has run this release.
+
+    ``term`` is a standalone node's newest Raft term, or 0 on a cluster member. If a standalone node finds another term in its
+    log at startup, an older release has run in the meantime.
+    """
 
     since_ms: int
     term: int

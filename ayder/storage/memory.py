@@ -5,6 +5,9 @@ would compare that code with itself.
 
 ``MemoryDisk`` models durability: appended data is unsynced until the sync step, and ``power_cut`` loses any suffix of the
 unsynced data. A store reopened on the same disk sees the data that survived. Nothing outlives the process.
+
+A *frame* is a stored log entry or hard state (Raft's term and vote). A *run* is a batch of one partition's records inside an
+entry, and a *uid* identifies a partition.
 """
 
 from __future__ import annotations
@@ -55,7 +58,7 @@ class _Segment:
     sealed: bool = False
     compacted: bool = False
     bounds: _Bounds | None = None
-    """The lowest and highest index and log time in ``placed``. One value, because the writer thread replaces it."""
+    """The lowest and highest index and log time in ``placed``, kept in one tuple so that readers see them change together."""
 
     def info(self) -> SegmentInfo:
         first, last, oldest_ms, newest_ms = self.bounds or (self.next_index, 0, 0, 0)

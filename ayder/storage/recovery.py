@@ -53,7 +53,7 @@ class RecoveryReport:
     torn_bytes: int = 0
     """Number of bytes truncated after the last valid frame."""
     rewritten_bytes: int = 0
-    """Number of bytes after the synced watermark that were rewritten in place (``segments/rewrite_unsynced.py``)."""
+    """Number of bytes that were not known to be synced, and so were written again in place to make them durable."""
     scanned_frames: int = 0
     warnings: list[str] = attrs.field(factory=list)
 

@@ -76,7 +76,7 @@ class Reserve:
         self._normal_bytes = configured_bytes
         """The size, in bytes, to which the reserve is refilled after a write has drawn on it."""
         self._reclaiming_bytes = configured_bytes
-        """The reserve's target size while ``reclaiming``, so that each compaction keeps the space that the next one needs."""
+        """The reserve's target size while space is being freed. It is large enough to hold the next compaction's copy."""
         self._next_probe = 0.0
         self.held_bytes = 0
         self.reclaiming = False

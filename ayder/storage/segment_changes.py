@@ -6,8 +6,11 @@ other's result. A rewrite can take long, so it writes its new file under a secon
 but lets sealing and snapshots continue. An operation that runs out of disk space is undone.
 
 A merged segment atomically replaces the oldest of its sources, and the others are then removed, oldest first. Until then the
-log contains their runs twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
-are later removed like any segment without retained runs.
+log contains their records twice, which lookups tolerate (``segments/lookup.py``). Sources left behind by a crash or a full disk
+are later removed like any segment without retained records.
+
+The *reserve* is disk space set aside so that data can be deleted on a full disk (``reserve.py``). ``log_starts`` maps each
+partition to its oldest retained offset, and a ``Mask`` selects records to erase.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from ayder.storage.segments.verification import verify_sealed, verify_view
 _Result = TypeVar("_Result")
 _NO_MASK = Mask()
 _CHEAP_COPY_RATIO = 8
-"""A compacted copy at least this many times smaller than its segment may always use the reserve.
+"""A compacted copy at least this many times smaller than its segment may always use the reserved disk space.
 
 It frees enough space to refill the reserve even if another program takes most of that space.
 """
@@ -147,6 +150,7 @@ class SegmentChanges:
             )
             if needed * (_OPTIONAL_SPACE_RATIO if is_optional else 1) > files.free_bytes(self._directory):
                 raise StorageFull(f"rewriting {path} needs about {needed} bytes of free space")
+            # If the copy needs the reserve, take all of its space at once, before another program can.
             preallocate = needed if needed > self._reserve.without.free_bytes(self._directory) else 0
             if preallocate > first.size_bytes // _CHEAP_COPY_RATIO:
                 self._reserve.require_uncontested()

@@ -1,8 +1,10 @@
 """The ``starts`` file, in which a member records its own and its peers' starts in order to detect stale data directories.
 
 A data directory is *stale* if it was rolled back, for example from a disk snapshot. Its start count is then lower than the one
-that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). The file has two slots
-(``slot_file.py``), each with this little-endian layout::
+that its peers remember. ``raft/rollback.py`` compares the values (guarantee R-16, ADR 0030). A member's *incarnation* is a number
+that rises whenever it loses its log, and a *run id* is a random number that identifies one process.
+
+The file has two slots (``slot_file.py``), each with this little-endian layout::
 
     "AYST" | u32 crc32c of all that follows | u16 version | u16 peers | u32 length of all that follows
     u64 sequence | u64 incarnation | u64 starts | u64 run id | u64 committed index | u64 committed term
@@ -39,7 +41,7 @@ MAX_PEERS = 64
 
 @attrs.frozen
 class HighWater:
-    """The highest start count, term and confirmed index observed for one member within one incarnation of its log."""
+    """The highest start count, term and confirmed index observed for one member since it last lost its log."""
 
     incarnation: int = 0
     starts: int = 0
@@ -50,7 +52,7 @@ class HighWater:
     """The index of the last committed entry that the member had synced."""
 
     def raised(self, other: HighWater) -> HighWater:
-        """Return the field-wise maximum. If the incarnations differ, return the values of the later one."""
+        """Return the field-wise maximum. If the member lost its log in between, return the values seen after the loss."""
         if self.incarnation != other.incarnation:
             return max(self, other, key=lambda values: values.incarnation)
         return HighWater(
@@ -86,7 +88,7 @@ class StartRecord:
     committed_term: int = 0
     """The term of the entry at ``committed_index``."""
     copied_incarnation: int = 0
-    """The incarnation that began when the data directory was found to be stale, or 0 if that never happened."""
+    """The value that ``incarnation`` was raised to when the data directory turned out to be an old copy, or 0 if it never did."""
     peers: tuple[tuple[str, PeerRecord], ...] = ()
 
     @property
@@ -108,7 +110,7 @@ class StartFile(SlotFile[StartRecord]):
     @classmethod
     def encode(cls, state: StartRecord, sequence: int) -> bytes:
         peers = state.peers[:MAX_PEERS]
-        body = [_OWN.pack(sequence, *attrs.astuple(state)[:6])]
+        body = [_OWN.pack(sequence, *attrs.astuple(state)[:6])]  # every field except ``peers``
         for name, peer in peers:
             encoded = name.encode()
             body += (_NAME.pack(len(encoded)), encoded)

@@ -12,7 +12,8 @@ or key never decompresses them. Layout, little-endian::
 Times are stored as the difference from the previous record's. Each column is transposed, so that the first bytes of all its
 numbers come first, which leaves long stretches of zeros to compress.
 
-``span`` is the number of offsets that the chunk covers. It always equals ``count``, but leaves room for offsets with gaps.
+``uid`` identifies the partition. ``span`` is the number of offsets that the chunk covers. It always equals ``count``, but
+leaves room for offsets with gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
 """
 
 from __future__ import annotations
@@ -41,7 +42,7 @@ else:
 CHUNK_VERSION = 1
 ERASED: Final = 8
 UNSIZED: Final = 16
-"""Flag of a chunk that is one whole run, in which a release before 0.4.0 erased records without storing their sizes."""
+"""Flag of a chunk that holds one produced batch, in which a release before 0.4.0 erased records without storing their sizes."""
 _VALUES, _LOG_TIMES = 1 << 8, 1 << 9
 """Keys for the two columns that every chunk has. An optional column's key is the header flag that says it is present."""
 _COLUMNS: Final = {_VALUES: "I", KEYS: "I", HEADERS: "I", _LOG_TIMES: "q", TIMESTAMPS: "q", ERASED: "I"}
@@ -108,7 +109,7 @@ class Chunk:
         self._values_at: int = _HEADER.size + stored
 
     def chained(self, chain: int) -> int:
-        """Return a segment's checksum chain after this chunk."""
+        """Return the segment's running checksum after this chunk, given its value ``chain`` before the chunk."""
         after: int = crc32c(self.data[:_CRC_BYTES], chain)
         return after
 
@@ -120,7 +121,7 @@ class Chunk:
 
     @cached_property
     def _metadata(self) -> tuple[dict[int, bytes], bytes]:
-        """The transposed columns by flag, and the keys and headers that follow them."""
+        """The decompressed first frame: a dict of the stored columns of numbers, and the bytes of all keys and headers."""
         data, columns, at = self._decompress(_HEADER.size, self._values_at), {}, 0
         for flag, typecode in _COLUMNS.items():
             if flag & (self.flags | _VALUES | _LOG_TIMES):
@@ -148,7 +149,7 @@ class Chunk:
         return self._sums(_LOG_TIMES)
 
     def positions(self, bytes_before: int) -> list[int]:
-        """Return the byte position (``model/sizes.py``) of each record, given that of the first."""
+        """Return how many key and value bytes precede each record in its partition, given ``bytes_before`` for the first."""
         sizes: Iterable[int] = map(add, self._column(_VALUES), self._column(KEYS))
         if self.flags & ERASED:
             sizes = map(add, sizes, self._column(ERASED))
@@ -169,7 +170,7 @@ class Chunk:
         return has_columns and self._metadata[1] == keys + headers and self._values() == values
 
     def run(self) -> bytes:
-        """Return the records as one joined run (``model/joined_runs.py``)."""
+        """Return all the records as one uncompressed batch, in the encoding that readers of the log expect (``Run``)."""
         columns = {flag: self._sums(flag) for flag in (_VALUES, KEYS, HEADERS, TIMESTAMPS) if flag & (self.flags | _VALUES)}
         blobs, keys_end = self._metadata[1], columns[KEYS][-1] if KEYS in columns else 0
         data = encode_run(

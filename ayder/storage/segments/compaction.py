@@ -1,8 +1,9 @@
 """Compaction: rewrites one or more sealed segments as a single segment, without the records that retention removed.
 
-The new segment is packed (``packing.py``) unless packing is off and no source is packed. In that case it keeps the frames of
-its sources, which every release can read, and records are kept or dropped in whole *runs* (batches of one partition's records).
-``log_starts`` maps each partition's uid to its oldest retained offset, and a ``Mask`` selects the records to erase.
+The new segment is normally *packed*: it holds each partition's records in compressed *chunks* (``packing.py``). If packing is
+off and no source is packed, it keeps the *frames* (encoded log entries) of its sources instead, which every release can read.
+Records are then kept or dropped in whole *runs* (batches of one partition's records). ``log_starts`` maps each partition's
+*uid* (its unique ID) to its oldest retained offset, and a ``Mask`` selects the records whose contents must be erased.
 
 The new file is written under a temporary name, complete with footer and trailer, and synced. The caller then renames it over
 the oldest source segment, so a crash before the rename leaves the sources unchanged. ``broker/log_cleaner.py`` decides when
@@ -78,8 +79,8 @@ def dead_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained) -> 
 def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained, partitions: int) -> int:
     """Estimate, to within about 1%, the size of the file that ``rewrite_into`` would write.
 
-    ``partitions`` is the node's number of partitions. For a segment that is not packed yet, the result is an upper bound,
-    because it is not known beforehand how well the records compress.
+    ``partitions`` is the node's number of partitions. If the rewrite will compress the records for the first time, the result
+    is only an upper bound, because it is not known beforehand how well they compress.
     """
     if not retained.runs:
         return 0
@@ -90,7 +91,10 @@ def compacted_bytes(segment: SealedSegment | UnsealedSegment, retained: Retained
 
 
 def _first_live(words: memoryview, first: int, stop: int, log_start: int) -> int:
-    """Return the number of the first record run in ``range(first, stop)`` that ends after ``log_start``, or ``stop``."""
+    """Search entries ``first`` to ``stop - 1`` of the offset index ``words`` for the first batch with a retained record.
+
+    Returns that entry's number, or ``stop`` if every offset is below ``log_start``.
+    """
     return bisect_right(range(stop), log_start, lo=first, key=lambda i: words[_STEP * i + BASE_OFFSET] + words[_STEP * i + COUNT])
 
 
@@ -116,7 +120,7 @@ class _IndexedRuns:
 
 
 def holds_erased(segment: SealedSegment, mask: Mask) -> bool:
-    """Return whether the segment contains data that matches ``mask``, including runs that are no longer indexed.
+    """Return whether the file still holds data that ``mask`` selects for erasure, even in records that retention has deleted.
 
     If the erasure deletes KV keys, any KV command counts as a match, whichever key it names.
     """
@@ -179,7 +183,7 @@ class _LiveRuns:
 
     segment: SealedSegment
     runs: memoryview
-    """The source segment's offset index (the RUNS part of its footer), as 64-bit words."""
+    """The source segment's offset index, as a flat array of integers with ``_STEP`` of them for each batch of records."""
     live: dict[int, range]
     """For each partition, the range of its retained entries in ``runs``."""
     moved: array[int]
@@ -224,7 +228,10 @@ class _LiveRuns:
                 yield new.add(frame, commands), start
 
     def _command(self, data: bytes, frame_position: int, number: int) -> bytes:
-        """Verify the record run with index entry ``number``, and return its command with any erased records replaced."""
+        """Return the batch of records that index entry ``number`` locates, verified and with the mask's records erased.
+
+        ``data`` is the log frame that contains the batch. The result includes the batch's command header.
+        """
         position, length = self.runs[_STEP * number + POSITION], self.runs[_STEP * number + LENGTH]
         at = position - frame_position
         start = at - _COMMAND_HEADER.size
@@ -253,12 +260,12 @@ class _LiveRuns:
 
 
 class _Body(NamedTuple):
-    """The end position, last checksum and indexes of a new segment's frames or chunks, from which its footer is written."""
+    """What the footer needs to know about the data written to a new segment: its end position, last checksum and indexes."""
 
     end: int
     chain: int
     entries: Callable[[int], bytes]
-    """Returns the offset index of the partition with a given uid."""
+    """A function that takes a partition's ID and returns its encoded offset index."""
     blocks: bytes = b""
     terms: bytes = b""
 
@@ -318,7 +325,7 @@ def _copy_frames(
 
 
 def _write_indexes(write: Callable[[bytes, int], None], body: _Body, ends: Sequence[PartitionEnd]) -> FooterWriter:
-    """Write the footer's four parts. ``ends`` gives each remaining partition's state after the newest source."""
+    """Write the footer's four indexes. ``ends`` has each remaining partition's state at the end of the newest source segment."""
     directory = array("q")
 
     def offset_indexes() -> Iterator[bytes]:
@@ -341,8 +348,8 @@ def _write_indexes(write: Callable[[bytes, int], None], body: _Body, ends: Seque
 def _span(trailers: Sequence[Trailer]) -> Trailer:
     """Return the oldest segment's trailer, extended to cover the indexes, terms and times of all the segments.
 
-    ``chain_out`` is unchanged. The next segment continues that chain for as long as it exists, and once it is listed as
-    removed the value is no longer checked.
+    ``chain_out``, the checksum that the following segment continues from, stays that of the oldest segment. The second segment
+    still needs it until it is removed, and after that the value is no longer checked.
     """
     first, filled = trailers[0], [trailer for trailer in trailers if trailer.last_index]
     if not filled:

@@ -1,6 +1,7 @@
 """The footer of a sealed segment: four indexes in checksummed pages, and a fixed-size trailer that locates them.
 
-A *run* is a batch of one partition's records, and a *uid* identifies a partition.
+A *frame* is an encoded log entry, a *run* is a batch of one partition's records, and a *uid* identifies a partition. A *packed*
+segment has been compacted into *chunks*, which are compressed groups of one partition's records, and has no log entries.
 
 Each index, or *part*, is an array of fixed-size elements made of little-endian signed 64-bit words:
 
@@ -34,9 +35,9 @@ FORMAT_VERSION = 1
 COMPACTED = 1
 """Flag of a segment that was rewritten with only its retained records. It can no longer be read as log entries."""
 PACKED = 2
-"""Flag of a compacted segment that holds chunks instead of frames (``packing.py``)."""
+"""Flag of a compacted segment that holds compressed groups of records instead of log entries (``packing.py``)."""
 PACKED_VERSION = 2
-"""The format version in the header and trailer of a packed segment, which makes earlier releases reject it."""
+"""The format version of a segment with the ``PACKED`` flag. Releases that cannot decompress it reject this version."""
 
 BLOCKS, TERMS, RUNS, DIRECTORY = range(4)
 ELEMENT_BYTES = (16, 16, 48, 48)
@@ -80,14 +81,14 @@ class Trailer:
     first_time_ms: int
     last_time_ms: int
     frames_end: int
-    """The position at which the frames or chunks end and the footer begins."""
+    """The file position at which the segment's data ends and the footer begins."""
     parts: tuple[Part, ...]
     chain_in: int
     """The checksum of the log's last frame before this segment."""
     chain_out: int
     """The checksum of the log's last frame in this segment, as it was before any compaction."""
     own_chain: int
-    """The checksum of the last frame that is in the file. In a packed segment, it covers the checksums of all chunks too."""
+    """The running checksum at the end of the data now in the file. It differs from ``chain_out`` after a rewrite."""
     cluster_id: str
 
     @property
@@ -97,7 +98,7 @@ class Trailer:
 
     @property
     def packed(self) -> bool:
-        """Whether the segment holds its records in chunks."""
+        """Whether the segment holds compressed groups of records instead of log entries."""
         return bool(self.flags & PACKED)
 
     @property
@@ -152,11 +153,12 @@ def read_trailer(files: Files, path: str) -> tuple[Trailer | None, int]:
 
 def _salt(own_chain: int, part: int, page: int) -> int:
     """Return the seed of a page's checksum, which makes the page valid only at its own position."""
+    # The part number goes in the top 4 of the 32 bits, where page numbers do not reach.
     return (own_chain + (part << 28) + page) & 0xFFFFFFFF
 
 
 class FooterWriter:
-    """Writes a segment footer's four indexes in order, in chunks, so that a large one is never held in memory twice."""
+    """Writes a segment footer's four indexes in order, piece by piece, so that a large one is never held in memory twice."""
 
     def __init__(self, write: Callable[[bytes, int], None], position: int, own_chain: int) -> None:
         """Start the footer at ``position``. ``write(data, position)`` must write to the segment file."""
@@ -167,7 +169,7 @@ class FooterWriter:
         self.parts: tuple[Part, ...] = ()
 
     def add(self, chunks: Iterable[bytes | bytearray]) -> None:
-        """Write the next of the footer's four indexes. Each chunk must contain whole elements."""
+        """Write the next of the footer's four indexes, given as byte strings that each hold a whole number of its elements."""
         part = len(self.parts)
         start = self.position
         size = crc = page = 0
@@ -220,7 +222,7 @@ def page_span(where: Part, part: int, page: int) -> tuple[int, int, int]:
 
 
 def decode_page(data: bytes, part: int, page: int, own_chain: int) -> memoryview:
-    """Return a page's contents as 64-bit words. Raises ``CorruptLog`` if its checksum does not match."""
+    """Return the array of integers stored in one page of a footer index. Raises ``CorruptLog`` if its checksum does not match."""
     body_bytes = len(data) - _CRC_BYTES
     stored_crc = int.from_bytes(data[body_bytes:], "little")
     if body_bytes < 0 or crc32c(memoryview(data)[:body_bytes], _salt(own_chain, part, page)) != stored_crc:

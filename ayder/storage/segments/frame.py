@@ -1,4 +1,4 @@
-"""The frame format for log entries and the hard state, and the scan that finds the end of the valid checksum chain.
+"""Frames, in which log entries and Raft's term and vote are stored, and the scan that finds the last valid frame in a file.
 
 Each frame contains the previous frame's checksum (``seed``), which its own checksum covers. A frame is therefore valid only
 after the frame that it originally followed, and stale data can never extend a newer log (guarantee S-1). Layout,
@@ -102,8 +102,9 @@ def _check_known(kind: int, version: int, position: int) -> None:
 def scan_frames(pread: Callable[[int, int], bytes], position: int, end: int, seed: int) -> Iterator[tuple[Frame, bytes]]:
     """Yield ``(frame, payload)`` for each valid frame from ``position`` onwards, stopping at the first invalid one.
 
-    The payload is empty except for hard state frames. ``pread(length, position)`` reads the file, ``end`` is its length, and
-    ``seed`` is the expected seed of the first frame. Raises ``CorruptLog`` for a valid frame of an unknown kind or version.
+    The payload is empty except in frames that hold the term and vote. ``pread(length, position)`` reads the file, ``end`` is
+    its length, and ``seed`` is the checksum of the frame or header before ``position``. Raises ``CorruptLog`` for a valid frame
+    of an unknown kind or version.
     """
     chunk = b""
     view = memoryview(chunk)

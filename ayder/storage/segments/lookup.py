@@ -1,15 +1,16 @@
 """Lookups across all segments: runs by partition and offset, time or size, and entries by log index.
 
-A *run* is a batch of one partition's records. Each sealed segment's footer gives, for every partition, its end offset and the
-log time and byte count of its newest run so far. These three values never decrease from one segment to the next, so bisection
-finds the segment that contains an offset, a time or a byte count. It also skips segments without runs of the partition.
+A *run* is a batch of one partition's records, and a *uid* identifies a partition. A *sealed* segment is full, and ends with a
+footer that gives three values for every partition: its end offset, the log time of its newest run so far, and the number of
+bytes written to it before that run. These never decrease from one segment to the next, so bisection finds the segment that
+contains an offset, a time or a byte count. It also skips segments without runs of the partition.
 
-After an interrupted merge, the merged segment precedes some segments whose runs it duplicates. The values then drop once and
-rise again to those of the merged segment. Bisection ends at a segment whose value is above the target while its predecessor's
-is not, and every such segment contains the target, so lookups need no special case for this.
+Compaction can merge several segments into the oldest one. Until the others are removed, they follow the merged segment and
+duplicate its runs, so the values drop once and then rise again. Lookups need no special case for this: bisection ends at a
+segment whose value is above the target while its predecessor's is not, and every such segment contains the target.
 
-In a packed segment, an index entry describes a chunk, whose records were written at different times. ``find_run``,
-``find_time`` and ``find_bytes`` therefore look inside it, and return an entry for a single record.
+In a *packed* segment, an index entry describes a *chunk*: a compressed group of records that were written at different times.
+``find_run``, ``find_time`` and ``find_bytes`` therefore look inside the chunk, and return an entry for a single record.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ _READ_AHEAD_BYTES = 64 << 10
 
 @attrs.frozen
 class View:
-    """An immutable list of the segments, oldest first. The last unsealed segment is the open one."""
+    """An immutable list of the segments, oldest first. New entries are appended to the last of ``unsealed``."""
 
     sealed: tuple[SealedSegment, ...] = ()
     unsealed: tuple[UnsealedSegment, ...] = ()
@@ -221,14 +222,14 @@ def _sealed_runs_from(sealed: tuple[SealedSegment, ...], uid: int, offset: int) 
 
 
 def _narrowed(segment: Segment, uid: int, entry: RunEntry, choose: Callable[[Sequence[int], Sequence[int]], int]) -> RunEntry:
-    """Return ``entry``, or if it describes a chunk, an entry for one of its records.
+    """Return the index entry unchanged, or if it describes a compressed chunk of records, an entry for just one of them.
 
     ``choose(log times, byte positions)`` returns that record's index in the chunk.
     """
     if not isinstance(segment, SealedSegment) or not segment.trailer.packed:
         return entry
     chunk = segment.chunk(uid, entry, segment.read(entry.length, entry.position))
-    if chunk.flags & UNSIZED:
+    if chunk.flags & UNSIZED:  # the sizes of its erased records are unknown, so positions cannot be computed
         return entry
     positions = chunk.positions(entry.bytes_before)
     index = choose(chunk.log_times, positions)

@@ -1,15 +1,18 @@
-"""Writes the body of a packed segment: the retained records of its sources, grouped by partition in chunks (``chunk.py``).
+"""Writes the body of a *packed* segment, which holds the retained records of older segments in compressed form.
+
+The records are grouped in *chunks* (``chunk.py``), each with consecutive records of one partition. A *uid* identifies a
+partition, its *log start* is its oldest retained offset, and a ``Mask`` selects records whose contents must be erased.
 
 The body starts with one frame that has no payload. It repeats the index, term and log time of the oldest entry of the sources,
 by which an archive recognises a log (``archive/histories.py``). The chunks follow in the order of the offset index, which has
 one element for each, with the log time of its *last* record.
 
-A source is a sealed segment, which holds either *runs* (batches of one partition's records, as they were produced) or chunks.
-Runs and small chunks are joined. Other chunks are copied without being decompressed, unless they have lost records.
+A *source* is one of the older segments. It holds either *runs* (batches of one partition's records, as they were produced) or
+chunks. Runs and small chunks are joined. Other chunks are copied without being decompressed, unless they have lost records.
 
 A record's *byte position* is the total size of the keys and values written to its partition before it. Invariant: the records
 of a chunk are consecutive both in offset and in byte position, so each record's position follows from the sizes before it. Only
-in an ``UNSIZED`` chunk are those sizes unknown.
+in an ``UNSIZED`` chunk, where a release before 0.4.0 erased records, are those sizes unknown.
 """
 
 from __future__ import annotations
@@ -40,11 +43,11 @@ from ayder.storage.segments.segment import CHUNKS_START, SEGMENT_HEADER_BYTES
 _MAX_CHUNK_BYTES: Final = 64 << 10
 _MIN_CHUNK_BYTES: Final = 8 << 10
 _TOPIC_CHUNKS_BYTES: Final = 3 << 20
-"""Chunks are smaller in a wide topic, so that one of each partition fits in a reader's share of the default read cache."""
+"""Target size of one chunk from every partition of a topic, in total. That much fits in one reader's share of the read cache."""
 
 
 class PackedBody:
-    """Writes the first frame and then chunks, sequentially, and collects their offset index."""
+    """Writes a segment's compressed chunks of records one after another, and builds the offset index that locates them."""
 
     def __init__(self, write: Callable[[bytes, int], None], seed: int, sources: Sequence[SealedSegment]) -> None:
         """Write the first frame. ``seed`` is the checksum of the new segment's header. Raises ``CorruptLog``."""
@@ -53,7 +56,7 @@ class PackedBody:
         self._write = write
         self.position = CHUNKS_START
         self.entries: dict[int, array[int]] = {}
-        """The words of each partition's offset index, by uid."""
+        """Each partition's offset index, as a flat array of the fields of its entries."""
 
     def add(self, chunk: Chunk, bytes_before: int, last_time_ms: int) -> None:
         self._write(chunk.data, self.position)
@@ -94,7 +97,7 @@ def pack_records(
 
 
 class _PartitionPacker:
-    """Turns one partition's runs and chunks, given in offset order, into the chunks of a new segment."""
+    """Regroups one partition's records, given in offset order, into compressed chunks of about ``chunk_bytes`` of data each."""
 
     def __init__(self, body: PackedBody, uid: int, log_start: int, chunk_bytes: int, masks: Collection[Mask]) -> None:
         self._body = body
@@ -109,7 +112,7 @@ class _PartitionPacker:
         """A small chunk that is copied as it is unless more records join it. While it is set, ``_records`` is empty."""
 
     def add_from(self, source: SealedSegment, pages: Iterator[memoryview], pause: Callable[[], None]) -> None:
-        """Read and add the runs or chunks that are listed in ``pages``, which come from the offset index of ``source``."""
+        """Read and add the records of ``source`` that ``pages``, a range of its offset index, points to."""
         with source.opened() as read:
             for words in pages:
                 numbers = iter(words.tolist())
@@ -125,12 +128,13 @@ class _PartitionPacker:
     def _add_runs(
         self, source: SealedSegment, read: Callable[[int, int], bytes], entries: Iterator[RunEntry], pause: Callable[[], None]
     ) -> None:
-        """Add runs. Most hold one record, so those are verified and added without the cost of creating a ``Run``."""
+        """Add uncompressed batches of records. Most hold one record, and those skip the cost of creating a ``Run`` object."""
         self._join_small_chunk(pause)
         uid_bytes = topic_of(self._uid).to_bytes(4, "little") + partition_of(self._uid).to_bytes(4, "little")
         for entry in entries:
             base_offset, count, bytes_before, log_time_ms, position, length = entry
             data = read(length, position)
+            # A run starts with its 4-byte checksum, and has its topic ID and partition number in bytes 8 to 15.
             if crc32c(data[4:]) != int.from_bytes(data[:4], "little") or data[8:16] != uid_bytes:
                 raise CorruptLog(f"{source.name}, byte {position}: a stored batch of {count} records fails its checksum")
             records = self._records
@@ -173,7 +177,7 @@ class _PartitionPacker:
             self._join(entry, Run(chunk.run()), chunk.log_times, pause)
 
     def _join(self, entry: RunEntry, run: Run, log_times: int | Sequence[int], pause: Callable[[], None]) -> None:
-        """Add a run's retained records, writing each chunk that they fill."""
+        """Buffer the retained records of the batch ``run``, and write a compressed chunk whenever the buffer is full."""
         first = max(0, self._log_start - entry.base_offset)
         offset, position = entry.base_offset + first, entry.bytes_before
         if first:
@@ -196,7 +200,7 @@ class _PartitionPacker:
                 pause()
 
     def _start_at(self, offset: int, position: int) -> JoinedRecords:
-        """Write the waiting records, and return the empty buffer of a new chunk at this offset and byte position."""
+        """Write the buffered records, and return an empty buffer for records from this offset and byte position onwards."""
         self.flush()
         self._base_offset, self._bytes_before = offset, position
         return self._records
@@ -205,7 +209,7 @@ class _PartitionPacker:
         return {index for mask in self._masks for index in mask.erased_among(self._uid, base_offset, keys)}
 
     def flush(self, flags: int = 0) -> None:
-        """Write the records that are waiting."""
+        """Write the buffered records as one chunk."""
         if self._small_chunk is not None:
             (entry, chunk), self._small_chunk = self._small_chunk, None
             self._body.add(chunk, entry.bytes_before, entry.log_time_ms)

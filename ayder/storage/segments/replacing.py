@@ -2,7 +2,10 @@
 
 The archive uses this to remove erased data from the segments of its snapshots. Compaction would not do, because it keeps only
 records, and a node restored from a snapshot may need the other commands too: KV commands after the KV export, and entries that
-a follower lacks. A packed segment has no entries, and its chunks are replaced instead.
+a follower lacks.
+
+A *frame* is an encoded log entry, and a *run* is a batch of records in its payload. A *packed* segment has no entries, only
+compressed groups of records (*chunks*), which are replaced instead.
 
 The header and the checksum that the next segment continues from (``chain_out``) are preserved, so no other segment has to
 change.
@@ -63,7 +66,10 @@ def replace_payloads(files: Files, path: str, segment: SealedSegment, change: Ch
 
 
 def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Callable[[Chunk], Chunk]) -> None:
-    """Like ``replace_payloads``, for a packed segment. ``change`` must keep the offsets, times and sizes of the records."""
+    """Copy a compressed segment to the new file ``path``, passing each chunk of records through ``change``, and sync it.
+
+    ``change`` must keep the offsets, times and sizes of the records.
+    """
     header = segment.read(SEGMENT_HEADER_BYTES, 0)
     runs = segment.part(RUNS)
     places = zip(runs[BYTES_BEFORE::RUN_ENTRY_WORDS], runs[LOG_TIME_MS::RUN_ENTRY_WORDS], strict=True)
@@ -81,7 +87,7 @@ def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Call
 def _write_footer(
     write: Callable[[bytes, int], None], old: SealedSegment, end: int, chain: int, indexes: Iterable[bytes]
 ) -> None:
-    """Write the four indexes and the trailer, after frames or chunks that end at byte ``end`` with checksum ``chain``."""
+    """Write the four indexes and the trailer, after segment data that ends at byte ``end`` with checksum ``chain``."""
     footer = FooterWriter(write, end, chain)
     for index in indexes:
         footer.add([index])
@@ -106,7 +112,7 @@ class _MovedFrames:
         """Return the new frame, to be written at the current ``position``, and advance past it."""
         header, self.seed = encode_header(self.seed, frame.index, frame.term, frame.log_time_ms, frame.kind, new)
         start, self.position = self.position, self.position + len(header) + len(new)
-        at = _BLOCK_WORDS * self._next_block + 1
+        at = _BLOCK_WORDS * self._next_block + 1  # each element is (log index, position)
         if at < len(self.blocks) and self.blocks[at] == frame.position:  # otherwise a later frame replaced this entry
             self.blocks[at] = start
             self._next_block += 1
@@ -114,7 +120,10 @@ class _MovedFrames:
         return header + new
 
     def _move_runs(self, frame: Frame, distance: int, changed: dict[int, tuple[int, int]]) -> None:
-        """Update the index entries of the runs in a frame that moved by ``distance`` bytes. See ``_new_run_places``."""
+        """Update the offset index for the record batches in a frame that moved by ``distance`` bytes.
+
+        If the payload was modified, ``changed`` maps each batch's old position in it to its new position and length.
+        """
         payload_at = frame.position + FRAME_HEADER_BYTES
         while self._next_run < len(self._by_position):
             number = self._by_position[self._next_run]

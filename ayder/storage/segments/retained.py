@@ -1,6 +1,7 @@
 """Counts the record runs of sealed segments that are still retained, and caches the counts between garbage collections.
 
-A *run* is a batch of one partition's records. It is *retained* until the partition's log start offset moves past its end.
+A *run* is a batch of one partition's records. It is *retained* until the partition's *log start*, its oldest readable offset,
+moves past the run's end. ``log_starts`` maps each partition's *uid* (its unique ID) to its log start.
 
 The log cleaner asks about every segment whenever a log start offset moves. ``RetainedCounts`` reads a segment's index once,
 and afterwards only the entries of partitions whose log start has moved inside that segment.
@@ -9,8 +10,8 @@ To find those segments without reading them, the cache gives each partition a bi
 partitions that have retained runs in it: about 1.3 MB for 1,900 segments and 5,000 partitions. Counts belong to a
 ``SealedSegment`` object, and a rewrite, a merge or an installed snapshot creates new objects, so they cannot outlive their file.
 
-Invariant: every cached count is exact for the log start offsets of the latest call. If they are older than those of the call
-before, the cache is emptied.
+Invariant: every cached count is exact for the ``log_starts`` of the latest call. Counts can only be reduced, so the cache is
+emptied if a caller passes an older ``log_starts`` than the previous caller did.
 """
 
 from __future__ import annotations
@@ -94,7 +95,7 @@ class _PartitionBits:
         self._unused += [self._numbers.pop(uid) for uid in uids if uid in self._numbers]
 
     def bitmap(self, uids: Iterable[int]) -> int:
-        """Return the bitmap of those ``uids`` that have a bit."""
+        """Return the bitmap of these partitions, ignoring any that has not been assigned a bit."""
         packed = bytearray(len(self._uids) // 8 + 1)
         for uid in uids:
             if (number := self._numbers.get(uid)) is not None:
@@ -111,11 +112,11 @@ class _Cached:
     partitions: int
     """The bitmap of the partitions that have retained runs in the segment."""
     highest_absent_uid: int
-    """The highest uid that had runs in the segment but no log start offset, or -1."""
+    """The highest ID of a partition that has records in the segment but was missing from ``log_starts``, or -1."""
 
 
 class RetainedCounts:
-    """The cached counts of one log store. Called from worker threads.
+    """Caches how many record batches, and how many bytes, each sealed segment still retains. Called from worker threads.
 
     A ``MappingProxyType`` of log start offsets must never change. Passing the same one again then costs nothing, whereas any
     other mapping is compared with the previous one.
@@ -176,6 +177,7 @@ class RetainedCounts:
 
         Partitions are removed only with their whole topic, and a deleted topic's uids are never used again.
         """
+        # Partition 0 stands for its topic. Time has gone back if a topic has lost partitions, or a deleted topic has reappeared.
         has_shrunk = any(partition_uid(topic_of(uid), 0) in self._log_starts for uid in removed)
         return has_shrunk or any(uid <= self._highest_removed_uid and partition_uid(topic_of(uid), 0) not in old for uid in added)
 

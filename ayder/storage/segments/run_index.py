@@ -1,4 +1,4 @@
-"""The offset index of one partition in one segment: packed 48-byte entries, searchable by offset, time and size.
+"""The offset index of one partition in one segment: an array of 48-byte entries, searchable by offset, time and size.
 
 There is one entry (``interface.RunEntry``) for each *run*, a batch of the partition's records.
 
@@ -44,7 +44,7 @@ class RunTable(Protocol):
 
 
 class PackedRuns:
-    """A ``RunTable`` over packed entries in memory. It does not include entries appended after its creation."""
+    """One partition's offset index, read from encoded entries in memory. It ignores entries appended after its creation."""
 
     __slots__ = ("_packed", "count")
 
@@ -67,7 +67,7 @@ def first_after(table: RunTable, offset: int) -> int:
 
 
 def first_retained(table: RunTable, log_start: int) -> int:
-    """Like ``first_after``, but without a search in the common case that every run in the non-empty table is retained."""
+    """Return the number of the first record batch with an offset of at least ``log_start``. The table must not be empty."""
     return first_after(table, log_start) if log_start and table.word(0, BASE_OFFSET) < log_start else 0
 
 

@@ -2,6 +2,10 @@
 
 A sealed segment ends with a footer of four indexes, called *parts*, and a trailer that locates them (``footer.py``). Only the
 trailer stays in memory. Index pages go into a shared, bounded cache, so memory use does not grow with the log.
+
+An index is an array of fixed-size *elements*, each made of 64-bit integers (*words*). A *frame* is an encoded log entry, a *run*
+is a batch of one partition's records, and a *uid* identifies a partition. A *packed* segment holds compressed groups of records
+(*chunks*) instead of frames.
 """
 
 from __future__ import annotations
@@ -83,7 +87,7 @@ class SegmentReader:
             raise CorruptLog(f"{self.directory}/{segment.name}, byte {position}: {error}") from error
 
     def run(self, segment: StoredSegment, uid: int, entry: RunEntry, data: bytes) -> Run:
-        """Return the run that was read for an index entry. Raises ``CorruptLog`` unless it is intact and matches the entry."""
+        """Decode ``data`` as a batch of records. Raises ``CorruptLog`` unless it is intact and matches its index ``entry``."""
         try:
             run = Run(data)
             run.verify()
@@ -110,7 +114,7 @@ class PartitionEnd(NamedTuple):
 
 
 def _partition_ends(words: memoryview) -> list[PartitionEnd]:
-    """Decode the per-partition elements of a footer's DIRECTORY part from their 64-bit words."""
+    """Split a flat array of integers, read from the footer's table of partitions, into one ``PartitionEnd`` per partition."""
     size = ELEMENT_BYTES[DIRECTORY] // _WORD_BYTES
     values = words.tolist()
     return [PartitionEnd(*values[at : at + size]) for at in range(0, len(values), size)]
@@ -145,11 +149,11 @@ class SealedSegment:
         return self._reader.opened(self)
 
     def run(self, uid: int, entry: RunEntry, data: bytes) -> Run:
-        """Return the run that was read for an index entry. Raises ``CorruptLog`` unless it is intact and matches the entry."""
+        """Decode ``data`` as a batch of records. Raises ``CorruptLog`` unless it is intact and matches its index ``entry``."""
         return self._reader.run(self, uid, entry, data)
 
     def chunk(self, uid: int, entry: RunEntry, data: bytes) -> Chunk:
-        """Return the chunk that was read for an index entry of a packed segment. Raises ``CorruptLog`` as ``run`` does."""
+        """Wrap the compressed records ``data``. Raises ``CorruptLog`` unless they are intact and match their index ``entry``."""
         try:
             chunk = Chunk(data)
             if (chunk.uid, chunk.base_offset, chunk.count) != (uid, entry.base_offset, entry.count):
@@ -159,7 +163,7 @@ class SealedSegment:
         return chunk
 
     def chunks(self) -> Iterator[Chunk]:
-        """Yield all chunks of a packed segment, in the order of its offset index. Raises ``CorruptLog``."""
+        """Yield each compressed group of records in file order. Only for a compressed segment. Raises ``CorruptLog``."""
         return scan_chunks(self.read, CHUNKS_START, self.trailer.frames_end, self.name)
 
     def page(self, part: int, element: int) -> tuple[memoryview, int]:
@@ -175,13 +179,13 @@ class SealedSegment:
         return page, first
 
     def element(self, part: int, i: int) -> list[int]:
-        """Return the 64-bit words of element ``i`` of the footer index ``part``."""
+        """Return the integer fields of row ``i`` in one of the footer's four indexes. ``part`` says which, such as ``RUNS``."""
         page, first = self.page(part, i)
         words = ELEMENT_BYTES[part] // _WORD_BYTES
         return page[words * (i - first) : words * (i - first + 1)].tolist()
 
     def word(self, part: int, i: int, field: int) -> int:
-        """Return one 64-bit word of element ``i`` of the footer index ``part``."""
+        """Return one integer field of row ``i`` in one of the footer's four indexes. ``part`` says which, such as ``RUNS``."""
         page, first = self.page(part, i)
         return page[ELEMENT_BYTES[part] // _WORD_BYTES * (i - first) + field]
 
@@ -210,7 +214,7 @@ class SealedSegment:
             raise CorruptLog(f"{self._reader.directory}/{self.name}, byte {position}: {error}") from error
 
     def part(self, part: int) -> memoryview:
-        """Return the whole footer index ``part`` as 64-bit words."""
+        """Read one of the footer's four indexes into a flat array of integers. ``part`` says which, such as ``RUNS``."""
         words = bytearray()
         for page in self.slices(part, 0, self.trailer.parts[part].count):
             words += page.cast("B")
@@ -278,7 +282,10 @@ class SealedSegment:
             raise CorruptLog(f"{self.name}: the frame at byte {end} fails its checksum")
 
     def position_of(self, index: int) -> int:
-        """Return the position of an entry's frame, or ``frames_end`` for the index after the last. Raises ``LookupError``."""
+        """Return the file position of log entry ``index``. Raises ``LookupError`` if the segment does not hold it.
+
+        For the index just after the segment's last entry, returns the position at which that entry ends.
+        """
         trailer = self.trailer
         if trailer.compacted or not trailer.last_index or not trailer.first_index <= index <= trailer.last_index + 1:
             raise LookupError(f"entry {index} is not in segment {self.segment_id}")
@@ -294,7 +301,7 @@ class SealedSegment:
 
 
 class PagedRuns:
-    """A ``RunTable`` over the index of one partition in a sealed segment."""
+    """One partition's offset index in a sealed segment, whose pages are read from the file as they are needed."""
 
     __slots__ = ("_first", "_segment", "count")
 

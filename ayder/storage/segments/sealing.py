@@ -2,6 +2,8 @@
 
 The footer is written after the frames, and the file is truncated to that length and fsynced. Only then is the trailer written
 and fsynced. A crash in between leaves the segment unsealed.
+
+``footer.py`` describes the indexes, or *parts*. A *run* is a batch of one partition's records, and a *uid* is a partition ID.
 """
 
 from __future__ import annotations
@@ -69,7 +71,7 @@ def _sealed_trailer(segment: UnsealedSegment, terms: Sequence[tuple[LogIndex, Te
 
 
 def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
-    """Yield, in chunks, the footer's BLOCKS part, which maps each log index to the position of its frame."""
+    """Yield, piece by piece, the footer's BLOCKS part, which maps each log index to the position of its frame."""
     for at in range(0, len(segment.positions), _BLOCKS_PER_CHUNK):
         blocks = array("q")
         for index, position in enumerate(segment.positions[at : at + _BLOCKS_PER_CHUNK], segment.start + at):
@@ -80,7 +82,7 @@ def _block_index(segment: UnsealedSegment) -> Iterator[bytes]:
 def _directory(
     runs: Mapping[int, bytearray], end_offsets: Mapping[int, int], older: Sequence[PartitionEnd], unknown: tuple[int, int]
 ) -> bytes:
-    """Build the DIRECTORY part: each live partition's runs in this segment and its state at the end of the segment.
+    """Build the footer's table of partitions: where each one's offset index is, and its state at the end of the segment.
 
     ``unknown`` supplies ``last_bytes_before`` and ``last_time_ms`` for partitions missing from ``older``. It must err towards
     a small size and a late time: a search then looks further back than necessary and runs into the corruption, whereas the

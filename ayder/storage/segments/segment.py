@@ -1,5 +1,8 @@
 """Unsealed segments: file names, headers, the in-memory indexes, and the writer of the open segment.
 
+A segment is one file of the log. It is *unsealed* until it is full and its indexes have been appended to it. It holds *frames*
+(encoded log entries), which contain *runs* (batches of one partition's records). A *uid* identifies a partition.
+
 A frame whose index is not greater than the previous one replaces that entry and all later ones. Replacing a suffix of the log
 is therefore an ordinary append, which a crash cannot leave half done. Only torn tails are ever truncated.
 
@@ -41,7 +44,7 @@ _HEADER = struct.Struct("<IHHQQI4x16sq4x")
 SEGMENT_HEADER_BYTES = _HEADER.size + 4
 assert SEGMENT_HEADER_BYTES == 64
 CHUNKS_START = SEGMENT_HEADER_BYTES + FRAME_HEADER_BYTES
-"""The position of the first chunk in a packed segment."""
+"""The file position at which the records start in a compressed segment: after the header and one empty frame."""
 _UNLIMITED = 1 << 62
 """The value of ``allocated`` when preallocation is not in use."""
 _SMALL_BYTES = 256 << 10
@@ -144,7 +147,7 @@ class UnsealedSegment:
         self.run_bytes = 0
         """Total size in bytes of all record runs added with ``note_run``, including those of deleted topics."""
         self.forgotten_bytes = 0
-        """The part of ``run_bytes`` that has been dropped from the index."""
+        """How many of ``run_bytes`` belong to deleted records that have been dropped from the index."""
         self.tail = SEGMENT_HEADER_BYTES
         """The end of the last synced frame."""
         self.tail_chain = header.seed

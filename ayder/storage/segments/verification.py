@@ -2,7 +2,8 @@
 
 An incremental verification, or scrub, is an iterator. Each step reads about 1 MiB and yields the number of bytes read, so the
 caller (``broker/scrubber.py``) controls the rate. Scrubs bypass the page cache (``files.FreshReads``). An entry's checksum
-covers all the runs in it, and a chunk's checksum covers its compressed bytes, so nothing is decompressed.
+covers all the records in it. In a *packed* segment, which holds compressed *chunks* of records instead of entries, a chunk's
+checksum covers its compressed bytes, so nothing is decompressed.
 
 See guarantee R-16, and Bairavasundaram et al. (SIGMETRICS'07) on latent sector errors.
 """
@@ -78,7 +79,7 @@ def verify_unsealed(files: Files, path: str, tail: int) -> list[str]:
 
 
 def scrub_segment(reads: FreshReads, segment: SealedSegment, path: str) -> Iterator[int]:
-    """Verify an open sealed segment in steps (``Scrub.steps``). Raises ``CorruptLog`` at the first corruption."""
+    """Verify a sealed segment in steps, yielding the bytes read in each. Raises ``CorruptLog`` at the first corruption."""
     trailer = segment.trailer
     yield from _scrub_frames(reads, trailer, path)
     for number, where in enumerate(trailer.parts):

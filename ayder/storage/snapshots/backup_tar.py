@@ -4,7 +4,7 @@ A backup is a POSIX.1-2001 ustar archive, so any tar program can list and extrac
 Numbers too large for octal are written in base 256, as GNU tar and libarchive do. The archive contains, in order:
 
 * ``ayder-backup.json``, the manifest: format version, node, cluster, and the size and CRC-32C of every part.
-* The *parts*: the files of a snapshot set (``snapshot_set.py``), named by their paths within a data directory.
+* The *parts*: the checkpoint and the log's files (``snapshot_set.py``), named by their paths within a data directory.
 * ``ayder-backup.complete``: the number of bytes before it and their CRC-32C.
 * Two blocks of zeros.
 

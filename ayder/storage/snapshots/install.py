@@ -16,7 +16,8 @@ The switch changes nothing in the old log until all the new data is durable:
 2. Durably write ``incoming/install``. From here on the switch will complete, either now or at the next start.
 3. Delete the segments and the list of removed segments from ``log``, and fsync the directory.
 4. Hard-link every part into ``log`` or ``checkpoints``, and fsync the directories.
-5. Write the new log's watermark to ``meta`` and fsync it. The node ID, incarnation and damaged flag are unchanged.
+5. Write the new log's *watermark*, the position up to which it is synced, to ``meta`` and fsync it. The node's identity and
+   its record of lost data are unchanged.
 6. Durably remove ``incoming/manifest``, then ``incoming/install``, and finally remove the other files.
 
 ``incoming`` stays complete until step 6, so steps 3 to 6 are repeated after a crash. See the Raft thesis, section 5.1, and
@@ -203,7 +204,7 @@ def prepare_switch(data_directory: str, manifest: Manifest, hard_state: HardStat
 
 
 def continuation(trailer: Trailer, manifest: Manifest, hard_state: HardState) -> tuple[str, bytes, Watermark]:
-    """Return the name, initial contents and watermark of the new open segment that follows a snapshot.
+    """Return the name, initial contents and synced end position of the new open segment that follows a snapshot.
 
     ``trailer`` is the trailer of the snapshot's last segment.
     """

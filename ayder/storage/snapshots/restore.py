@@ -38,7 +38,7 @@ _ALLOWED = {"lost+found"}
 
 
 class RestorableSet(Protocol):
-    """A snapshot set that can be read file by file, such as a backup."""
+    """A source to restore from, such as a backup: a checkpoint and its log segments, which can be read file by file."""
 
     path: str
     """The location of the snapshot or backup, for use in messages."""
@@ -74,8 +74,8 @@ def restore_archive(
 ) -> None:
     """Restore the already verified ``archive`` into ``data_directory``, as the node described by ``identity``.
 
-    ``state`` transforms the checkpoint's state. The log continues in the archive's term, with no vote cast. ``finish`` runs
-    before any node can open the directory, and may add to it or reject it by raising.
+    ``state(data)`` returns the checkpoint state to write. The log continues in the archive's term, with no vote cast.
+    ``finish`` runs before any node can open the directory, and may add to it or reject it by raising.
 
     After ``NotEmpty`` or ``DirectoryInUse``, nothing was changed. After ``CorruptLog`` or ``OSError``, no node will open the
     directory.

@@ -1,12 +1,14 @@
 """Snapshot sets: all the files that a node needs to start from one log index, listed in a manifest.
 
 A set contains a checkpoint, the retained sealed segments up to its index (which hold the only copy of the records), and any
-other files of that state. Each part is named by its path within a data directory, such as ``log/seg-….log``. Both followers
-and backups use these sets.
+other files of that state. Each file, or *part*, is named by its path within a data directory, such as ``log/seg-….log``. Both
+followers and backups use these sets.
 
 A set is *pinned* by hard-linking its files into the ``outgoing`` directory, or by copying them if the file system has no hard
 links. The log cleaner can then remove or replace the originals, and the data remains until the pin is released. Sealed
-segments, checkpoints and the list of removed segments are only ever replaced by rename, so a pinned file never changes.
+segments, checkpoints and the list of removed segments are only ever replaced by rename, so a pinned file never changes. A
+segment's *generation* is a number that changes whenever its file is replaced. Other files have generation 0, which means
+unknown.
 
 Manifest layout, little-endian::
 
@@ -183,7 +185,7 @@ class SnapshotSets:
         self._links = 0
         """Number of links created so far, which is used to name them."""
         self._known: dict[tuple[str, int], Part] = {}
-        """The last snapshot's files by name and generation, so that each segment is checksummed only once."""
+        """The previous snapshot's segments by name and file version, so that an unchanged one is checksummed only once."""
         for name in list_if_exists(files, self._directory):
             remove_if_exists(files, f"{self._directory}/{name}")
 
@@ -208,13 +210,13 @@ class SnapshotSets:
                 for path in paths:
                     remove_if_exists(self._files, path)
                 raise
-            self._known = {name: part for name, part in zip(names, parts, strict=True) if name[1]}
+            self._known = {name: part for name, part in zip(names, parts, strict=True) if name[1]}  # if the generation is known
             manifest = Manifest(index, term, log_time_ms, store.cluster_id, membership, parts)
             manifest.check()
             return PinnedSet(manifest, self._files, paths)
 
     def _link_all(self, store: Pinnable, index: LogIndex, extra: Iterable[str], paths: list[str]) -> list[tuple[str, int]]:
-        """Link the snapshot's files, appending each link to ``paths``. Returns each file's name and generation."""
+        """Link the snapshot's files, appending each link to ``paths``. Returns each file's name and version (0: unknown)."""
         names: list[tuple[str, int]] = []
 
         def link(name: str, generation: int) -> None:
