@@ -1,6 +1,7 @@
 """Lists, reads and writes the objects of an archive. All calls block and run in worker threads.
 
-An archive holds *histories*. Each is a gapless log, stored in *log objects*, with its snapshots (``layout.py``).
+An archive holds *histories*. Each is a gapless log, stored in *log objects* (batches of entries), with its snapshots
+(``layout.py``). Erasing data from a log object replaces it with a new *revision*, which has a new name.
 """
 
 from __future__ import annotations
@@ -87,7 +88,7 @@ class ArchiveCatalog:
 
 
 def histories_of(bucket: Bucket) -> list[HistoryId]:
-    """Return the ids of all histories, oldest first."""
+    """Return the ids of the archive's histories (its separate gapless logs), oldest first."""
     return sorted(history_id for folder in bucket.folders() if (history_id := HistoryId.read(folder)) is not None)
 
 
@@ -98,7 +99,7 @@ def snapshots_of(bucket: Bucket, history_id: HistoryId) -> list[SnapshotId]:
 
 
 def log_of(bucket: Bucket, history_id: HistoryId, after: LogIndex) -> list[ObjectInfo]:
-    """Return the newest revision of each log object that starts after the index ``after``, in order."""
+    """List the archived batches of log entries that start after index ``after``, in order. Each is its latest version."""
     listed = bucket.objects(f"{history_id}/{LOG}", log_name(history_id, after))
     newest = {log_index_of(info.name): info for info in listed}  # a later revision sorts after an earlier one
     return [info for index, info in newest.items() if index is not None and index > after]

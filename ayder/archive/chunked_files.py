@@ -28,7 +28,7 @@ _CACHED_CHUNKS: Final = 2
 
 
 class ArchivedFiles(ReadOnlyFiles):
-    """Read-only access to a snapshot's files. ``read`` returns a chunk's content, and its errors propagate."""
+    """Read-only access to an archived snapshot's files. ``read(name)`` fetches one archive object, and its errors propagate."""
 
     def __init__(self, manifest: SnapshotManifest, read: Callable[[str], bytes]) -> None:
         self._names = [file_info.name for file_info in manifest.backup.parts]

@@ -71,9 +71,8 @@ class Envelope:
 
     def encode(self, name: str, *content: bytes) -> bytes:
         """Encode the concatenation of ``content`` as the object ``name``."""
-        if (
-            len(content) > _MAX_COMPRESSOR_CALLS
-        ):  # each compressor call releases the GIL, which is slow to reacquire on a busy node
+        # Each compressor call releases the GIL, which is slow to reacquire on a busy node.
+        if len(content) > _MAX_COMPRESSOR_CALLS:
             content = (b"".join(content),)
         compressor = zstd.ZstdCompressor(_LEVEL)
         encoded = b"".join((*map(compressor.compress, content), compressor.flush()))

@@ -1,8 +1,8 @@
 """Heads: small archive objects that record the time up to which the archived log is complete. All calls block.
 
-Log objects alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says that a
-given entry was still the last one at a given log time. Only a history's newest head matters. Release 0.2.0 neither writes nor
-reads heads.
+The archived entries alone cannot distinguish an idle cluster from an archive whose end is missing. A head can, because it says
+that a given entry was still the last one at a given log time. Each *history* (gapless archived log) has its own heads, and only
+the newest matters. Release 0.2.0 neither writes nor reads heads.
 """
 
 from __future__ import annotations

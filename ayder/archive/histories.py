@@ -7,8 +7,10 @@ if it was restored from it or supersedes it. Histories that are not connected by
 typically written by a node that started on an empty disk.
 
 Cluster ids cannot distinguish these cases, because they derive from the cluster name and change with ``--new-cluster``. The
-oldest entry of each log can: a descendant inherits old entries, whereas an unrelated log has newer entries at the same
-indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+oldest entry of each log, its *origin*, can: a descendant inherits old entries, whereas an unrelated log has newer entries at the
+same indices. Without such evidence histories count as unrelated, which at worst makes the operator choose one.
+
+A *log object* is an uploaded batch of entries. A *head* is a marker that says up to which entry and time a history is complete.
 
 All calls block and may raise ``BucketError``.
 """
@@ -133,6 +135,7 @@ class History:
 
     def supersedes(self, other: History) -> bool:
         """Return whether the log of ``other`` continued in this history, which therefore has the newer state."""
+        # A history that was last written before ``other`` began may have been abandoned by a restore to an earlier time.
         is_newer = self.written_ms >= other.name.began_ms
         return self.may_continue(other) and (is_newer or self._has_end_of(other))
 
@@ -156,6 +159,7 @@ class History:
         """Return whether this history started from the data of ``other``."""
         if self.origin is not None and self.origin.index <= other.end.index and other.origin is not None:
             return self._inherits_from(other)
+        # The oldest entries cannot be compared. A readable history without an origin holds no data to start from.
         return (other.origin is not None or other.newest is None) and self.may_continue(other)
 
     def _inherits_from(self, other: History) -> bool:
@@ -207,6 +211,7 @@ class Histories:
         """Return the history with the newest state, or ``None`` if that is ambiguous. The archive must not be empty."""
         remaining = _not_superseded(self.all)
         chosen = max(remaining, key=_write_order)
+        # A history without a snapshot cannot be restored, so it matters only if its log may go further than the chosen one.
         others = [other for other in remaining if other is not chosen and (other.snapshots or _follows(other.end, chosen.end))]
         if any(other.may_continue(chosen) for other in others):  # the logs and the wall clocks disagree about the order
             return None
@@ -223,7 +228,10 @@ class Histories:
         return None if self._is_ambiguous(chosen, [*others, *earlier], others) else chosen
 
     def _is_ambiguous(self, chosen: History, must_be_related: Sequence[History], must_not_overlap: Sequence[History]) -> bool:
-        """Return whether another history was written at the same time as ``chosen``, or is unrelated to it."""
+        """Return whether another archived log could be meant instead of ``chosen``.
+
+        That is so if one in ``must_not_overlap`` was written at the same time, or one in ``must_be_related`` shares no ancestry.
+        """
         for other in must_not_overlap:
             if other.written_ms > chosen.name.began_ms and chosen.written_ms > other.name.began_ms:
                 return True

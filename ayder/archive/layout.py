@@ -130,12 +130,12 @@ def log_index_of(name: str) -> LogIndex | None:
 
 
 def revision_of(name: str) -> int:
-    """Return the revision in a log object's name. The original is revision 0."""
+    """Return how often an archived batch of log entries has been rewritten, according to its name. The original gives 0."""
     return int(name.rpartition("-")[2], 16) if len(name.rpartition("/")[2]) > _INDEX_DIGITS else 0
 
 
 def erasure_name(history_id: HistoryId, index: LogIndex, timestamp_ms: int) -> str:
-    """Return the name of an erasure list whose last erasure has this index and timestamp."""
+    """Return the object name for a list of pending erasures, the last of which has this log index and timestamp."""
     return f"{ERASURES}/{timestamp_ms:012x}-{history_id}-{index:016x}"
 
 

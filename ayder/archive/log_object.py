@@ -1,4 +1,4 @@
-"""The encoding of a log object, which holds consecutive committed entries.
+"""The encoding of a *log object*: an object in the archive that holds consecutive committed log entries.
 
 The layout is: little-endian u32 header length | header | the payloads of all entries. The header is ``_Head`` as a
 MessagePack array.

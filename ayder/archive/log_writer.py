@@ -1,7 +1,8 @@
 """Uploads a node's committed log entries, one object at a time. Calls block and run in a worker thread, one at a time.
 
 The entries are appended to a *history*, a gapless archived log (``cursor.py``). The ``applied`` argument of each method is the
-node's last applied entry, which the caller reads on the event loop.
+node's last applied entry, which the caller reads on the event loop. Each *log object* holds a batch of entries. If any of them
+erases data, that erasure is first added to the archive's list of pending erasures (``erasure/pending.py``).
 
 Every step can be retried. If a failed upload did reach the bucket, the retry finds the object and continues after it.
 """
@@ -79,6 +80,7 @@ class LogWriter:
         lookup = self._entry_lookup(applied)
         ends = [history.end for history in self._own_histories(applied)]
         self._catalog.damages.clear()  # the leader reports them
+        # Keep the histories that match this node's log, and those that are ahead of it and so cannot be compared yet.
         ends = [end for end in ends if end.index > applied.index or lookup(end.index) == end]
         return max((end.index for end in ends), default=applied.index)  # no history could be continued from this log anyway
 
@@ -93,6 +95,7 @@ class LogWriter:
         """Start a history at the last applied entry. Its first snapshot will cover everything earlier."""
         history_id = HistoryId(self._clock_ms(), self._new_nonce())
         logger.info("starting a new archive history with a snapshot", extra={"line": str(history_id), "index": applied.index})
+        # Archive the last applied entry too if it can still be read, so that the history has a log object from the start.
         is_readable = self._store.first_index <= applied.index
         before = self._entry_lookup(applied)(applied.index - 1) if is_readable else None
         cursor = ArchiveCursor(history_id, before or applied.last_entry, None, self._limits)

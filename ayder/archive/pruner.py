@@ -1,7 +1,8 @@
 """Deletes the objects that ``pruning_rules.py`` selects. All calls block and run in worker threads.
 
 An archive holds *histories*, each a gapless log with snapshots. A snapshot consists of a manifest and the *chunks* of its
-files. Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone.
+files. Manifests are deleted first, so that a restore never finds a snapshot whose chunks are gone. A history also has *heads*,
+markers of the time up to which it is complete, of which only the newest is needed.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ class Pruner:
         self._keep_ms = keep_ms
         self._clock_ms = clock_ms
         self._chunks: dict[str, set[str]] = {}
-        """The chunks that each snapshot references, by manifest name."""
+        """The names of the objects that hold each snapshot's files, by manifest name."""
         self.unrelated: list[HistoryId] = []
         """The histories that share no ancestry with the current one.
 
@@ -81,7 +82,7 @@ class Pruner:
     def _unreferenced_chunks(
         self, histories: list[HistoryId], kept: list[tuple[HistoryId, SnapshotId]], now_ms: int
     ) -> list[str]:
-        """Return the chunks in ``histories`` that no ``kept`` snapshot needs, or none if a needed manifest is unreadable."""
+        """Return the snapshot data objects that no ``kept`` snapshot needs, or none if one of their manifests is unreadable."""
         known, self._chunks = self._chunks, {}
         for history_id, snapshot in kept:
             name = manifest_name(history_id, snapshot)

@@ -70,19 +70,19 @@ def old_heads(heads: Sequence[ObjectInfo], now_ms: int) -> list[str]:
 
 
 def replaced_log(log: Sequence[ObjectInfo]) -> list[str]:
-    """Return the log objects that have a newer revision."""
+    """Return the archived batches of log entries that an erasure has replaced with a newer version."""
     objects = [(log_index_of(info.name), info.name) for info in log]
     return [name for (index, name), (next_index, _) in pairwise(objects) if index is not None and index == next_index]
 
 
 def old_lists(lists: Sequence[ObjectInfo], kept: Sequence[SnapshotId], oldest_ms: int) -> list[str]:
-    """Return the erasure lists that are older than all retained data. Normally they were applied and deleted long before."""
+    """Return the lists of pending erasures that are older than all retained data. Normally they are deleted long before."""
     first_ms = min([oldest_ms, *(snapshot.timestamp_ms for snapshot in kept)])
     return [info.name for info in lists if (time_ms := erasure_time_of(info.name)) is not None and time_ms < first_ms]
 
 
 def unreferenced_chunks(objects: Sequence[ObjectInfo], needed: Collection[str], now_ms: int) -> list[str]:
-    """Return the chunks that are not in ``needed`` and are past their grace period."""
+    """Return the snapshot data objects that are not in ``needed`` and are too old to belong to an upload in progress."""
     return [info.name for info in objects if info.name not in needed and info.modified_ms < now_ms - GRACE_PERIOD_MS]
 
 

@@ -2,6 +2,8 @@
 
 The log is archived as a series of *log objects*, each a batch of entries. Reading stops at the first one that is damaged or
 missing, so everything that was read is intact. ``LogEnd`` records where and why it stopped.
+
+A *history* is one gapless archived log with its snapshots. A snapshot's files are split into objects called *chunks*.
 """
 
 from __future__ import annotations
@@ -44,7 +46,7 @@ class SnapshotRef:
 
 
 class ArchivedSet:
-    """The files of an archived snapshot, as a ``RestorableSet``."""
+    """Downloads the files of an archived snapshot for a restore. Implements ``RestorableSet``."""
 
     def __init__(
         self, catalog: ArchiveCatalog, manifest: SnapshotManifest, name: str, on_progress: Callable[[int], None]
@@ -79,7 +81,7 @@ class ArchivedSet:
         return self._parts[name].size
 
     def read(self, name: str, length: int, position: int) -> bytes:
-        """Read part of a file that fits in memory. The trailers of files that were already read are served from a cache."""
+        """Read a byte range. This loads the whole file into memory, unless the range is in the cached last bytes of the file."""
         trailer_start = self.size_of(name) - TRAILER_BYTES
         if position >= trailer_start and name in self._trailers:
             return self._trailers[name][position - trailer_start :][:length]

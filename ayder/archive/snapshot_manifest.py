@@ -1,4 +1,4 @@
-"""The JSON manifest of an archived snapshot: backup metadata, plus the chunks that make up each file."""
+"""The JSON manifest of an archived snapshot: backup metadata, plus the objects (*chunks*) that each file is split into."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ class ChunkedFile(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The location of one file's contents."""
 
     pieces: tuple[str, ...]
-    """The names of the file's chunks, in order."""
+    """The names of the archive objects that the file is split into, in order."""
     identity: str = ""
     """For a sealed segment, the hash of its trailer, which covers every checksum in the file."""
 
@@ -50,12 +50,12 @@ class SnapshotManifest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def files(self) -> list[tuple[BackupPart, ChunkedFile]]:
-        """Each file's name, size and checksum, paired with its chunks."""
+        """Each file's name, size and checksum, paired with the location of its contents in the archive."""
         return list(zip(self.backup.parts, self.parts, strict=True))
 
     @property
     def pieces(self) -> set[str]:
-        """The names of all chunks that the snapshot references."""
+        """The names of all archive objects that hold the contents of the snapshot's files."""
         return {name for part in self.parts for name in part.pieces}
 
     def encode(self) -> bytes:

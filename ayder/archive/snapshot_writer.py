@@ -1,4 +1,6 @@
-"""Uploads a snapshot chunk by chunk, with its manifest last. All calls block and run in a worker thread, one at a time.
+"""Uploads a snapshot's files in objects of up to 8 MiB (*chunks*), and then the manifest that lists them.
+
+All calls block and run in a worker thread, one at a time.
 
 Segments from an earlier snapshot are referenced instead of uploaded again. A rewritten segment keeps its name, but a
 segment's trailer covers every checksum in the file, so two segments of one node are identical if their trailers are.
@@ -32,7 +34,7 @@ Segments from its snapshots are not reused under encryption, because their chunk
 """
 
 KnownSegments = dict[tuple[str, int, str], ChunkedFile]
-"""Sealed segments that are already in the archive, by name, size and identity."""
+"""Sealed segments that are already in the archive, by name, size and the hash of their trailer."""
 
 
 class PinnedParts(Protocol):

@@ -49,7 +49,7 @@ class Timeline:
         self.snapshots = [(snapshot, end) for snapshot, end in zip(history.snapshots, ends, strict=True) if end is not None]
         """The readable snapshots, oldest first, each with its last entry."""
         self._known = [_Correction(end.log_time_ms, snapshot.timestamp_ms - end.log_time_ms) for snapshot, end in self.snapshots]
-        """The correction at each snapshot, and at the end of the history."""
+        """The difference between timestamps and log time at each snapshot, and at the end of the archived log."""
         if self._known:
             self._known.append(self._end())
         self._scanned: dict[int, list[_Correction]] = {}
@@ -63,8 +63,11 @@ class Timeline:
         history, ends = self.history, [self._known[-1]]
         if history.last is not None:
             ends.append(_Correction(history.last.end.log_time_ms, history.last.correction_ms))
-        elif history.log and history.head is None:  # a restore will name the damaged object, and the last time before it
+        elif history.log and history.head is None:
+            # The last log object is unreadable. Assume that it reaches up to its modification time, so that a restore gets far
+            # enough to report the damage.
             ends.append(_Correction(history.log[-1].modified_ms - ends[0].by_ms, ends[0].by_ms))
+        # A head is a marker that says that an entry was still the last one at a later time (``heads.py``).
         if history.head is not None and history.head.index >= history.end.index:
             ends.append(_Correction(history.head.log_time_ms, history.head.correction_ms))
         return max(reversed(ends), key=lambda end: end.since_ms)
@@ -115,11 +118,12 @@ class Timeline:
         def implausibility(time_ms: int) -> tuple[bool, int]:
             return not self._storage_agrees(candidates[time_ms]), abs(candidates[time_ms] - end.by_ms)
 
+        # Before the history's start, only the exact time of the first snapshot can be restored, if it has a time.
         covered = [time_ms for time_ms in candidates if time_ms >= self._start_ms or time_ms == first.since_ms > 0]
         return sorted(covered, key=implausibility)
 
     def _storage_agrees(self, correction_ms: int) -> bool:
-        """Return whether this clock correction agrees with the bucket's modification time for the last log object.
+        """Return whether the last entry's log time plus ``correction_ms`` agrees with the time at which the bucket stored it.
 
         The result is false for an archive that was moved or written late, even if the correction is right.
         """

@@ -3,6 +3,9 @@
 A snapshot's files stay *pinned* (hard-linked) until its upload completes, so deleted segments use disk space in the meantime.
 The upload is abandoned and the files are released if the bucket does not respond for ``_GIVE_UP_S``. The next snapshot reuses
 the segments that were already uploaded.
+
+Files are uploaded in objects called *chunks*. The *cursor* is the writer's position in the *history* (the gapless archived log)
+that the snapshot belongs to.
 """
 
 from __future__ import annotations
@@ -27,7 +30,7 @@ from ayder.model.errors import AyderError, CorruptLog, ErrorCode
 logger = logging.getLogger("ayder.archive")
 
 _LIMIT_S: Final = GRACE_PERIOD_MS / 2000
-"""Maximum duration of an upload, in seconds: half the grace period for which unreferenced chunks are kept."""
+"""Maximum duration of an upload, in seconds: half the time after which pruning deletes data that no manifest refers to."""
 _GIVE_UP_S: Final = 600.0
 _RETRY_S: Final = 5.0
 _PAUSE_S: Final = 60.0
@@ -60,7 +63,7 @@ class SnapshotUploader:
         self._pruner = Pruner(catalog, keep_ms, clock_ms)
         self._threads = trio.CapacityLimiter(1)
         self._completed: tuple[ArchiveCursor, SnapshotId, int] | None = None
-        """The cursor, id and initial ``log_bytes`` of a completed snapshot that ``report_snapshot`` has not seen yet."""
+        """A completed snapshot that awaits ``report_snapshot``: the cursor, its id, and ``cursor.log_bytes`` when it began."""
         self._last_attempt_at = 0.0
         self._last_attempt_segments: KnownSegments = {}
         """The segments that the last attempt uploaded, whether or not it completed."""

@@ -3,7 +3,8 @@
 ``ArchiveWriter.run`` repeats one round every ``interval_s``, less often after failures:
 
 * On the leader, it uploads the applied entries and then a *head*, a small object that says the archive is complete up to now.
-  If no background task is running, it starts one: a snapshot upload, an erasure pass or pruning, in that order of priority.
+  If no background task is running, it starts one: a snapshot upload, an *erasure pass* (a scan that removes erased data from
+  the archive) or pruning, in that order of priority.
 * On any other node, it forgets its position in the archive. A follower reads how far the leader has archived only when it needs
   to know, because it is erasing or ``confirmed_index`` was called.
 
@@ -46,7 +47,7 @@ _MIN_HEAD_INTERVAL_S, _MAX_HEAD_INTERVAL_S, _HEAD_BACKOFF = 1.0, 60.0, 8
 
 
 class _LastHead(NamedTuple):
-    """The entry that the last head named, and the times at which a head was first and last written for it."""
+    """The entry up to which the archive was last marked as complete, and when such a marker was first and last written for it."""
 
     entry: tuple[HistoryId, LogIndex]
     first_at: float
@@ -196,8 +197,9 @@ class ArchiveWriter:
                 self._start_background_work(nursery, cursor)
 
     def _start_background_work(self, nursery: trio.Nursery, cursor: ArchiveCursor) -> None:
-        """Start one background task. A due snapshot upload takes priority over an erasure pass, and both over pruning."""
+        """Start the first background task that is due: uploading a snapshot, removing erased data, or pruning."""
         is_due = partial(self._supervisor.is_due, _TASK)
+        # ``should_yield`` means that a snapshot is due. ``is_due`` is false while a task that raised waits for its retry.
         self._eraser.should_yield &= is_due("snapshot")
         if self._eraser.should_yield:
             self._uploader.busy = True

@@ -6,7 +6,11 @@ A restore applies archived entries again, so each entry keeps all its commands a
 revisions and rejections. An erased record is replaced by an empty one, and an erased KV key is renamed.
 
 An erasure applies to the entries that precede it. Indices are not comparable between the archive's *histories* (its separate
-gapless logs), so in histories other than the erasure's own the timestamp decides.
+gapless logs), so in histories other than the erasure's own the timestamp decides. An entry's timestamp is its log time plus
+``correction_ms``, which accounts for changes of the wall clock.
+
+A *run* is a batch of one partition's records inside an entry. In a compressed (*packed*) segment, records are stored in
+*chunks* instead, and no longer have a log index.
 """
 
 from __future__ import annotations
@@ -39,20 +43,20 @@ class ArchivedErasure(msgspec.Struct, array_like=True, frozen=True):
     """An erasure as stored in the archive. It holds only hashes of keys, never the keys themselves."""
 
     history_id: str
-    """The history whose log contains the erasure."""
+    """The id of the archived log (history) that contains the erasure's entry."""
     index: LogIndex
     timestamp_ms: int
     topic_ids: tuple[int, ...]
     salt: bytes
     digests: tuple[bytes, ...]
-    """The digests of the erased record keys."""
+    """The salted hashes of the erased record keys."""
     keys: dict[bytes, LogIndex]
-    """For each KV key digest, the index of the entry that deleted the key. Values written after that entry are not erased."""
+    """For each KV key's hash, the index of the entry that deleted the key. Values written after that entry are not erased."""
 
 
 @attrs.frozen
 class _Limit:
-    """The last index and log time that an erasure covers in one history."""
+    """The index and log time of the last entry that an erasure applies to, in one archived log."""
 
     erasure: ArchivedErasure
     topics: frozenset[int]
@@ -73,7 +77,7 @@ class EntryMasks:
         self.erasures = erasures
         self._on_scanned = on_scanned
         self._cached: tuple[object, EntryMask | None] = None, None
-        """The arguments and result of the last call of ``of``. One value, so that threads replace both at once."""
+        """The arguments and result of the last call to ``of()``, kept in one tuple so that threads replace both at once."""
 
     def of(self, history_id: HistoryId, correction_ms: int) -> EntryMask:
         """Return the ``EntryMask`` for one history, whose timestamps are log time plus ``correction_ms``."""
@@ -172,16 +176,17 @@ class EntryMask:
                 if (new := command_without(tag, body, renamed)) != body:
                     changed[at] = new
             elif isinstance(command, Erase):
+                # Keep the digests of record keys. Those of KV keys are longer, because a log index is appended.
                 passed.append(tuple(digest for digest in command.digests if len(digest) == DIGEST_BYTES))
         if not changed:
             return payload
         return encode_block([(tag, changed.get(at) or payload[at : at + length]) for tag, at, length, _ in decode_block(payload)])
 
     def erased_in(self, chunk: Chunk, last_index: LogIndex) -> set[int]:
-        """Return the positions of the erased records in a chunk of a packed segment that ends with entry ``last_index``.
+        """Return the indexes of the records to erase in ``chunk``, a compressed group of records from one log segment.
 
-        An erasure inside that segment was applied when the segment was packed (``interface.Packing``), so in the erasure's own
-        history only later ones count.
+        ``last_index`` is that segment's last entry. An erasure that was logged up to there was already applied when the segment
+        was compressed (``interface.Packing``), so of the erasures from the same log, only later ones count.
         """
         topic_id = topic_of(chunk.uid)
         if topic_id not in self._topics:
@@ -205,7 +210,10 @@ class EntryMask:
     def _erased_in_run(
         self, run: Run, topic_id: int, index: LogIndex, log_time_ms: int, passed: list[tuple[bytes, ...]]
     ) -> set[int]:
-        """Return the positions of the erased records in a run. ``passed`` has the erasures that precede it in its log entry."""
+        """Return the indexes of the records to erase in the batch ``run``.
+
+        ``passed`` has the key hashes of each erasure that precedes the batch in its log entry, and so does not apply to it.
+        """
 
         def applies(limit: _Limit) -> bool:
             follows_erasure = index == limit.erasure.index and limit.erasure.digests in passed

@@ -1,8 +1,9 @@
 """Schedules the passes that remove erased data from the archive.
 
-A *pass* is one scan of the whole archive (``rewrite.py``), which applies the pending *erasure lists* (``pending.py``) and then
-deletes them. It starts only when every cluster member has completed those erasures, because a snapshot of a member's files
-would otherwise bring the records back. It runs concurrently with log archiving.
+A *pass* is one scan of the whole archive (``rewrite.py``), which applies the pending *erasure lists* and then deletes them.
+These lists are archive objects that say which keys to erase (``pending.py``). A pass starts only when every cluster member has
+completed those erasures, because a snapshot of a member's files would otherwise bring the records back. It runs concurrently
+with log archiving.
 
 A pass pauses for a snapshot that is due and after a bucket error, and later resumes where it stopped. It is abandoned, and
 later starts from the beginning, if an object is damaged or this node loses leadership.
@@ -39,7 +40,7 @@ class _ActivePass:
     """A scan of the archive for erased data that has started but not finished."""
 
     lists: list[str]
-    """The names of the erasure lists that the pass applies."""
+    """The names of the archive objects that list the erasures being applied."""
     work: ErasurePass
     steps: Iterator[None]
 
@@ -60,15 +61,16 @@ class ArchiveEraser:
         self.should_yield = False
         """Whether to pause because a snapshot is due."""
         self.problem = ""
-        """The reason that the last pass failed, or empty if it succeeded."""
+        """The reason that the last scan of the archive failed, or empty if it succeeded."""
 
     def is_due(self, cursor: ArchiveCursor) -> bool:
-        """Return whether a pass should start or continue now."""
+        """Return whether a scan of the archive for erased data should start or continue now."""
         return trio.current_time() >= self._retry_at and (self._active is not None or bool(self._ready(cursor)))
 
     def _ready(self, cursor: ArchiveCursor) -> list[str]:
         """Return the names of the erasure lists that can be applied: their erasures are archived and complete on every member."""
         reached, history_id = min(cursor.end.index, self._node.erased_everywhere()), str(cursor.history_id)
+        # Erasures from an earlier history (archived log) have indexes that are not comparable, and count as ready.
         return [
             name
             for name, erasures in self._erasures.pending.items()
@@ -99,7 +101,7 @@ class ArchiveEraser:
             self.busy = False
 
     async def _continue(self, active: _ActivePass) -> bool:
-        """Run steps until the pass finishes or has to pause, and return whether it finished."""
+        """Continue scanning the archive until the scan finishes or has to pause, and return whether it finished."""
         while not self.should_yield:
             if not self._node.leads:
                 self._active = None

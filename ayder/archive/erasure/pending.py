@@ -1,7 +1,8 @@
 """The pending erasures of an archive, stored in *erasure lists* (MessagePack objects). Calls block and run in worker threads.
 
-A restore omits the data that these lists cover. ``eraser.py`` removes that data from the archive and then deletes the list. A
-list is always written before the log object that contains its erasures.
+An erasure permanently removes the data with certain keys, which it names by salted hashes (*digests*). It is *pending* while
+the archive may still hold that data, and a restore then omits the data itself. ``eraser.py`` removes the data from the archive
+and then deletes the list. A list is always uploaded before the log entries that contain its erasures.
 """
 
 from __future__ import annotations
@@ -99,5 +100,5 @@ def archived_erasure(erasure: Erasure, history_id: HistoryId, correction_ms: int
 def _to_archived(
     history_id: HistoryId, index: LogIndex, timestamp_ms: int, topics: tuple[int, ...], salt: bytes, digests: tuple[bytes, ...]
 ) -> ArchivedErasure:
-    records = tuple(digest for digest in digests if len(digest) == DIGEST_BYTES)
+    records = tuple(digest for digest in digests if len(digest) == DIGEST_BYTES)  # the digests of KV keys are longer
     return ArchivedErasure(str(history_id), index, timestamp_ms, topics, salt, records, deleted_keys(digests))

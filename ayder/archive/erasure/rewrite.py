@@ -1,8 +1,12 @@
 """Rewrites an archive without erased data, one object at a time. Calls block and run in a worker thread, one at a time.
 
+An archive holds *histories*, each a gapless log with its snapshots. The log is stored in *log objects* (batches of entries). A
+snapshot is a manifest that refers to its files, which are split into objects called *chunks*. A *pass* scans all of these once.
+
 The order of the steps keeps every retained point in time restorable. A replacement is written under a new name before the
-original is deleted: a log object gets a new revision, and a snapshot gets new chunks and then a new manifest. Unreferenced
-chunks are deleted at the end, and the erasure list last of all. Until then, a restore applies the erasures itself.
+original is deleted: a log object gets the next *revision* number, and a snapshot gets new chunks and then a new manifest.
+Unreferenced chunks are deleted at the end. Last of all, the caller deletes the list of pending erasures. Until then, a restore
+applies those erasures itself.
 
 If a pass is interrupted, a later one skips the objects that are already clean and finishes the work.
 """
@@ -53,7 +57,7 @@ _Described = tuple[BackupPart, ChunkedFile]
 
 
 class ErasurePass:
-    """Applies ``erasures`` to a whole archive. ``began`` is the node's applied position when the pass started."""
+    """Applies ``erasures`` to a whole archive. ``began`` is the node's last applied entry when this work started."""
 
     def __init__(
         self, catalog: ArchiveCatalog, erasures: Sequence[ArchivedErasure], began: Position, new_nonce: Callable[[], str]
@@ -74,7 +78,7 @@ class ErasurePass:
         """The number of objects rewritten."""
 
     def steps(self) -> Iterator[None]:
-        """Run the pass, yielding after each batch of log objects or snapshot file.
+        """Rewrite the archive without the erased data, yielding after each snapshot file and each batch of log objects.
 
         After a ``BucketError``, call this method again to resume.
         """
@@ -205,7 +209,7 @@ class ErasurePass:
         yield
 
     def _drop_chunks(self) -> None:
-        """Delete unreferenced chunks, except those of a snapshot that another node started after this pass."""
+        """Delete the snapshot data that no manifest refers to, except that of a newer snapshot that may still be uploading."""
         histories = histories_of(self._catalog.bucket)
         needed: set[str] = set()
         for history_id in histories:
@@ -216,8 +220,8 @@ class ErasurePass:
             self._catalog.bucket.delete([name for name in chunks if name not in needed and self._is_older(name)])
 
     def _is_older(self, chunk: str) -> bool:
-        """Return whether a chunk's snapshot was taken before this pass began, or the chunk belongs to no snapshot."""
-        snapshot = SnapshotId.read(chunk.split("/")[2])
+        """Return whether the object named ``chunk`` belongs to no snapshot, or to one taken before this rewrite began."""
+        snapshot = SnapshotId.read(chunk.split("/")[2])  # <history>/pieces/<snapshot>/<number>
         began = self._began  # the index decides for a snapshot taken while the clock was ahead
         return snapshot is None or snapshot.timestamp_ms <= began.timestamp_ms or snapshot.index <= began.index
 
