@@ -1,8 +1,8 @@
 """Translates the C implementation's environment variables (``PORT``, ``RF_*``, ``BP_*``, ``RL_*``) into settings.
 
-The grammar keeps the quirks that deployments rely on: numbers may have any size, text after a number is ignored, and
-``dev@scope:token2`` is a single token. Every variable that is set is applied, rejected or named in a warning. An empty
-variable counts as unset.
+The C implementation is ayder's predecessor, whose deployments set these variables. The grammar keeps the quirks that they rely
+on: numbers may have any size, text after a number is ignored, and ``dev@scope:token2`` is the one token ``dev`` with default
+limits. Every variable that is set is applied, rejected or named in a warning. An empty variable counts as unset.
 """
 
 import hashlib
@@ -120,7 +120,7 @@ def _leading_number(text: str) -> int:
 
 
 def _translate_rocket(present: Mapping[str, str], result: LegacySettings) -> None:
-    """Translate ``RF_ROCKET``, which used to disable the log, into the default topic storage, and add a warning."""
+    """If ``RF_ROCKET``, which used to disable the log, is on, make new topics memory-only by default and add a warning."""
     if not present.get("RF_ROCKET", "0").startswith("0"):
         result.settings["topics.default_storage"] = ("rocket", "RF_ROCKET")
         result.warnings.append(

@@ -60,6 +60,7 @@ class Sources:
     values: dict[str, Any] = attrs.Factory(dict)
     """Raw values by section and setting, in the structure of the TOML file."""
     origins: dict[str, str] = attrs.Factory(dict)
+    """Where each value came from, such as ``file`` or ``flag``, by setting path."""
     errors: list[str] = attrs.Factory(list)
     misspelt_variables: list[tuple[str, str, str]] = attrs.Factory(list)
     """Environment variables that would name a setting if they had a double underscore after the section.
@@ -136,7 +137,7 @@ def load_config(
 
 
 def automatic_workers(cpus: int) -> int:
-    """Return the number of frontends for a machine. The node needs two CPUs, and more than six frontends would saturate it."""
+    """Return how many HTTP frontend processes to run. The main process needs two CPUs, and cannot keep up with more than six."""
     return 0 if cpus < 4 else min(cpus - 2, 6)
 
 
@@ -147,7 +148,7 @@ def _with_member_address(config: Config) -> Config:
         return config
     # An https URL without a certificate must belong to a proxy in front of this node.
     proxied = own.client_url.startswith("https:") and not config.http.tls_certificate
-    host, port = (own.host, own.raft_port + 1) if proxied else own.client_address
+    host, port = (own.host, own.raft_port + 1) if proxied else own.client_address  # the default HTTP port follows the peer port
     derived: dict[str, Any] = {
         name: value for name, value in (("host", host), ("port", port)) if config.origins[f"http.{name}"] == "default"
     }

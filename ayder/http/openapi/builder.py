@@ -42,7 +42,7 @@ def document(routes: Iterable[Route]) -> Schema:
     paths: dict[str, Schema] = {}
     for route, entry in described:
         alternatives = [next(body_schemas) for _ in _bodies(entry)]
-        path = route.template.replace("*}", "}")
+        path = route.template.replace("*}", "}")  # OpenAPI has no syntax for a parameter that may contain slashes
         paths.setdefault(path, {})[route.method.lower()] = _operation(route, entry, alternatives)
     return {
         "openapi": "3.1.0",

@@ -41,7 +41,7 @@ def array(items: Schema) -> Schema:
 
 
 def fields(required: dict[str, Schema], optional: dict[str, Schema] | None = None) -> Schema:
-    """Return the schema of an object with these properties."""
+    """Return the schema of an object with these required and optional properties."""
     return {"type": "object", "properties": {**required, **(optional or {})}, "required": list(required)}
 
 

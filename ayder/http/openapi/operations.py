@@ -1,4 +1,8 @@
-"""The OpenAPI details of each endpoint that its route does not provide: parameters, bodies, responses and errors."""
+"""The OpenAPI details of each endpoint that its route does not provide: parameters, bodies, responses and errors.
+
+``builder.py`` adds path parameters and the errors that any endpoint can return. A *rocket* topic keeps its records in memory
+only. Its *epoch* changes whenever those records are lost, and an offset is valid only within one epoch.
+"""
 
 from __future__ import annotations
 
@@ -169,7 +173,7 @@ _SQS: Final = OperationSpec(
 
 OPERATIONS: Final[dict[tuple[str, str], OperationSpec]] = {
     ("POST", "/"): _SQS,
-    ("POST", "/123456789012/{queue}"): _SQS,
+    ("POST", "/123456789012/{queue}"): _SQS,  # an SQS queue URL starts with an AWS account ID, which is fixed here
     ("GET", "/123456789012/{queue}"): OperationSpec(
         other_types=("text/xml",), errors=_SQS_ERRORS,
         parameters=(query("Action", text("The operation. Its parameters, errors and signing follow the SQS Query API")),),

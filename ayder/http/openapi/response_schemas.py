@@ -1,6 +1,10 @@
 """JSON Schemas (2020-12) of responses, for the OpenAPI document.
 
 Request body schemas are not here; they are generated from the classes that decode the bodies.
+
+``fields(required, optional)`` builds an object's schema, and the private constants hold properties that several responses share.
+A *rocket* topic keeps its records in memory only, and a *sealed* one in the log on disk. A rocket topic's *epoch* changes
+whenever its records are lost. A *stream* is a continuous query.
 """
 
 from __future__ import annotations
