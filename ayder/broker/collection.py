@@ -64,7 +64,6 @@ class SegmentCollector:
 
     @cached_property
     def log_starts(self) -> Mapping[int, int]:
-        """The log start offset of each partition, by uid."""
         return by_uid(self.starts)
 
     @cached_property

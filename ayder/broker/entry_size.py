@@ -50,7 +50,6 @@ class EntryLimits:
 
     @classmethod
     def of(cls, config: Config) -> EntryLimits:
-        """Derive the limits from a node's settings."""
         standalone = min(config.raft.max_queued_bytes + _ENCODING_OVERHEAD_BYTES, _MAX_STORED_BYTES)
         replicated = min(standalone, config.cluster.max_frame_bytes - _MESSAGE_OVERHEAD_BYTES)
         return cls(standalone, replicated, min(config.raft.max_block_bytes, replicated - _ESTIMATE_MARGIN_BYTES))

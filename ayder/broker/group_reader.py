@@ -40,7 +40,6 @@ class GroupTurns:
         return TopicPosition(offsets, turn if total == sum(offsets) else next_turn)
 
     def note_page(self, topic_id: int, group: str, start: TopicPosition, reached: TopicPosition) -> None:
-        """Record a page that was read for a group."""
         self._turns.pop((topic_id, group), None)
         if start.turn or reached.turn:
             self._turns[topic_id, group] = sum(start.offsets), start.turn, reached.turn

@@ -289,7 +289,6 @@ class Settle:
 
     @property
     def command(self) -> tuple[int, bytes]:
-        """The encoded command."""
         ending = [(held, QueueOpKind.DEAD_LETTER) for held in self.exhausted] + [(held, QueueOpKind.ACK) for held in self.erased]
         ops = [QueueOp(kind, *held, 0) for held, kind in sorted(ending)]  # partition ordering finishes records in order
         ops += self.notes

@@ -84,7 +84,6 @@ class Proposer:
 
     @property
     def max_entry_bytes(self) -> int:
-        """Maximum size of a log entry."""
         return self._proposals.max_entry_bytes
 
     @property

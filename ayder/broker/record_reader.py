@@ -87,7 +87,6 @@ class Page:
 
     @property
     def count(self) -> int:
-        """Number of records in the page."""
         return self.next_offset - self.start_offset if self.slices else 0
 
     @property
@@ -149,7 +148,6 @@ class HeldRuns:
         return runs[at - 1] if at and offset < runs[at - 1].end_offset else None
 
     def clear(self) -> None:
-        """Release all runs."""
         self._runs.clear()
         self.loads = 0
 

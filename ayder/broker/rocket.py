@@ -439,7 +439,6 @@ class RocketTopic:
         memory.take(total)
 
     def end(self) -> None:
-        """Drop all partitions."""
         for partition in self.partitions:
             partition.end()
 

@@ -35,7 +35,6 @@ class RocketMemory:
         self.used_bytes += size_bytes
 
     def give(self, size_bytes: int) -> None:
-        """Release ``size_bytes`` of reserved memory."""
         self.used_bytes -= size_bytes
         assert self.used_bytes >= 0, self.used_bytes
 

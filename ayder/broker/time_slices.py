@@ -23,7 +23,6 @@ class TimeSlice:
 
     @property
     def is_over(self) -> bool:
-        """Whether it is time to let other tasks run."""
         return time.perf_counter() >= self._ends
 
     async def next(self) -> None:

@@ -53,7 +53,6 @@ class TopicPage:
 
     @property
     def count(self) -> int:
-        """Number of records in the page."""
         return sum([part.count for part in self.parts])
 
     @property

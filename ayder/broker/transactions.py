@@ -131,7 +131,6 @@ class TransactionQueue:
         return bool(self._waiting)
 
     def add(self, transaction: Transaction) -> None:
-        """Queue a transaction for evaluation."""
         self._waiting.append(transaction)
         self.size_bytes += transaction.size_bytes
 

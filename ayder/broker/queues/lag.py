@@ -126,7 +126,6 @@ class QueueLag:
         """By queue id and partition uid."""
 
     async def measure(self, queues: Sequence[Queue]) -> dict[Queue, QueueAges]:
-        """Return the ages of each queue."""
         time_slice, parts = TimeSlice(), list[_PartitionLag]()
         for queue in queues:
             parts += await self._unfinished_partitions(queue, time_slice)

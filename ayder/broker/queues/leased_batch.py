@@ -239,7 +239,6 @@ def erased_prefix(page: Page) -> tuple[int, bool]:
 
 
 def erased_flags(page: Page) -> list[bool]:
-    """Return whether each record of ``page`` is erased."""
     return [
         _is_erased(piece, at, headers)
         for piece in page.slices
