@@ -1,6 +1,7 @@
 """Group commit: writes one batch of log entries at a time on a dedicated thread (ADR 0003).
 
-Records that arrive during a write form the next batch, so no timer is needed. The writer cycles through three states:
+Records that arrive during a write form the next batch, so no timer is needed. The *poller* serves all readable sockets in one
+*iteration* (``runtime/poller.py``). The writer cycles through three states:
 
 * *Idle*: at the end of a poller iteration, ``write_next`` starts a queued call, or else a batch, or else log maintenance.
 * *Busy*: the thread is running that call. When it has written a batch, the driver sends the responses.
@@ -90,7 +91,7 @@ class BatchWriter:
         self._client_deadline = 0.0
         """Deadline for the next records from clients that just got a response, or 0 if no wait is in progress."""
         self._paused_until = 0.0
-        """No write is attempted before this time on Trio's clock."""
+        """The Trio time before which no write is attempted, because the disk was full, or 0."""
         self._idle = trio.Event()
         """An event that is set once nothing is left to write. It is unset while a task is waiting in ``wait_idle``."""
         self._idle.set()
@@ -149,7 +150,7 @@ class BatchWriter:
         self.write_next()
 
     def _waits_for_clients(self) -> bool:
-        """Return whether to poll the sockets again, and if so, give the clients a moment to send their next records."""
+        """Return whether to delay the next write for clients that just got a response. If so, make the poller wait for them."""
         now = time.perf_counter()
         if not self._client_deadline:
             self._client_deadline = now + (_CLIENT_WAIT_S if self.may_wait else 0.0)
@@ -169,7 +170,7 @@ class BatchWriter:
         thread = self._writer
         if self._is_busy or self.has_sent_responses or thread is None:
             return
-        if self._idle.is_set() and self._source.awaits_replication():
+        if self._idle.is_set() and self._source.awaits_replication():  # ``_idle`` is unset while ``wait_idle`` waits
             return
         if self._paused_until:
             if trio.current_time() < self._paused_until:

@@ -29,13 +29,14 @@ class BootstrapNode(ReportingNode):
 
     @property
     def awaited_founders(self) -> list[NodeId]:
-        """The initial members that the first election waits for, because they have not reported yet or report damage.
+        """The initial members that the first election waits for, because they have not yet reported that they may vote.
 
         The list is empty once this node has a term, because the node that started that term has already waited. A peer whose
         release sends no reports is not waited for once any message from it has arrived.
         """
-        has_founded = self.repair.incarnation > 0 and not self.damaged  # a node in incarnation 0 was never damaged
-        if not (has_founded and self.is_blank and self.rollback.run_id):
+        # Step 1 is done. The incarnation grows whenever the node becomes damaged, so 0 means that it never was.
+        has_founded = self.repair.incarnation > 0 and not self.damaged
+        if not (has_founded and self.is_blank and self.rollback.run_id):  # without a run id, no reports are exchanged
             return []
         unheard, reports = self.rollback.unheard(self._other_voters), self.memory.reports
 
@@ -45,7 +46,7 @@ class BootstrapNode(ReportingNode):
         return [name for name in self._other_voters if is_awaited(name)]
 
     def _ask_founders(self) -> None:
-        """Query the founders for which this node is still waiting, in step 1 or step 2 of the module docstring."""
+        """Query the initial members that have not yet confirmed that their disks are empty, or that they may vote."""
         if self.is_blank:
             query = FoundingQuery(0, self.node_id, self.repair.incarnation)
             self._send_now += [Outbound(name, query) for name in self.repair.unheard_founders]

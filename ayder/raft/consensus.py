@@ -9,7 +9,9 @@ A node has one of three roles:
 
 ``Consensus`` has a chain of three base classes: ``NodeState`` has the state, ``ReportingNode`` detects that the node was started
 on an old copy of its data, and ``BootstrapNode`` starts a new cluster. A node that has lost synced data is *damaged*: it does not
-vote until its log has reached a *barrier*, an entry that the leader proposes for that purpose (``repair.py``).
+vote until its log has reached a *barrier*, an entry that the leader proposes for that purpose (``repair.py``). If the leader's
+log conflicts with this node's in a way that Raft rules out, or comes from an *unrelated* cluster of the same name, the node
+records a *contradiction*. It then keeps its log unchanged and stops replying to the leader (``rollback.py``).
 
 This module decides what each message and tick changes, and which write must be synced before which message is sent. Time is a
 tick count, the wall clock and the timeout jitter are arguments, and the driver reports a finished write by calling
@@ -132,7 +134,7 @@ class Consensus(BootstrapNode):
 
     @property
     def _may_win(self) -> bool:
-        """Whether this log reaches ``RaftLog.min_log_end``, which can fail only after the whole cluster was restored."""
+        """Whether this log is complete enough for a leader. Only after a restore of the whole cluster can it be too short."""
         return self.log.is_up_to_date(self.last_index, self.last_term)
 
     def _leader_is_alive(self) -> bool:
@@ -150,7 +152,7 @@ class Consensus(BootstrapNode):
             and self.may_vote
             and not (self._leader_is_alive() or self._goes_first(message))
         )
-        term = message.term - 1 if granted else self.current_term
+        term = message.term - 1 if granted else self.current_term  # the sender's own term is ``message.term - 1``
         self._reply(message.sender, VoteReply(term, self.node_id, message.term, granted, pre_vote=True))
 
     def _on_request_vote(self, message: RequestVote) -> None:
@@ -227,7 +229,7 @@ class Consensus(BootstrapNode):
             return
         self.rollback.spoke(message.sender)
         if isinstance(message, RequestVote) and message.sender in self.rollback.unrelated:
-            return  # ignore a candidate from another history: if it won, it would exclude even a majority that shares ours
+            return  # if a candidate with an unrelated log won, every node that shares this log would stop participating
         if isinstance(message, RequestVote) and message.pre_vote:
             self._on_pre_vote(message)
             return
@@ -259,7 +261,7 @@ class Consensus(BootstrapNode):
     def _dispatch(self, message: Message) -> None:
         """Handle a message from the current term. The most frequent types are checked first."""
         check = self.rollback
-        keeps_log = check.contradiction or message.sender in check.unrelated
+        keeps_log = check.contradiction or message.sender in check.unrelated  # this leader must not overwrite the log
         if keeps_log and isinstance(message, _FromLeader):
             self._follow(message.sender)  # no reply is sent, so this node does not count towards a quorum
             if not check.contradiction:
@@ -338,7 +340,7 @@ class Consensus(BootstrapNode):
         if self.rollback.contradiction:
             self._keep_log()
             return
-        self._settled_index = self._settled_index or max(prev_index, message.commit_index)
+        self._settled_index = self._settled_index or max(prev_index, message.commit_index)  # see ``may_lack_records``
         if prev_index >= self.commit_index and not self.log.matches(prev_index, message.prev_term):
             hint_index, hint_term = self.log.last_not_after(prev_index, message.prev_term)
             self._reply(message.sender, self._append_reply(False, prev_index, hint_index, hint_term))
@@ -373,10 +375,10 @@ class Consensus(BootstrapNode):
         self._reply(message.sender, self._heartbeat_reply(message.round))
 
     def receiving_from(self, peer: NodeId) -> bool:
-        """Note that part of a long message has arrived. Return whether it stands in for an overdue heartbeat of the leader.
+        """Note that part of a long message has arrived. Return whether it was treated as an overdue heartbeat of the leader.
 
         Heartbeats queue behind the message. Without this, an entry that takes an election timeout to transfer would depose
-        every leader that sends it. The reply names round 0, so it confirms no read.
+        every leader that sends it. The reply has heartbeat number 0, which no leader uses, so it confirms no linearizable read.
         """
         if peer != self.leader_id or self._silent_ticks <= self._heartbeat_ticks or self.rollback.contradiction:
             return False
@@ -557,7 +559,7 @@ class Consensus(BootstrapNode):
     def _membership_committed(self, lead: Leader) -> None:
         """Continue a membership change after its entry is committed (thesis 4.2.2).
 
-        A joint configuration is followed by the final one, C(new). A leader that is not a voter in C(new) steps down.
+        A joint configuration (old and new voters) is followed by the final one. A leader that is not a voter in that steps down.
         """
         if self.membership.is_joint:
             self._append_own(EntryKind.MEMBERSHIP, self.membership.settled().encode(), self._last_time_ms)
@@ -574,7 +576,7 @@ class Consensus(BootstrapNode):
         self.log.written()
         if ready.snapshot is not None:
             self.log.installed()
-        if ready.repaired and not self.repair.unsaved:
+        if ready.repaired and not self.repair.unsaved:  # ``unsaved`` means that new damage was found during the write
             self.repair.done()
         if self.rollback.contradiction:
             self.log.commit_to(self.log.persisted_index)
@@ -607,7 +609,7 @@ class Consensus(BootstrapNode):
         if ready.entries:
             self.log.forget_unwritten(ready.entries[0].index)
             self._truncated(ready.entries[0].index)
-            if self.last_index < self.term_start_index:
+            if self.last_index < self.term_start_index:  # this leader's first entry was dropped, so it must be elected again
                 self._follow(None)
         return ready.entries
 

@@ -7,8 +7,8 @@ The *reserve* is disk space that the log store sets aside, so that commands that
 cluster, client entries may use part of it too when their write is retried. The leader cannot withdraw such an entry, because
 followers may have it, and a later deletion can only be committed after it.
 
-Invariants: the damaged flag is cleared only after the entries and the vote that repair the node are on disk. A snapshot is
-not installed a second time if the append that followed it failed on a full disk.
+Invariants: the *damaged* flag, which says that the node has lost synced data, is cleared only after the entries and the vote
+that repair the node are on disk. A snapshot is not installed again if the append that followed it failed on a full disk.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from ayder.storage.reserve import reserve_of
 from ayder.storage.start_record import StartFile
 
 _MAX_TAKEN_BYTES = 512 << 10
-"""Client entries may always use this much of the reserve, and more as long as this much is left."""
+"""Bytes of the disk reserve that retried client entries may always use. They may use more while this many remain."""
 
 _Result = TypeVar("_Result")
 
@@ -57,7 +57,7 @@ class WriteCalls:
         used, for entries that did not fit before and cannot be withdrawn.
 
         Raises ``StorageFull`` (retry later with the whole batch), ``StoragePoisoned``, or ``LostBytes`` if the node must stop
-        because its data directory is stale and the store cannot be marked as damaged.
+        because its data directory is an old copy and the log store cannot record that.
         """
         if ready.remembered is not None and self.starts is not None:
             self.starts.remember(ready.remembered)
@@ -123,10 +123,10 @@ def read_for(log: DriverLog, plan: ReadRange) -> list[LogEntry]:
 def placement(log: DriverLog, index: LogIndex) -> Placement:
     """Return the location in the segment files of an entry that was read from disk.
 
-    For a sealed segment only the segment ID matters, because its footer holds the positions.
+    For a sealed (completed) segment the position is given as 0, because readers use the positions in the segment's footer.
     """
     try:
         return log.placement(index)
     except LookupError:
-        holder = next(info for info in reversed(log.segments()) if info.first_index <= index <= info.last_index)
-        return Placement(holder.segment_id, 0)
+        segment = next(info for info in reversed(log.segments()) if info.first_index <= index <= info.last_index)
+        return Placement(segment.segment_id, 0)

@@ -1,8 +1,9 @@
 """Runs the consensus module: ticks it, writes its log to disk, sends its messages and applies committed entries.
 
 Three tasks share the driver. The poller calls back when a write finishes and at the end of each iteration, the ticker counts
-time, and the apply loop reads and applies committed entries that are no longer in memory. The peer streams call ``receive``
-and ``next_append``. Everything between two awaits is one atomic step, and ``advance`` handles the effects of each step.
+time, and the apply loop reads and applies committed entries that are no longer in memory. The *peer streams*, which are the
+connections to the other nodes, call ``receive`` and ``next_append``. Everything between two awaits is one atomic step, and
+``advance`` handles the effects of each step.
 
 On the leader, a *block* of client commands takes this path: ``next_batch`` proposes it as one log entry, the writer thread syncs
 it while the peer streams replicate it, ``batch_written`` reports it to consensus, and ``apply_committed`` applies it.
@@ -421,6 +422,7 @@ class Driver:
 
     # -- writing: see ``batch_writer.BatchSource`` ---------------------------------------------------------------------
     def append_call(self, batch: Ready) -> Callable[[], list[Placement]]:
+        # After a full disk, a cluster member is retrying entries that other nodes may have, so it cannot drop them.
         cannot_wait = not self.alone and self.refuse_until_ns > 0 and not self._probing_for_space
         return partial(self._write_calls.append, batch, self.snapshots, self._may_use_reserve(batch), cannot_wait=cannot_wait)
 
@@ -429,7 +431,7 @@ class Driver:
         return self._source.missing_requests()
 
     def awaits_replication(self) -> bool:
-        """Return whether this node is the leader and its last write is about to be replicated."""
+        """Return whether this node is the leader and expects a quorum to confirm its last write within a few milliseconds."""
         consensus = self.consensus
         if self.alone or consensus.role is not Role.LEADER or consensus.commit_index >= consensus.persisted_index:
             return False
@@ -450,7 +452,7 @@ class Driver:
         self._keep_written(batch.entries, placements, size)
         if batch.messages:
             self._send(batch.messages)
-        if batch.repaired or batch.damaged_incarnation:
+        if batch.repaired or batch.damaged_incarnation:  # this node has regained or lost its right to vote
             self._send(self.consensus.reports_to_voters())
         self.advance()
 
@@ -571,7 +573,7 @@ class Driver:
             self.network.send(to, message)
 
     def _wake_streams(self, *among: NodeId) -> None:
-        """Wake the streams to the given followers (by default, all) that may have an append to send."""
+        """Wake the connections to the given followers (by default, all) for which there may be an append to send."""
         if self.network is not None:
             for name in peers_to_wake(self.consensus, among, commits=not self._writer.has_sent_responses):
                 self.network.wake(name)
@@ -626,7 +628,7 @@ class Driver:
         self._callbacks.call_each(self.answerable_listeners)
 
     async def _apply_loop(self) -> None:
-        """Read and apply, in chunks, committed entries that are not in memory.
+        """Read and apply committed entries that are not in memory, a few megabytes at a time.
 
         This happens after a restart, and on a follower that lags far behind.
         """
@@ -640,7 +642,7 @@ class Driver:
             self.apply_committed()
 
     async def _apply_backlog(self) -> bool:
-        """Read one chunk of committed entries from disk and apply it. Return ``False`` if nothing had to be read."""
+        """Read the next few megabytes of committed entries from disk and apply them. Return ``False`` if none had to be read."""
         first, last = self._applier.applied_index + 1, min(self.consensus.commit_index, self.consensus.persisted_index)
         is_in_memory = bool(self._unapplied) and self._unapplied[0][0].index <= first
         if first > last or is_in_memory:

@@ -1,11 +1,11 @@
 """Detects that two logs belong to different histories, although their indexes and terms match.
 
-Raft assumes that one index and term identify one entry. That fails when a cluster is founded twice under one name, or when its
-founders are restored from different sources, because each history counts its terms from the same number.
+Raft assumes that one index and term identify one entry. That fails when a cluster is created twice under one name, or when its
+initial members are restored from different sources. Each of these *histories* counts its terms from the same number.
 
-Within one history, all entries of a term come from one leader process, whose log time never decreases. So two entries of the same
-term cannot share a history if the one with the lower index has the later log time, or if they have the same index and different
-log times. This holds for uncommitted entries too, and does not depend on any clock being right. Source: ADR 0030.
+Within one history, all entries of a term come from one leader process, whose timestamps (*log time*) never decrease. So two
+entries of the same term cannot share a history if the one with the lower index has the later log time, or if they have the same
+index and different log times. This holds for uncommitted entries too, and does not depend on any clock being right (ADR 0030).
 """
 
 from __future__ import annotations
@@ -24,7 +24,10 @@ def mark_of(entry: LogEntry) -> EntryMark:
 
 
 class HistoryMarks:
-    """The marks of a few entries of this node's log, to compare with its peers': the oldest, and the first of recent terms."""
+    """The index, term and log time (the *mark*) of a few entries of this node's log, for comparison with its peers' logs.
+
+    The oldest marked entry is kept, and so is the first entry of each recent term.
+    """
 
     def __init__(self) -> None:
         self.marks: tuple[EntryMark, ...] = ()
@@ -42,7 +45,7 @@ class HistoryMarks:
             self.add(entry)
 
     def truncated(self, first_gone: LogIndex) -> None:
-        """Drop the marks at and after ``first_gone``."""
+        """Forget the entries from index ``first_gone`` on, which were removed from the log."""
         self._keep(mark for mark in self.marks if mark.index < first_gone)
 
     def _keep(self, marks: Iterable[EntryMark]) -> None:
@@ -50,7 +53,7 @@ class HistoryMarks:
         self._marked_term = self.marks[-1].term if self.marks else 0
 
     def excludes(self, others: Collection[EntryMark]) -> bool:
-        """Return whether any of these entries cannot belong to the same history as this log."""
+        """Return whether the index, term and log time of any of these entries prove that it comes from an unrelated log."""
         return any(_are_incompatible(own, other) for own in self.marks for other in others)
 
 

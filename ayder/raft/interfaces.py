@@ -23,12 +23,12 @@ class BlockSource(Protocol):
         """
 
     def proposed(self, entry: LogEntry) -> None:
-        """Record the log entry created for the block that was just taken."""
+        """Record the log entry that was created for the commands that ``take_block`` has just returned."""
 
     def missing_requests(self) -> int:
         """Estimate how many clients are about to send another request.
 
-        The estimate is the number of requests in the last applied block, minus the number that are pending now.
+        The estimate is the number of requests in the last applied log entry, minus the number that are pending now.
         """
 
     def frees_disk(self, index: LogIndex) -> bool:
@@ -37,8 +37,7 @@ class BlockSource(Protocol):
     def leadership_lost(self) -> None:
         """Handle the loss of leadership.
 
-        Blocks that were already proposed may still be committed by another leader. Blocks that were still queued never will
-        be.
+        Commands that were already proposed may still be committed by another leader. Those that were still queued never will be.
         """
 
     def progressed(self) -> None:
@@ -69,7 +68,7 @@ class Network(Protocol):
         """Queue a message. Delivery is not guaranteed."""
 
     def wake(self, to: NodeId) -> None:
-        """Make the stream to this peer call ``next_append``, because there may be something to send."""
+        """Make the connection to this peer call ``Driver.next_append``, because there may be something to send."""
 
 
 class DriverLog(Protocol):

@@ -139,7 +139,7 @@ class Leader:
         return self.membership.has_quorum(self._heard_since(self.now - self._election_ticks))
 
     def _heard_since(self, tick: int) -> list[NodeId]:
-        """Return this node and the undamaged followers heard from since ``tick``.
+        """Return this node and the followers heard from since ``tick``, except those that have lost data (are damaged).
 
         A damaged follower may have voted for another candidate and lost the record of that vote (ADR 0019).
         """
@@ -147,7 +147,7 @@ class Leader:
         return [self.node_id, *(name for name, progress in known if progress.last_contact >= tick and not progress.damaged)]
 
     def _probe_after_loss(self, progress: Progress) -> None:
-        """Resume probing a follower whose reply is overdue: one election timeout for an append, four for a snapshot."""
+        """Resend to a follower that has not replied to an append for one election timeout, or to a snapshot for four."""
         silence = self.now - progress.last_activity
         if progress.state is ProgressState.SNAPSHOT:
             if progress.waiting and silence > 4 * self._election_ticks:
@@ -215,7 +215,7 @@ class Leader:
         if progress.state is ProgressState.SNAPSHOT or message.index <= progress.match_index:
             return  # a later reply has superseded this rejection
         if progress.state is ProgressState.PROBE and message.index != progress.next_index - 1:
-            return
+            return  # it rejects an earlier append, not the current probe
         index, _ = self._log.last_not_after(message.hint_index, message.hint_term)
         progress.last_activity = self.now
         progress.probe(min(index + 1, message.index))
@@ -247,7 +247,7 @@ class Leader:
         return sum(match.get(name, 0) >= index for name in self.membership.voters)
 
     def _match(self, persisted_index: LogIndex) -> dict[NodeId, LogIndex]:
-        """Return the index up to which each member has synced this leader's log, omitting damaged followers."""
+        """Return the index up to which each member has synced this leader's log, omitting followers that have lost data."""
         match = {name: progress.match_index for name, progress in self.progress.items() if not progress.damaged}
         match[self.node_id] = persisted_index
         return match
@@ -272,9 +272,9 @@ class Leader:
         return [name for name in voters if name not in self.progress or not self.progress[name].damaged]
 
     def _ready_barrier(self, progress: Progress) -> Barrier | None:
-        """Return the barrier (repair target) to send to a damaged follower, or ``None`` until that entry is committed.
+        """Return the entry up to which a follower that lost data must be repaired, or ``None`` until that entry is committed.
 
-        Damaged followers do not count towards that commit. A quorum without this follower therefore holds an entry that is
+        Such followers do not count towards that commit. A quorum without this follower therefore holds an entry that is
         missing from the log of any candidate that the follower may have voted for earlier (ADR 0019).
         """
         barrier = progress.barrier
@@ -322,7 +322,7 @@ class Leader:
         return self._append(progress, prev_term, tuple(entries))
 
     def _empty_append(self, progress: Progress, prev_term: Term) -> AppendEntries | None:
-        """Return an empty append if one is needed to probe the follower's log or to convey the commit index or a barrier."""
+        """Return an empty append if one is needed to probe the follower's log, or to send the commit index or a repair target."""
         knows_commit = progress.sent_commit_index >= min(self._log.commit_index, progress.match_index)
         is_informed = knows_commit and (progress.has_sent_barrier or self._ready_barrier(progress) is None)
         if progress.state is ProgressState.REPLICATE and (progress.inflight or is_informed):
@@ -424,7 +424,7 @@ class Leader:
         return all(self.progress[name].match_index == log.last_index for name in reachable)
 
     def _voters_heard_since(self, tick: int) -> list[NodeId]:
-        """Return the other undamaged voters that have been heard from since ``tick``."""
+        """Return the other voters that have been heard from since ``tick``, except those that have lost data."""
         return [name for name in self._heard_since(tick) if name != self.node_id and name in self.membership.voters]
 
     def resign(self) -> None:
@@ -442,7 +442,7 @@ class Leader:
     def is_caught_up(self, peer: NodeId) -> bool:
         """Return whether a learner can be promoted (thesis 4.2.1).
 
-        It must have replied recently, be undamaged, and lag by at most ``catch_up_entries``.
+        It must have replied recently, need no repair, have an entry of this term, and lag by at most ``catch_up_entries``.
         """
         progress = self.progress[peer]
         return (

@@ -32,7 +32,7 @@ async def confirm(driver: Driver) -> None:
 
 
 async def settle(driver: Driver, propose: Callable[[], LogEntry]) -> None:
-    """Propose a change and wait until it is committed and any joint configuration has been left.
+    """Propose a membership change and wait until it is committed. For a change of voters, wait for both of its entries.
 
     The caller must set a timeout. Errors from ``propose`` propagate. Raises ``AyderError`` (commit_timeout) if leadership is
     lost before the change is committed.

@@ -52,7 +52,7 @@ class VoteReply:
 
 @attrs.frozen(slots=True)
 class Barrier:
-    """The entry up to which a follower that lost synced data must be repaired, valid for one ``incarnation`` of that follower.
+    """The entry up to which a follower that lost synced data must be repaired. ``incarnation`` identifies that loss of data.
 
     The node may vote again once its log is verified and synced up to ``index``, in the term of the message with the barrier.
     """
@@ -97,7 +97,8 @@ class AppendReply:
 class Heartbeat:
     """A leader's heartbeat.
 
-    Followers echo ``round``. A quorum of echoes proves that the sender was still the leader when the round began.
+    ``round`` is its sequence number, which followers echo. A quorum of echoes proves that the sender was still the leader
+    when it sent the heartbeat.
     """
 
     term: Term
@@ -164,7 +165,7 @@ class FoundingQuery:
 
 @attrs.frozen(slots=True)
 class FoundingReply:
-    """The reply to ``FoundingQuery``, valid only for the given ``incarnation`` of the requester.
+    """The reply to ``FoundingQuery``. It echoes ``incarnation``, so that a requester that has lost data since can ignore it.
 
     ``blank`` means that the sender has no term, vote or entry.
     """
@@ -226,12 +227,12 @@ class PeerReport:
     receiver_run_id: int
     """The receiver's ``run_id`` as known to the sender, or 0 if it knows none yet."""
     remembered: HighWater
-    """The highest values that the sender saw from the receiver before the process ``receiver_run_id`` started."""
+    """The highest start count, term and confirmed index that the sender saw from the receiver's earlier processes."""
     asks: bool = False
     """Whether the sender wants a report in return."""
     damaged: bool = False
     copied: bool = False
-    """Whether the sender is damaged only because it was started on a stale data directory."""
+    """Whether the only reason for ``damaged`` is that the sender was started on an old copy of its data directory."""
     wall_clock_ms: int = 0
     """The sender's wall clock when the message was sent, in milliseconds since the Unix epoch."""
     log_time_ms: int = 0

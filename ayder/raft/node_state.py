@@ -53,7 +53,7 @@ class Ready:
     repaired: bool = False
     messages: tuple[Outbound, ...] = ()
     damaged_incarnation: int = 0
-    """The log's new incarnation if the data directory was found to be stale, otherwise 0."""
+    """If the data directory turned out to be an old copy, the new number that identifies this loss of data. Otherwise 0."""
     remembered: StartRecord | None = None
     """The record of this node's starts and of what it has seen of its peers, or ``None`` if it need not be written."""
 
@@ -65,7 +65,7 @@ class Ready:
 
     @property
     def holds_back_replies(self) -> bool:
-        """Whether the batch writes state that every reply depends on: the term or the incarnation."""
+        """Whether the batch writes state that every reply depends on: the term, or the fact that this node has lost data."""
         return self.hard_state is not None or self.damaged_incarnation > 0
 
 
@@ -86,7 +86,7 @@ class NodeState:
     * ``voters`` are the initial members, used until the log or a snapshot provides a configuration.
     * ``spread(n)`` returns a random number from 0 to n - 1. Every group with more than one node needs it.
     * ``snapshot`` is the newest snapshot on disk, and ``memberships`` are the MEMBERSHIP entries after it.
-    * ``incarnation`` and ``damaged`` are the values recorded by the log store (guarantee R-16).
+    * ``damaged`` means that the node lost synced data and is not yet repaired. ``incarnation`` grows with each such loss.
     * ``had_log`` means that an earlier log was set aside as unusable. Such a node is empty but cannot bootstrap a cluster.
     * ``start`` describes this start and what was recorded before it. It is ``None`` on a standalone node.
     """
@@ -152,6 +152,7 @@ class NodeState:
         self._draw_timeout()
 
     def _draw_timeout(self) -> None:
+        """Restart the election timer with a new random timeout."""
         self._ticks_waited = 0
         self._timeout_ticks = self._election_ticks + self._spread(self._election_ticks)
 
@@ -252,8 +253,8 @@ class NodeState:
         """Return whether the state at ``applied_index`` may still refer to records that have been deleted from disk.
 
         This can happen after the state is loaded from a checkpoint or snapshot, because the commands that removed those
-        records come later in the log. It ends once the log is applied up to the index that was committed when segments were
-        last removed.
+        records come later in the log. It ends once a leader has applied the first entry of its term, or a follower has applied
+        everything up to the first append that it received.
         """
         settled = self.term_start_index if self.leadership is not None else self._settled_index
         return not settled or applied_index < settled
@@ -336,7 +337,7 @@ class NodeState:
         changed = self._hard_state_changed or self.repair.unsaved or self.memory.is_due
         if not (self.log.unwritten or changed or self._send_after_sync or self._snapshot_to_install or repaired):
             return None
-        if repaired and self.voted_for is None and self.current_term:
+        if repaired and self.voted_for is None and self.current_term:  # the lost data may have included a vote in this term
             self.voted_for = self.repair.vote(self.current_term)
             self._hard_state_changed |= self.voted_for is not None
         state = HardState(self.current_term, self.voted_for) if self._hard_state_changed else None
@@ -351,7 +352,7 @@ class NodeState:
         return self.in_flight
 
     def _reply(self, to: NodeId, message: Message) -> None:
-        """Send a reply that depends on no log entry. It is held back only until the current term and incarnation are synced."""
+        """Send a reply that depends on no log entry. It waits only until the term, and any record of lost data, are synced."""
         is_being_written = self.in_flight is not None and self.in_flight.holds_back_replies
         if self._hard_state_changed or self.repair.unsaved or is_being_written:
             self._send_after_sync.append(Outbound(to, message))

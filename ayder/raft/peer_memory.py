@@ -21,7 +21,7 @@ from ayder.storage.start_record import MAX_PEERS, HighWater, PeerRecord, StartRe
 
 
 class PeerMemory:
-    """The in-memory record of the highest values seen from each peer. Also decides when to write that record to disk.
+    """Records the highest start count, term and committed index seen from each peer, and decides when to write them to disk.
 
     ``start`` is the record read from disk, or ``None`` if none is kept. Changes are written every ``interval_ticks``.
     """
@@ -29,7 +29,7 @@ class PeerMemory:
     def __init__(self, start: StartRecord | None, interval_ticks: int) -> None:
         self._start = start
         self.reports: dict[NodeId, PeerReport] = {}
-        """The latest report from each peer. Cleared when this node gives up its vote."""
+        """The latest report from each peer. Cleared when this node finds that its own data directory is an old copy."""
         self._peers: dict[NodeId, PeerRecord] = dict(start.peers) if start is not None else {}
         self._written = start
         self.copied_incarnation = start.copied_incarnation if start is not None else 0
@@ -47,7 +47,7 @@ class PeerMemory:
         return self._ticks_left <= 0 and self._start is not None
 
     def should_report(self, confirmed_index: LogIndex) -> bool:
-        """Return whether the leader's confirmed index has risen since the last call, so that its followers must be told."""
+        """Return whether the leader's synced and committed index has risen since the last call, so followers must be told."""
         has_risen = confirmed_index > self._reported_index
         self._reported_index = confirmed_index
         return has_risen and self._start is not None
@@ -67,7 +67,7 @@ class PeerMemory:
         self.reports[report.sender] = report
         known = self.of(report.sender)
         now = HighWater(report.incarnation, report.starts, report.term, report.confirmed_index)
-        if report.run_id == known.run_id:
+        if report.run_id == known.run_id:  # the peer has not restarted since its last report
             if report.incarnation > known.seen.incarnation:
                 self.hurry()
             self._peers[report.sender] = attrs.evolve(known, seen=known.seen.raised(now))
@@ -85,7 +85,7 @@ class PeerMemory:
                 self._peers[follower.peer] = attrs.evolve(known, seen=seen)
 
     def of(self, peer: NodeId) -> PeerRecord:
-        """Return the highest values seen from one peer, or an empty record if the peer is unknown."""
+        """Return the highest start count, term and committed index seen from a peer, or an empty record if it is unknown."""
         return self._peers.get(peer, PeerRecord())
 
     def take(

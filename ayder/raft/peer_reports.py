@@ -3,7 +3,8 @@
 The reports reveal a *stale* data directory: an old copy, such as a restored disk snapshot, that lacks votes or entries which the
 node has acknowledged since. ``rollback.py`` makes the comparison. This module decides when a report is sent and what must be
 written first. If this node turns out to be stale, it marks the node as *damaged*, so that it does not vote until it is repaired
-(``repair.py``). See guarantee R-16 and ADR 0030.
+(``repair.py``). Each such loss of data increases the node's *incarnation* number. A node's *confirmed index* is the last entry
+that it has synced and knows to be committed. See guarantee R-16 and ADR 0030.
 """
 
 from __future__ import annotations
@@ -32,7 +33,7 @@ class ReportingNode(NodeState):
     def report_to(self, peer: NodeId) -> PeerReport:
         """Build the report that tells a peer this node's state and what this node remembers about that peer.
 
-        The peer records the term and the confirmed index, so the report contains only values that are already on disk.
+        The peer will later compare the term and ``confirmed_index`` with this node's disk, so both must already be synced.
         """
         known, check = self.memory.of(peer), self.rollback
         return PeerReport(
@@ -51,7 +52,7 @@ class ReportingNode(NodeState):
 
     @property
     def is_stale(self) -> bool:
-        """Whether this node is damaged only because it was started on a stale data directory."""
+        """Whether this node awaits repair only because it was started on an old copy of its data directory."""
         return self.damaged and self.memory.copied_incarnation == self.repair.incarnation
 
     @property
@@ -61,8 +62,8 @@ class ReportingNode(NodeState):
     def _tick_reports(self) -> None:
         """Query the peers that have not replied, and schedule the peer record to be written once per election timeout.
 
-        A leader also reports its confirmed index at the heartbeat interval. Its own copy counts towards the quorum, and
-        followers get no acknowledgement that would tell them about that copy.
+        At each heartbeat, a leader also reports how far its own log is synced and committed. Followers have no other way to
+        learn that, and need it to detect if the leader later restarts on an old copy of its data.
         """
         if self.memory.tick():
             self.remember()
@@ -106,7 +107,7 @@ class ReportingNode(NodeState):
         return bool(reason)
 
     def _give_up_vote(self, incarnation: int) -> None:
-        """Mark this node as damaged, in a new incarnation. No reply is sent until that is on disk."""
+        """Record a loss of data, numbered ``incarnation``. The node sends no reply until that is on disk, and does not vote."""
         self.memory.copied_incarnation = 0 if self.damaged else incarnation
         self.repair = Repair(incarnation, damaged=True, unsaved=True)
         self._had_log = True

@@ -3,7 +3,7 @@
 A follower is in one of three states:
 
 * *probe*: the point where the logs match is unknown. One append is sent at a time, and the reply is a match or a hint.
-* *replicate*: the logs match at ``match_index``. Appends are pipelined, within the window.
+* *replicate*: the logs match at ``match_index``. Appends are pipelined, up to a *window* of unacknowledged ones (``Limits``).
 * *snapshot*: the follower needs compacted entries, so it is only offered a snapshot.
 
 A follower that has lost synced data reports that it is *damaged*, in a new *incarnation*. The leader then sets a *barrier*: a new
@@ -85,7 +85,7 @@ class Progress:
     """The follower's newest reported incarnation (a number that grows when it loses data), or -1 if it has not replied."""
     damaged: bool = False
     barrier: Barrier | None = None
-    """The entry up to which a damaged follower must be repaired. It is proposed after the damage is seen."""
+    """The entry up to which a follower that lost data must be repaired. It is proposed after the loss is reported."""
     has_sent_barrier: bool = False
     """Whether the last append carried the barrier."""
     undamaged_incarnation: int = -1

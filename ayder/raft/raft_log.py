@@ -135,8 +135,8 @@ class RaftLog:
     def forked_before(self, prev_index: LogIndex, entries: Sequence[LogEntry]) -> LogIndex | None:
         """Return the index of an entry that differs from the leader's despite having the same term, or ``None``.
 
-        Log time never decreases within a log. If appending ``entries`` would make it decrease, two nodes were leader in the
-        same term because a member lost its vote record.
+        Timestamps never decrease within a log. If the leader's ``entries`` are older than an entry that precedes them here,
+        two nodes must have been leader in the same term, because a member lost the record of its vote.
         """
         index, log_time_ms = self._newest_time
         if index <= prev_index and entries and entries[0].log_time_ms < log_time_ms:

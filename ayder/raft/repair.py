@@ -1,5 +1,7 @@
 """The follower's part of repair: a node that lost synced data does not vote until the quorum has restored it.
 
+Until then the node is *damaged*. Each loss starts a new *incarnation*, a number that tells old replies from new ones.
+
 The term and the vote may be lost along with the data, so a replaced disk, a truncated log and a new directory are all the
 same case. Entries that this node acknowledged may be committed although it no longer has them, and a candidate that it voted
 for may still be campaigning. The node therefore does not vote, and leaders do not count it, until one of three conditions
@@ -11,8 +13,6 @@ holds:
 * *Restore agreement*: the whole cluster was restored and resumes together (``restore_agreement.py``).
 * *Bootstrap*: every other initial member (founder) has told this incarnation that it has no term, vote or entry. There has
   then been no leader yet, unless more than a minority of the founders lost their disks.
-
-Until then the node is *damaged*. Each loss starts a new *incarnation*, a number that tells old replies from new ones.
 
 Invariant: the damaged flag is cleared only by a barrier of the current term and this incarnation, or by all nodes together.
 References: guarantee R-16; FAST'18; ADR 0019 has the full argument.
@@ -60,7 +60,10 @@ class Repair:
         return sorted(self._unheard) if self.damaged and self._may_found else []
 
     def founder_is_blank(self, node_id: NodeId, incarnation: int) -> None:
-        """Record that another initial member has no term, vote or entry. Replies to an earlier incarnation are ignored."""
+        """Record that another initial member has no term, vote or entry.
+
+        The reply is ignored if ``incarnation`` is outdated, which means that this node has lost data since it asked.
+        """
         if incarnation == self.incarnation:
             self._unheard.discard(node_id)
 
@@ -76,10 +79,10 @@ class Repair:
             self._barrier = _ReceivedBarrier(term, barrier.index, leader_id)
 
     def is_due(self, term: Term, verified_index: LogIndex) -> bool:
-        """Return whether this damaged node may vote again.
+        """Return whether this node, which has lost data, may now vote again.
 
-        That is the case once its log has reached the barrier sent in ``term``, the cluster turns out to be new, or all voters
-        resume together after a restore.
+        That is the case once its log has reached the entry that the leader of ``term`` asked for (the barrier), the cluster
+        turns out to be new, or all voters resume together after a restore.
         """
         reached = self._barrier is not None and self._barrier.term == term and verified_index >= self._barrier.log_index
         return self.damaged and (reached or self.founds or self.resumes_after_restore)

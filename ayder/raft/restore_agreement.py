@@ -1,8 +1,9 @@
 """Decides how a cluster restored from disk snapshots resumes when a majority of its data directories are stale.
 
-Disk snapshots of several machines are never taken at the same instant. The newest one therefore remembers more about the
-other nodes than they do, so all the others lose their vote, and there will never be an undamaged majority to repair them. But
-if every voter is present, no node can know more than they do together, and they resume from the most complete log among them.
+Disk snapshots of several machines are never taken at the same instant. The node with the newest one therefore remembers votes
+and entries of the others that their own disks lack. Those disks count as *stale*, so their nodes are marked as *damaged* and
+stop voting, which leaves no majority to repair them. But if every voter is present, nothing that was restored is missing, so
+they can all resume from the most complete log among them.
 
 Invariant: the cluster never resumes before every voter has reported, and never with a disk that lost data or was wiped,
 because such a log says nothing about what the node had acknowledged. See ADR 0030.
@@ -30,7 +31,7 @@ class RestoreAgreement:
 
 
 def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerReport]) -> RestoreAgreement | None:
-    """Return the agreement under which stale nodes regain their votes without a repair, or ``None`` if they must wait.
+    """Return the conditions under which nodes restored from old disk snapshots may vote again, or ``None`` if they must wait.
 
     ``reports`` holds the latest report from each node, including this one.
     """
@@ -39,7 +40,7 @@ def restore_agreement(membership: Membership, reports: Mapping[NodeId, PeerRepor
         return None
     voter_reports = [reports[name] for name in voters]
     can_be_repaired = membership.has_quorum([report.sender for report in voter_reports if not report.damaged])
-    has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)
+    has_lost_disk = any(report.damaged and not report.copied for report in voter_reports)  # ``copied`` means only stale
     if can_be_repaired or has_lost_disk:
         return None
     newest_term = max(report.term for report in voter_reports)

@@ -3,7 +3,8 @@
 A restored disk snapshot contains a valid log, so the node cannot tell by itself that its latest votes and acknowledgements
 are missing. Its peers did receive them, so the node queries its peers at startup. It does not vote until it forms a majority
 with the peers that replied, and each remaining peer is unreachable or has had half an election timeout to reply. A reply that
-shows the directory to be stale makes the node *damaged*, in a new *incarnation* (``repair.py``).
+shows the directory to be stale makes the node *damaged*: it does not vote until it is repaired (``repair.py``). Each such loss of
+data increases the node's *incarnation* number.
 
 If a majority was stale, nothing may reveal that in time, and the cluster loses entries. This node notices that later, when the
 leader's log conflicts with its own committed entries. It records the ``contradiction`` and stops participating.
@@ -23,9 +24,10 @@ from ayder.storage.start_record import StartRecord
 
 
 class RollbackCheck:
-    """The stale-directory check for one start. If ``start`` is ``None``, starts are not counted and the node may vote.
+    """Checks with the peers, once per start, that this node's data directory is not an old copy.
 
-    ``term`` and ``last_index`` describe the log as found on disk. ``patience_ticks`` is half an election timeout.
+    If ``start`` is ``None``, nothing is checked and the node may vote. ``term`` and ``last_index`` describe the log as found on
+    disk. ``patience_ticks`` is how long to wait for peers that do not reply.
     """
 
     def __init__(self, start: StartRecord | None, node_id: NodeId, term: Term, last_index: LogIndex, patience_ticks: int) -> None:
@@ -100,10 +102,9 @@ class RollbackCheck:
     def reported(self, report: PeerReport, incarnation: int, committed_term: Term) -> str:
         """Return the report's evidence that this node started on a stale data directory, or an empty string.
 
-        ``incarnation`` is the current incarnation, and ``committed_term`` is the term of the last entry known to be
-        committed. A reply may arrive after this node was allowed to vote. If ``committed_term`` is by then later than any
-        term that the peer remembers, a leader elected since has brought this log up to date, as in a repair, and the reply is
-        ignored.
+        ``incarnation`` is the number that grows each time this node loses data. ``committed_term`` is the term of the last
+        entry known to be committed. A late report is ignored if the check has passed and ``committed_term`` is later than any
+        term that the peer remembers, because a newer leader has then brought this log up to date.
         """
         self._reported.add(report.sender)
         if not self.run_id or report.receiver_run_id != self.run_id:

@@ -3,11 +3,11 @@
 A snapshot is a *set* of files, called *parts*. The leader *pins* the set, which keeps its files available during the
 transfer.
 
-``InstallSnapshot`` carries only the manifest, so it is an *offer*. The follower holds it back, requests the parts with
-``SnapshotRequest``, and passes it to consensus once all parts are on disk and verified. The follower sets the pace: the
-leader sends one chunk per request, when the stream to that follower asks for its next message. Queued heartbeats therefore go
-first, and nothing is read ahead. A transfer survives reconnections and leader changes, because the next offer of the same set
-resumes it. The files are handled in ``storage/snapshots/``.
+``InstallSnapshot`` carries only the list of parts (the *manifest*), so it is an *offer*. The follower holds it back, requests the
+parts with ``SnapshotRequest`` in *chunks* of 256 KiB, and passes the offer to consensus once all parts are on disk and verified.
+The follower sets the pace: the leader sends one chunk per request, when the connection to that follower asks for its next
+message. Queued heartbeats therefore go first, and nothing is read ahead. A transfer survives reconnections and leader changes,
+because the next offer of the same set resumes it. The files are handled in ``storage/snapshots/``.
 
 Invariants: at most ``WINDOW`` chunks are requested at a time, and at most that many are buffered; a leader holds one chunk
 per peer and one pinned set; every wait has a timeout; a set unused for ``PIN_IDLE_S`` is released. Reference: thesis 5.1 -
@@ -147,11 +147,11 @@ class SnapshotSender:
         self._requests.pop(peer, None)
 
     def has_requests(self, peer: NodeId) -> bool:
-        """Return whether this peer has requested chunks that have not been sent yet."""
+        """Return whether this peer has requested snapshot data that has not been sent yet."""
         return bool(self._requests.get(peer))
 
     async def next_chunk(self, peer: NodeId) -> SnapshotChunk | None:
-        """Return the next chunk that this peer requested, or ``None`` if there is no request."""
+        """Return the next piece of a snapshot file that this peer requested, or ``None`` if there is no request."""
         requests = self._requests.get(peer)
         if not requests:
             return None
@@ -175,14 +175,14 @@ class SnapshotSender:
         return data
 
     def _verify(self, part: Part, request: SnapshotRequest, data: bytes) -> None:
-        """Checksum a part as it is sent, and give up the snapshot if the file has been damaged since it was pinned.
+        """Checksum a snapshot file as it is sent, and discard the snapshot if the file has become corrupt.
 
-        A follower would otherwise reject it and ask for it again, which keeps it pinned forever.
+        A follower would otherwise reject the file and request it again forever, so the snapshot would never be replaced.
         """
         length, crc = 0, 0
         if request.offset and request.part in self._checksums:
             length, crc = self._checksums[request.part]
-        if request.offset != length:
+        if request.offset != length:  # only data that is read in sequence from the start can be checksummed
             return
         length, crc = self._checksums[request.part] = length + len(data), crc32c(data, crc)
         if length == part.size and crc != part.crc:
@@ -206,7 +206,7 @@ class SnapshotSender:
                 await self._replace(None)
 
     async def _recover(self) -> None:
-        """After ``pin`` failed, try to write a checkpoint, and pause before the next attempt (guarantee R-17).
+        """Try to write a checkpoint because no snapshot was available, and pause before the next attempt (guarantee R-17).
 
         A checkpoint can only be written once the log is committed, and the quorum for that may depend on the very follower that
         needs the snapshot. So a leader that cannot commit its log during the pause transfers leadership.
@@ -379,7 +379,7 @@ class SnapshotReceiver:
                 logger.info("a snapshot was installed", extra={"index": message.snapshot.meta.index})
 
     async def _receive_part(self, manifest: Manifest, number: int, part: Part, received: int) -> None:
-        """Download the rest of a part whose first bytes are already on disk. If its checksum fails, start over once."""
+        """Download a snapshot file, of which ``received`` bytes are already on disk. If its checksum fails, start over once."""
         for _ in range(2):
             if await trio.to_thread.run_sync(self._incoming.is_complete, part):
                 return

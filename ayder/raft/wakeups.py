@@ -67,7 +67,7 @@ class Ticks:
         self._leader_heard = self._delivered - self._election_ticks
 
     def plan(self, now: float, applied_index: LogIndex, *, may_skip: bool) -> float:
-        """Return the time at which to wake up. ``may_skip`` means that nothing but consensus needs ticks at the moment."""
+        """Return the time at which to wake up. With ``may_skip``, ticks at which consensus has no work are slept through."""
         before, self._delivered = self._delivered, self._number(now)
         self._leader_heard += self._delivered - before  # dropped ticks: the process was suspended and could not hear a leader
         self._due = self._delivered + (max(1, self._skippable(applied_index)) if may_skip else 1)

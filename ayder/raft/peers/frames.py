@@ -19,7 +19,7 @@ from crc32c import crc32c
 
 _VERSION = 1
 _HEADER = struct.Struct("<IIBB")
-_COVERED = struct.Struct("<IBB")
+_COVERED = struct.Struct("<IBB")  # the header fields that the checksum covers: length, type and version
 FRAME_HEADER_BYTES = _HEADER.size
 _LENGTH_BYTES = 4
 _PREFIX_BYTES = 8

@@ -246,14 +246,14 @@ class PeerNetwork:
             outbound.join(cluster_id)
 
     def reported(self, report: PeerReport) -> None:
-        """Record the clock readings and erasure progress from a peer's report, for ``status``."""
+        """Record, for ``status``, a peer's clock readings and the latest data erasure that it has completed."""
         if report.sender in self._outbound:
             clocks = PeerClocks(report.wall_clock_ms, report.log_time_ms, system_clocks.boot_clock_ns())
             self._clocks[report.sender] = clocks
             self._erased[report.sender] = report.erased_index
 
     def _stamped(self, message: Message) -> Message:
-        """Fill in the current clocks and erasure progress if the message is a ``PeerReport``."""
+        """If the message is a ``PeerReport``, fill in this node's clocks and the latest data erasure that it has completed."""
         if not isinstance(message, PeerReport):
             return message
         return attrs.evolve(

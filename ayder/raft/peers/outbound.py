@@ -279,7 +279,7 @@ class OutboundPeer:
         """Run the sending or receiving half of the connection, and cancel both halves when it fails."""
         try:
             await side(stream)
-        except Refused as refused:
+        except Refused as refused:  # after the handshake, this means that another process has this node's id
             if not self.has_duplicate:
                 logger.error("%s refuses this node: %s", self.peer, refused.reason)
             self.has_duplicate, self.refusal = True, refused.reason
@@ -307,7 +307,7 @@ class OutboundPeer:
         raise ProtocolError("the peer sent unexpected data on an outgoing connection")
 
     async def _until_accepted(self) -> None:
-        """Clear the duplicate-process flag once the connection has lasted longer than the peer would need to reject it."""
+        """Clear ``has_duplicate`` once the peer has had time to reject this process as a duplicate, and has not done so."""
         await trio.sleep(2 * self._limits.duplicate_timeout_s)
         self.has_duplicate, self.refusal = False, ""
 

@@ -169,13 +169,14 @@ def _may_be_single_entry(size: int, start: bytes) -> bool:
     """
     if size > _MAX_ENTRY_FRAME_BYTES:
         return False
+    # The header ends with the type byte and the version byte.
     if len(start) >= FRAME_HEADER_BYTES and start[FRAME_HEADER_BYTES - 2] != FrameType.APPEND_ENTRIES:
         return False
     entry_at = FRAME_HEADER_BYTES + _APPEND.size
     if len(start) < entry_at + _BARRIER.size + _ENTRY.size:
         return True  # too few bytes have arrived to tell
     *_, count, flags = _APPEND.unpack_from(start, FRAME_HEADER_BYTES)
-    if flags & _FIRST:
+    if flags & _FIRST:  # the append has a barrier
         entry_at += _BARRIER.size
     _, _, payload_bytes, _ = _ENTRY.unpack_from(start, entry_at)
     return bool(count == 1 and entry_at + _ENTRY.size + payload_bytes == size)
