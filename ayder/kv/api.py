@@ -100,7 +100,7 @@ class KvApi:
         reject a new key.
         """
         self.was_erased: Callable[[bytes], bool] = lambda stored: False
-        """A function that returns whether a stored key was named in an erasure."""
+        """A function that returns whether a user has asked to erase this key, which is given with its namespace prefix."""
 
     @property
     def store(self) -> KvStateMachine:
@@ -144,7 +144,7 @@ class KvApi:
         names the empty key, which never exists, and fails in the same way.
         """
         store, stored = self._store, self.stored_key(namespace, key)
-        if expected > store.revision or not self.was_erased(stored):
+        if expected > store.revision or not self.was_erased(stored):  # a future version may exist when the put is applied
             return body
         try:
             current = store.version_at(stored, store.log_time_ms)
@@ -218,7 +218,7 @@ class KvApi:
     def check_capacity(self, size_bytes: int = 0) -> None:
         """Raise ``AyderError`` (storage_full, kv_full or overloaded) if the store cannot accept a put of this size.
 
-        Only applied commands use space in the map, so a successful check stays valid until the next entry is applied.
+        Only applied commands use space in LMDB, so a successful check stays valid until the next entry is applied.
         """
         backend = self._store.backend
         if backend.shortage and backend.reusable_bytes < _COPIES * (self._store.overlay_bytes + size_bytes):
@@ -373,7 +373,7 @@ class KvApi:
         return prefix
 
     def stored_key(self, namespace: str, key: bytes) -> bytes:
-        """Return the namespace and key as one stored key. Raises ``AyderError`` (invalid_request) if either is invalid."""
+        """Join the namespace and key into the key that LMDB stores. Raises ``AyderError`` if either is invalid."""
         stored = (self._prefixes.get(namespace) or self._prefix(namespace)) + key
         if not key:
             raise AyderError(ErrorCode.INVALID_REQUEST, "a key must not be empty", parameter="key")

@@ -1,5 +1,8 @@
 """The interface of KV storage backends, which LMDB and the in-memory backend implement.
 
+An *item* is a key's encoded version, expiry time and value. The *revision* counts the store's changes, and the *history* lists
+the recent changes for watchers.
+
 All calls are synchronous. As in ``storage/interface.py``, methods are grouped by the threads that may call them:
 
 * *memory*: take a few microseconds and never wait for the writer, so the event loop may call them.
@@ -118,7 +121,7 @@ class KvBackend(Protocol):
 
     @property
     def reusable_bytes(self) -> int:
-        """During a ``shortage``, the number of bytes that can still be written into the space of removed items."""
+        """While the backend cannot grow, the number of bytes that can still be written into the space of deleted keys."""
 
     def fill_ratio(self) -> float:
         """Return the fraction of the configured size in use. It can exceed 1."""

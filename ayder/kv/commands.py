@@ -71,7 +71,7 @@ def stored_key(namespace: str, key: bytes) -> bytes:
 
 
 def fence_key(stream: str) -> bytes:
-    """Return the stored key of a continuous query's fence, the item that decides which of its commands take effect."""
+    """Return the internal key that holds a continuous query's last step number, by which duplicate steps are rejected."""
     return stored_key(FENCES, stream.encode())
 
 
@@ -84,7 +84,7 @@ def split_key(stored: bytes) -> tuple[str, bytes]:
 
 
 def encode_put(key: bytes, value: bytes, expected: int, ttl_ms: int) -> bytes:
-    """Encode the body of a put command. ``key`` is a stored key."""
+    """Encode the body of a put command. ``key`` includes its namespace prefix."""
     return _PUT.pack(expected, ttl_ms, len(key)) + key + value
 
 
@@ -101,7 +101,7 @@ def decode_put(payload: bytes, position: int, length: int) -> KvPut:
 
 
 def encode_delete(key: bytes, expected: int) -> bytes:
-    """Encode the body of a delete command. ``key`` is a stored key."""
+    """Encode the body of a delete command. ``key`` includes its namespace prefix."""
     return _DELETE.pack(expected, len(key)) + key
 
 

@@ -1,8 +1,9 @@
 """Anonymises erased KV keys in archived commands and exports, so that later commands can still be applied.
 
-An erased key cannot simply be dropped: every change consumes a revision, and later conditions, even on other keys, refer to
-those revisions. Instead, the key gets an opaque name in an internal namespace and an empty value. It is then updated, deleted
-and expired exactly as before.
+A key is *erased* when a user asks to remove every trace of it. It cannot simply be dropped from archived log entries and from
+*exports* (full copies of the store): every change takes the next revision number, and later conditional writes, even of other
+keys, refer to those numbers. Instead, the key gets an opaque name in an internal namespace and an empty value. It is then
+updated, deleted and expired exactly as before.
 """
 
 from __future__ import annotations

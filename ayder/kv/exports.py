@@ -142,7 +142,7 @@ class KvExports:
         index = view.stats.applied_index
         if not overwrite and index in self.indexes() and index not in self._damaged:
             return index
-        # An export that fails halfway would hand the space that it drew from the reserve to other programs.
+        # Check first: a failed export is deleted, and other programs could then take the reserved disk space that it used.
         if view.stats.live_bytes > self.files.free_bytes(self._directory):
             raise StorageFull(f"an export to {self._directory} needs at least {view.stats.live_bytes} bytes of free space")
         path = self.path(index)

@@ -8,7 +8,8 @@ A change moves through four stages:
 4. *Exported*: it is in an export, a verified file that holds the whole store (``exports.py``).
 
 LMDB is only a cache that can be rebuilt from an export and the log after it. The log cleaner therefore calls ``release`` before
-it removes segments, and ``release`` syncs and exports as necessary.
+it removes segments, and ``release`` syncs and exports as necessary. The *state hash* changes with every change of the store, so
+equal hashes show that an export or the backend is up to date.
 
 Invariants (ADR 0020):
 
@@ -57,6 +58,7 @@ _TRUST_S: Final = 5.0
 _FULL_RETRY_S: Final = 1.0
 _MIN_ALLOCATION_BYTES: Final = 256 << 10
 _ALLOCATIONS: Final = 6
+"""How many times a flush on a full disk takes space from the log's reserve, each time twice as much."""
 _MAX_HOLD_S: Final = 5.0
 _UNKNOWN_HASH: Final = b""
 """A placeholder that never equals a real state hash."""
@@ -197,7 +199,7 @@ class KvFlusher:
         try:
             await self._in_writer(lambda: backend.write(batch))
         except BaseException as error:
-            if self._batch is batch:
+            if self._batch is batch:  # otherwise a snapshot has replaced the store, and the changes are obsolete
                 self._store.thaw()
             self._report_if_damaged(error)
             raise
@@ -305,10 +307,10 @@ class KvFlusher:
         return True
 
     def _exported(self, limit: LogIndex) -> tuple[LogIndex, LogIndex, bytes]:
-        """Return the log index of the newest intact KV export file, then the index and state hash of the base export.
+        """Return (newest index, base index, base state hash) for the KV export files. This method blocks.
 
-        The base export is the newest one at or before ``limit``. If it is missing or corrupt, its index is 0. This method
-        blocks.
+        The first is the log index of the newest intact export. The *base* is the newest export at or before ``limit``; if it
+        is missing or corrupt, its index is 0.
         """
         exports = self._exports
         assert exports is not None
@@ -422,8 +424,8 @@ class KvFlusher:
     def wait_for_writer(self) -> None:
         """Block the event loop, for a few seconds at most, until the current batch is written.
 
-        This is needed before a synchronous repair, and when changes arrive faster than they are flushed. Admission control
-        prevents the latter on a leader, but a follower must apply whatever the leader admitted.
+        This is needed before a synchronous repair, and when changes arrive faster than they are flushed. A leader rejects
+        requests in that case, but a follower must apply whatever the leader accepted.
         """
         if self._store.flushing:
             self._batch_written.wait(_MAX_HOLD_S)

@@ -4,8 +4,9 @@ The deduplication state is kept in internal items of the store, so it is part of
 on every node. The first result is recorded even if it was a rejection: a delayed duplicate must not succeed after the client
 was told that the request failed (guarantee API-0).
 
-An *identity* is the namespace and idempotency key as one stored key. Identities are compared in full, never by hash alone
-(guarantee I-1). The ``_retries`` namespace contains:
+A KV_ONCE command wraps a put or delete together with its *identity*: the namespace followed by the idempotency key. Identities
+are compared in full, never by hash alone (guarantee I-1). Each namespace remembers a *window* of recent identities, which are
+numbered in order of arrival. The ``_retries`` namespace contains:
 
 * ``k`` + BLAKE2b-256 of the identity → request digest, sequence number, log index, log time, result, identity.
 * ``o`` + namespace + u64 sequence number (big-endian) → that hash.
@@ -75,7 +76,7 @@ class Window(NamedTuple):
     """Minimum time, in seconds, that a key is kept. Always 0 below feature level 2, because older releases ignore it."""
 
     def keeps(self, held: int, age_ms: int) -> bool:
-        """Return whether the oldest key may stay when one is added. It is ``age_ms`` old, and the window has ``held`` keys."""
+        """Return whether the oldest of ``held`` idempotency keys, which is ``age_ms`` old, may stay when another is added."""
         if age_ms > self.maximum_ms:
             return False
         return held < self.entries or (self.minimum_s > 0 and age_ms <= self.minimum_s * 1000)
@@ -142,7 +143,7 @@ def mismatch(expected: int, current: int, **details: bool) -> AyderError:
 
 # -- the command --------------------------------------------------------------------------------------------------
 def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, body: bytes) -> bytes:
-    """Encode a KV_ONCE command that wraps the command given by ``tag`` and ``body``.
+    """Encode a KV_ONCE command, which adds an idempotency key to the put or delete given by ``tag`` and ``body``.
 
     ``identity`` is the namespace and idempotency key as one stored key. ``window`` has the fields of ``Window``.
     """
@@ -153,7 +154,7 @@ def encode_once(identity: bytes, window: tuple[int, int] | Window, tag: int, bod
 
 
 def namespace_of_once(body: bytes | bytearray) -> bytes:
-    """Return the namespace, as its key prefix, of a KV_ONCE body that ``encode_once`` returned."""
+    """Return the namespace prefix of the idempotency key in a command body that ``encode_once`` returned."""
     space = _NAMESPACE.match(body, _ONCE.size)
     assert space is not None
     return space[0]
@@ -183,9 +184,9 @@ def _decode(payload: bytes, position: int, length: int) -> _Once:
 def apply_once(store: InternalItems, payload: bytes, position: int, length: int, entry: LogEntry) -> KvResult:
     """Apply a command with an idempotency key, or return a retry's original result. Raises ``CorruptLog`` or ``KvDamaged``."""
     once = _decode(payload, position, length)
-    first = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
-    if first is not None:
-        return first.result_for(once.identity, once.digest)
+    first_use = find(store, once.identity, once.window.maximum_ms, entry.log_time_ms)
+    if first_use is not None:
+        return first_use.result_for(once.identity, once.digest)
     result = store.apply(once.tag, payload, once.position, once.length, entry)
     use = Use(once.identity, once.digest, once.window.maximum_ms, once.window.entries, once.window.minimum_s)
     remember(store, use, _encode_result(result), once.identity, entry)
@@ -196,8 +197,8 @@ def repeated_result(store: InternalItems, body: bytes, log_time_ms: int) -> KvRe
     """Return the result of a KV_ONCE command if its idempotency key has been used, or else ``None``. Raises ``KvDamaged``."""
     digest, window_ms, _, identity_length, _, _ = _ONCE.unpack_from(body)
     identity = body[_ONCE.size : _ONCE.size + identity_length]
-    first = find(store, identity, window_ms, log_time_ms)
-    return None if first is None else first.result_for(identity, digest)
+    first_use = find(store, identity, window_ms, log_time_ms)
+    return None if first_use is None else first_use.result_for(identity, digest)
 
 
 def is_remembered(store: InternalItems, identity: bytes, window_ms: int, log_time_ms: int) -> bool:
@@ -246,7 +247,10 @@ def _bounds(store: InternalItems, namespace: bytes) -> tuple[int, int]:
 
 
 def _use_at(store: InternalItems, hashed: bytes, sequence: int) -> Remembered | None:
-    """Return the use of a key that has this sequence number, or ``None`` if that use expired and the key was used again."""
+    """Return the stored request for the idempotency key with hash ``hashed``, if it has this sequence number.
+
+    Otherwise return ``None``: the key expired, and a later request has used it again.
+    """
     kept = store.recall(_USES + hashed)
     if kept is None:
         return None
@@ -264,9 +268,10 @@ def _encode_result(result: KvResult) -> tuple[int, int, int]:
 
 
 def _forget(store: InternalItems, order: bytes, first: int, end: int, window: Window, now_ms: int, max_keys: int) -> int:
-    """Evict up to ``max_keys`` idempotency keys that are outside ``window``, and return the new value of ``first``.
+    """Evict up to ``max_keys`` idempotency keys that exceed the limits in ``window``, and return the new value of ``first``.
 
-    ``order`` is the prefix of the namespace's order items. ``first`` and ``end`` come from ``_bounds``.
+    The namespace's keys have the sequence numbers ``first`` to ``end - 1``. ``order`` is the prefix of the internal items that
+    map those numbers to the keys' hashes.
     """
     for _ in range(max_keys):
         if first == end:
@@ -313,7 +318,7 @@ def can_forget(store: InternalItems, namespace: bytes, window: Window, now_ms: i
     if hashed is None:
         return False
     oldest = _use_at(store, hashed, first)
-    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)
+    return oldest is None or not window.keeps(end - first - 1, now_ms - oldest.log_time_ms)  # - 1: no key is being added
 
 
 def encode_forget(namespace: bytes, window: Window, max_keys: int) -> bytes:

@@ -1,6 +1,7 @@
 """The checksummed binary encoding of KV items and history records.
 
-An *item* is the stored form of a key's value. The *history* lists the recent changes by revision, for watchers.
+An *item* is the stored form of a key's value. Each change has a *revision*, its sequence number in the store, which also becomes
+the key's version. The *history* lists the recent changes by revision, for watchers.
 
 LMDB has no checksums of its own (guarantee S-6). An item's checksum also covers its key, so an item found under the wrong key
 fails verification. Layouts, little-endian::
@@ -108,7 +109,7 @@ class ChangeRun:
 
         Each change gives: u8 kind, u64 revision, u64 expiry, u32 item checksum, key.
         """
-        # An item starts with its checksum, then its version (which is the revision) and expiry. A removal has no checksum.
+        # Bytes 0-3 of an item are its checksum, and bytes 4-19 its version (the revision) and expiry. A removal has no checksum.
         return b"".join(
             [
                 _KIND_BYTES[kind] + (item[4:20] + item[:4] if item else _METADATA.pack(revision, 0)) + key
@@ -183,7 +184,7 @@ def decode_changes(revision: int, record: bytes) -> Iterator[Change]:
 def _changes_in(revision: int, record: bytes) -> Iterator[Change]:
     kind, number, log_index, log_time_ms = _CHANGE.unpack_from(record, _CRC.size)
     at = _CRC.size + _CHANGE.size
-    if kind != _SEVERAL:
+    if kind != _SEVERAL:  # ``number`` is the key length for a single change, and otherwise the number of changes
         yield Change(revision, ChangeKind(kind), record[at : at + number], record[at + number :], log_index, log_time_ms)
         return
     for each in range(revision, revision + number):

@@ -1,7 +1,7 @@
 """The overlay: applied KV changes that are not yet in the backend, and their merge with the backend for reads.
 
 Changes collect in a *generation*. A flush *freezes* that generation and starts a new one. A frozen generation does not change,
-so the writer thread can read it safely.
+so the writer thread can read it safely. An *item* is a key's encoded version, expiry time and value.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class Generation:
         self.items[key] = item
 
     def keep(self, run: ChangeRun) -> None:
-        """Add the changes of an entry to the history of the batch."""
+        """Add the changes made by one log entry to those that the flush writes to the change history."""
         self.history.append(run)
         self.size_bytes += run.size_bytes
 
@@ -81,7 +81,8 @@ def merged(
 ) -> Iterator[tuple[bytes, bytes, bool]]:
     """Yield ``(key, item, is_from_backend)`` for every key with ``first <= key < stop``, in order.
 
-    ``generations`` must be ordered newest first. ``page`` is the number of items to read from the backend at a time.
+    ``generations`` are the sets of unflushed changes, newest first, and override the backend.
+    ``page`` is the number of items to read from the backend at a time.
     """
     recent = _recent(generations, first, stop)
     recent_key, recent_item = next(recent, _END)

@@ -1,10 +1,10 @@
-"""KV store recovery at startup: opens or rebuilds LMDB and brings it level with the rest of the state.
+"""KV store recovery at startup: opens or rebuilds LMDB and brings it up to date with the rest of the state.
 
 Everything here blocks, and runs in a worker thread before the node starts serving.
 
-KV data exists in three places: LMDB (at log index K), the export files and the log. All other state is restored from the newest
-checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If C < K, the state machine skips
-the commands that the store already has.
+KV data exists in three places: LMDB (at log index K), the *exports* (files with a full copy of the store) and the log. All other
+state is restored from the newest checkpoint (at index C). If K < C, the entries in between are applied to the KV store alone. If
+C < K, the state machine skips the commands that the store already has.
 
 If LMDB is corrupt, marked as damaged, or at an index from which the log cannot be replayed, it is moved aside and rebuilt from
 the newest valid export and the log after it. If it cannot be opened for any other reason (memory, descriptors, permissions or a
@@ -70,7 +70,7 @@ def open_kv(config: KvConfig, directory: str, log: LogStore, exports: KvExports)
         for suffix in (_REPLACED, _INCOMING + "*", REPAIRED + "*"):
             for leftover in glob.glob(glob.escape(directory) + suffix):
                 shutil.rmtree(leftover, ignore_errors=True)
-        # Otherwise a power failure could lose the whole directory, synced contents included, after the log was removed.
+        # Without this sync, a power failure could lose the whole directory after the log entries that it covers are removed.
         REAL_FILES.fsync_dir(os.path.dirname(directory))
         backend.trace_crashes()
         return KvStateMachine(backend, ring_bytes=config.history_memory_bytes)
@@ -201,7 +201,7 @@ def _move_aside(directory: str) -> None:
     if not os.path.exists(directory):
         return
     numbers = sorted(_numbers_aside(directory))
-    for number in numbers[1 : len(numbers) + 2 - _KEPT_ASIDE]:
+    for number in numbers[1 : len(numbers) + 2 - _KEPT_ASIDE]:  # keep the oldest and the newest, and make room for this one
         shutil.rmtree(_aside(directory, number), ignore_errors=True)
     os.rename(directory, _aside(directory, numbers[-1] + 1 if numbers else 1))
     REAL_FILES.fsync_dir(os.path.dirname(directory))

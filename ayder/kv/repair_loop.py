@@ -1,7 +1,7 @@
 """The task that repairs a damaged KV store while the node keeps serving the intact keys.
 
-Flushes and exports are paused until the repair is done. Changes accumulate in memory, bounded by admission control. If the
-repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.
+Nothing is written to the store's files until the repair is done. Changes accumulate in memory, and writes are rejected if there
+are too many. If the repair takes long, a cluster's leader transfers leadership, since the other nodes have intact copies.
 """
 
 from __future__ import annotations

@@ -1,6 +1,7 @@
 """The KV state machine, which applies KV commands and serves reads.
 
-A *stored key* is a namespace and a key joined together, and an *item* is its encoded version, expiry time and value.
+A *stored key* is a namespace and a key joined together, and an *item* is its encoded version, expiry time and value. *Log time*
+is the timestamp of the last applied entry. The *history* lists recent changes for watchers; the newest are also in ``_ring``.
 
 Commands modify an in-memory *overlay*, so applying them never waits for a disk write. The overlay has up to two generations:
 the active one receives changes, and the frozen one is being written to the backend in one transaction. A read checks the
@@ -224,11 +225,11 @@ class KvStateMachine:
                 elif isinstance(command, PutStream | DeleteStream | SetStreamState):
                     self.apply_to_fence(command, entry)
                 elif isinstance(command, StreamStep) and not self.apply_to_fence(command, entry):
-                    to_skip = command.guarded
+                    to_skip = command.guarded  # the commands of a rejected step have no effect
         self.applied(entry)
 
     def apply_to_fence(self, command: StreamCommand, entry: LogEntry) -> bool | None:
-        """Apply a continuous query's command to its fence, the internal item that decides which commands take effect.
+        """Apply a continuous query's command to its *fence*, an internal key with the query's state and last step number.
 
         Returns whether the fence (``model/fence.py``) accepts the command, or ``None`` if the store has already applied this
         entry.
@@ -573,7 +574,7 @@ class KvStateMachine:
         return KvBatch(frozen.items, frozen.expiries, frozen.ended, _HistoryRecords(frozen.history), self.stats)
 
     def flushed(self) -> None:
-        """Record that the frozen batch has been written to the backend."""
+        """Record that the batch returned by ``freeze`` has been written to the backend."""
         assert self._frozen is not None
         self._last_written = self._frozen.items if self._frozen.size_bytes <= _MAX_LAST_WRITTEN_BYTES else {}
         self._frozen = None

@@ -9,7 +9,9 @@ Command body, little-endian::
     16 bytes request digest | u64 window in ms | u32 window in entries | u32 outcome length
     u16 identity length | u8 minimum lifetime in seconds | u8 0
     identity (if empty, nothing is recorded) | outcome (opaque to this module)
-    per change: u8 tag (8 or 9) | 3 zero bytes | u32 length | body
+    per change: u8 tag (8: put, 9: delete) | 3 zero bytes | u32 length | body
+
+The *identity* is the idempotency key with its namespace. The window and minimum lifetime limit how long it is remembered.
 """
 
 from __future__ import annotations

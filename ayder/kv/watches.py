@@ -26,7 +26,7 @@ class Watch:
 
     def __init__(self, stored: bytes, *, is_key: bool) -> None:
         self.stored = stored
-        """The stored key if ``is_key`` is true, or else the stored prefix."""
+        """The watched key if ``is_key`` is true, or else the watched prefix. Both start with the namespace."""
         self.is_key = is_key
         self.users = 0
         self.changed = trio.Event()

@@ -8,9 +8,9 @@ which takes under a microsecond; only ``view`` keeps one open.
 
 The environment has four databases:
 
-* ``items``: stored key → item.
-* ``expiries``: u64 expires_at_ms, u64 version (both big-endian) → stored key.
-* ``history``: u64 revision (big-endian) → history record.
+* ``items``: namespace and key → *item*, which is the key's version, expiry time and value.
+* ``expiries``: u64 expires_at_ms, u64 version (both big-endian) → namespace and key.
+* ``history``: u64 revision (the sequence number of a change, big-endian) → a record of one or more changes, for watchers.
 * ``meta``: "facts" → ``KvStats`` and the history's first revision and size, with a checksum.
 """
 
@@ -319,7 +319,7 @@ class LmdbKv:
         size += sum(len(change) for _, change in history)
         max_revisions, max_bytes = self._max_history
         keep_from = batch.stats.revision + 1 - max_revisions
-        steps = self._pages.steps(b"history", b"", txn.id() - 1)
+        steps = self._pages.steps(b"history", b"", txn.id() - 1)  # the file has only the pages of the previous commit
         with txn.cursor(self._history) as cursor:
             cursor.putmulti(history, append=True)
             if not cursor.first():
@@ -365,13 +365,14 @@ class LmdbKv:
         """Yield a snapshot backed by a read transaction. Pages freed meanwhile are not reused until it ends."""
         with self._env.begin() as txn:
             data = txn.get(_META_KEY, db=self._meta)
+            # In the meta record, the stats lie between four header fields and two fields about the history.
             stats = EMPTY_STATS if data is None else KvStats(*_META.unpack(data)[4:-2])
             items = partial(self._records, txn, self._items, self._pages.steps(b"items", b"", txn.id()))
             history = partial(self._records, txn, self._history, self._pages.steps(b"history", b"", txn.id()))
             yield ComputedView(stats, items, lambda: ((_REVISION.unpack(key)[0], record) for key, record in history()))
 
     def _records(self, txn: lmdb.Transaction, tree: Any, steps: Steps) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the records of one LMDB tree. This exhausts the page validator ``steps``, so only one pass is validated."""
+        """Yield the records of one LMDB tree. ``steps`` checks each page before it is read, and can be used only once."""
         try:
             with txn.cursor(tree) as cursor:
                 more = cursor.first()

@@ -182,7 +182,7 @@ class PageReader:
                 yield from self._records(child, depth - 1)
 
     def _value(self, page: bytes, at: int, node_header: int) -> bytes:
-        """Return a leaf node's value. ``node_header`` combines the node's first three fields."""
+        """Return a leaf node's value. ``node_header`` has the value's length in its low 32 bits, and the node's flags above."""
         length = node_header & 0xFFFFFFFF
         flags = node_header >> 32
         if not flags & _NODE_OVERFLOW:
@@ -216,7 +216,7 @@ def _meta_in(data: bytes) -> Meta | None:
 
 
 def _node(page: bytes, at: int) -> tuple[bytes, int, int]:
-    """Return a node's key, the position of its value, and (in a branch page) its child's page number."""
+    """Return node ``at``'s key, its value's position, and its child's page number (in a leaf, the value's length and flags)."""
     (offset,) = _OFFSET.unpack_from(page, _HEADER.size + _OFFSET.size * at)
     if offset > len(page) - _NODE.size:
         raise KvDamaged(f"node offset {offset} is outside a page of {len(page)} bytes")
