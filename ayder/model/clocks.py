@@ -1,9 +1,9 @@
 """The clock that timestamps log entries, and aligned wake-up times for periodic tasks.
 
 **Log time** (``LogClock``) drives record retention and key expiry, so it must advance with real time and ignore changes to
-the wall clock. It continues from the time of the newest entry, using a clock that never jumps. When the time elapsed since
-that entry is unknown, log time runs late rather than early. Between two readings, log time advances by exactly the elapsed
-time, unless the clock is paused, ``advance`` is called or the leader sets it (guarantees TTL-1 and TTL-5; ADR 0031).
+the wall clock. It continues from the time of the newest entry, using the *boot clock* (time since boot). When the time since
+that entry is unknown, log time falls behind, so that nothing expires too soon. Between two readings, it advances by exactly the
+elapsed time, unless the clock is paused, ``advance`` is called or the leader sets it (guarantees TTL-1 and TTL-5; ADR 0031).
 
 **Wake-up times** (``next_wake``). Waking an idle process costs 60 to 300 µs, and tasks that wake at the same moment share
 that cost. A periodic task therefore sleeps *until* the next multiple of its interval on Trio's clock, not *for* its interval,

@@ -1,9 +1,12 @@
 """The replicated commands and their binary encoding, and the block that packs many commands into one log entry.
 
 A block is ``u8 version, 3 zero bytes, u32 command count``, followed by the commands: ``u8 tag, u8 version, u16 0, u32 body
-length, body``. The body of a RUN is a run in the layout of ``runs.py``: the producer's bytes are copied into the block once
-and are read from there. KV commands (``kv/commands.py``) and queue operations are also read in place. All other bodies are
-small and infrequent, and are MessagePack arrays. ``broker/state/machine.py`` applies the commands.
+length, body``. The body of a RUN is a *run*, a batch of records for one partition (``runs.py``): the producer's bytes are copied
+into the block once and are read from there. KV commands (``kv/commands.py``) and queue operations are also read in place. All
+other bodies are small and infrequent, and are MessagePack arrays. ``broker/state/machine.py`` applies the commands.
+
+A ``uid`` identifies a partition by its topic id and number. The cluster's *feature level* says which commands the log may
+contain, and is raised only once every member supports them.
 
 An unknown tag or version stops the node with ``CorruptLog``, because skipping it could make two nodes diverge. A command's
 encoding depends only on the command.
@@ -36,7 +39,7 @@ RUN: Final = 1
 QUEUE_OPS: Final = 25
 """Tag of the command that holds a batch of operations on one queue (``queue_ops.py``)."""
 RECORD_KEYS: Final = 40
-"""Tag of the command that gives each record of the following run a new idempotency key. It needs feature level 3."""
+"""Tag of the command that gives each record of the next RUN command its own idempotency key. It needs feature level 3."""
 RECORD_KEY_BYTES: Final = 32
 """Size of one record's part of a ``RECORD_KEYS`` body: the hash of its idempotency key, then the digest of its value."""
 
@@ -134,7 +137,7 @@ class SetRetention(msgspec.Struct, array_like=True, frozen=True):
 
 
 class TrimPartition(msgspec.Struct, array_like=True, frozen=True):
-    """A partition's new log start offset. ``bytes_before`` is the total of record bytes appended before that offset."""
+    """A new log start offset for partition ``uid``. ``bytes_before`` is the total size of the records before that offset."""
 
     uid: int
     log_start_offset: int
@@ -148,9 +151,9 @@ class TrimPartitions(msgspec.Struct, array_like=True, frozen=True):
 
 
 class BatchHead(msgspec.Struct, array_like=True, frozen=True):
-    """Make the next ``runs`` RUN commands one idempotent batch: all are appended or none.
+    """Make the next ``runs`` RUN commands, each with records for one partition, an idempotent batch: all are appended or none.
 
-    ``producer`` (digest and key) is looked up in the idempotency window of ``uid``, the first partition of the batch.
+    ``producer`` is the request's digest and idempotency key. The first partition of the batch, ``uid``, remembers it.
     """
 
     uid: int
@@ -176,7 +179,10 @@ class DeleteStream(msgspec.Struct, array_like=True, frozen=True):
 
 
 class SetStreamState(msgspec.Struct, array_like=True, frozen=True):
-    """Set a continuous query's state to running, paused, or failed with a reason. ``incarnation`` 0 matches any."""
+    """Set a continuous query's state to running, paused, or failed with a reason.
+
+    Unless ``incarnation`` is 0, it must equal the one with which the query was created.
+    """
 
     name: str
     incarnation: int
@@ -187,9 +193,9 @@ class SetStreamState(msgspec.Struct, array_like=True, frozen=True):
 class StreamStep(msgspec.Struct, array_like=True, frozen=True):
     """Make the block's next ``guarded`` commands one step of a continuous query. They take effect only if the step is accepted.
 
-    A step is accepted if the query is running and ``seq`` is the next number in its incarnation (``fence.py``).
-    ``next_offsets`` holds the positions of the sources that were read. ``facts`` is the operators' metadata, which is opaque
-    here.
+    A step is one atomic batch of output and progress. It is accepted if the query is running, ``incarnation`` is the query's
+    current id, and ``seq`` is its next step number (``fence.py``). ``next_offsets`` holds the offsets that the query has read
+    up to. ``facts`` is the operators' metadata, which is opaque here.
     """
 
     name: str
@@ -220,8 +226,8 @@ class RequireLevel(RaiseLevel, array_like=True, frozen=True):
 class SetIdempotencyPolicy(msgspec.Struct, array_like=True, frozen=True):
     """From here on, partitions store new idempotency keys in compact form.
 
-    Topics whose window has ``window_entries`` keys also remember every key for ``minimum_ms``. When the keys kept only for that
-    reason take ``memory_bytes``, new ones are rejected.
+    Topics that are configured to remember ``window_entries`` keys also remember every key for at least ``minimum_ms``. Once the
+    keys kept only for that reason take ``memory_bytes``, new ones are rejected.
     """
 
     window_entries: int
@@ -404,9 +410,9 @@ def encode_block(commands: Sequence[tuple[int, bytes | bytearray]]) -> bytes:
 
 
 def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None]]:
-    """Iterate over the commands of a block as (tag, body position, body length, command).
+    """Iterate over the commands in a log entry's payload as (tag, body position, body length, command).
 
-    The command is ``None`` for runs, their keys, queue operations and KV commands, which the caller reads from the body.
+    The command is ``None`` for records, their idempotency keys, queue operations and KV commands; the caller decodes those.
     Raises ``CorruptLog`` for a version, tag or length that this release cannot read.
     """
     if len(payload) < BLOCK_HEADER_BYTES:
@@ -429,7 +435,7 @@ def decode_block(payload: bytes) -> Iterator[tuple[int, int, int, Command | None
 
 
 def decode_command(tag: int, body: bytes) -> Command:
-    """Decode the body of a control command. Raises ``CorruptLog``."""
+    """Decode the body of a command that is encoded as MessagePack. Raises ``CorruptLog``."""
     decoder = _DECODERS.get(tag)
     if decoder is None:
         raise CorruptLog(f"command tag {tag} is unknown to this release: run the release that wrote this log, or a later one")

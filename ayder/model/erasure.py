@@ -1,6 +1,7 @@
 """Identify erased records without storing their keys, and define what an erased record looks like.
 
-An *erasure* removes all records with certain keys, on a user's request.
+An *erasure* removes all records with certain keys, on a user's request. A *run* is an encoded batch of one partition's records
+(``runs.py``), and a ``uid`` identifies a partition.
 
 An erasure identifies keys by a keyed hash, and applies to each partition up to an end offset. A matching record keeps its
 offset, timestamp and size (``sizes.py``), and becomes an empty record with the header ``ayder-erased``. Readers see that form
@@ -90,7 +91,7 @@ class Mask:
         return bool(self._ends)
 
     def erased_indexes(self, uid: int, base_offset: int, run: Run) -> list[int]:
-        """Return the indexes of the erased records in ``run``."""
+        """Return the indexes of the erased records in ``run``, a batch that starts at ``base_offset`` of partition ``uid``."""
         if not run.flags & KEYS or not self.covers(uid, base_offset):
             return []
         return self.erased_among(uid, base_offset, run.keys(0, run.count))
@@ -106,7 +107,7 @@ class Mask:
         return self._matching(keys, lambda ends, index: base_offset + index < ends.get(uid, 0))
 
     def has_erased_key(self, run: Run) -> bool:
-        """Return whether ``run`` contains a key that is erased in any partition, at any offset."""
+        """Return whether the batch of records ``run`` contains a key that is erased in any partition, at any offset."""
         return bool(run.flags & KEYS and self._matching(run.keys(0, run.count), lambda _ends, _index: True))
 
     def _matching(self, keys: Sequence[bytes], in_scope: _InScope) -> list[int]:
@@ -120,9 +121,9 @@ class Mask:
         return indexes
 
     def applied(self, uid: int, base_offset: int, data: bytes) -> bytes:
-        """Return an encoded run of records with the erased ones emptied, or ``data`` itself if it has none.
+        """Return the encoded batch of records ``data`` with the erased ones emptied, or ``data`` itself if it has none.
 
-        A modified run also loses its idempotency key, because that is stored together with a digest of the values.
+        A modified batch also loses its idempotency key, because that is stored together with a digest of the values.
         """
         if not self.covers(uid, base_offset):
             return data
@@ -132,9 +133,9 @@ class Mask:
 
 
 def emptied(run: Run, erased: set[int]) -> bytes:
-    """Return ``run`` with the records at the ``erased`` indexes emptied, for a log entry that will be replayed.
+    """Encode the batch ``run`` with the records at the ``erased`` indexes emptied, for a log entry that will be replayed.
 
-    The run keeps its idempotency key, so that a later retry is still detected.
+    The batch keeps its idempotency key, so that a later retry is still detected.
     """
     return _without(run, erased, run.producer)
 

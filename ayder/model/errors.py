@@ -114,7 +114,7 @@ class AyderError(Exception):
 
 
 class FatalError(Exception):
-    """The node's disk or replicated state cannot be trusted any more. No supervisor contains this, so the node exits."""
+    """The node's disk or replicated state cannot be trusted any more. This is never suppressed, so the node exits."""
 
 
 class StoragePoisoned(FatalError):

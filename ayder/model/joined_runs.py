@@ -1,8 +1,8 @@
 """Joins consecutive records of one partition that were written at different times, as a packed segment stores them.
 
-Records are written in *runs* (``runs.py``), and all records of a run have the same log time, which the offset index stores.
-Packing joins many small runs into one large run that compresses well. Each record then needs its own log time, so a list of
-those is kept next to the joined run.
+Records are written in batches called *runs* (``runs.py``). All records of a run have the same *log time*, the timestamp of their
+log entry, which the offset index stores. *Packing* rewrites a log segment, and joins many small runs into one large run that
+compresses well. Each record then needs its own log time, so a list of those is kept next to the joined run.
 
 In the joined run's timestamp column, a record without a producer's timestamp has ``NO_TIMESTAMP`` or ``OMITTED_TIMESTAMP``. The
 id of a webhook event depends on whether the original run had that column, so the two cases must remain distinguishable.
@@ -20,9 +20,9 @@ from ayder.model.records import partition_of, topic_of
 from ayder.model.runs import HEADERS, KEYS, RUN_HEADER_BYTES, TIMESTAMPS, Run, encode_run
 
 NO_TIMESTAMP: Final = -1
-"""The record was written in a run that had no timestamp column."""
+"""No record of the batch in which this record was written had a producer's timestamp."""
 OMITTED_TIMESTAMP: Final = -2
-"""The record was written in a run in which only other records had timestamps."""
+"""This record has no producer's timestamp, but others in the batch in which it was written did."""
 RECORD_OVERHEAD_BYTES: Final = 24
 """The approximate size of one joined record's entries in the columns, once they are decoded."""
 
@@ -31,7 +31,7 @@ _END_BYTES: Final = 4
 
 
 class JoinedRecords:
-    """Consecutive records of one partition, in lists that grow as runs are added."""
+    """Consecutive records of one partition, collected from several batches into one list per field."""
 
     __slots__ = ("_producer_times", "erased_sizes", "header_bytes", "headers", "keys", "log_times", "record_bytes", "values")
 
@@ -61,11 +61,12 @@ class JoinedRecords:
         return self._producer_times + [NO_TIMESTAMP] * (len(self.values) - len(self._producer_times))
 
     def add_single(self, data: bytes, log_time_ms: int) -> bool:
-        """Add an encoded run if it has just one record, not erased and without a timestamp. Return whether it was added.
+        """Add an encoded batch if it has just one record, not erased and without a timestamp. Return whether it was added.
 
-        Most runs of a log that grows one record at a time qualify, and this is several times faster than ``add``.
+        Most batches of a log that grows one record at a time qualify, and this is several times faster than ``add``.
         """
         version, flags, erased, count, value_bytes, key_bytes, header_bytes, producer_bytes = _peek_header(data)
+        # One record has one end position for its value, and one for each flag (key, headers).
         keys_at = RUN_HEADER_BYTES + producer_bytes + _END_BYTES * (1 + flags.bit_count())
         headers_at = keys_at + key_bytes
         value_at = headers_at + header_bytes
@@ -80,9 +81,9 @@ class JoinedRecords:
         return True
 
     def add(self, run: Run, first: int, last: int, log_times: int | Sequence[int]) -> None:
-        """Add records ``first..last-1`` of a run.
+        """Add records ``first..last-1`` of the batch ``run``.
 
-        ``log_times`` is the log time of a run as it was written, or that of each record if the run is already joined.
+        ``log_times`` is the time of the batch's log entry, or one time per record if the batch was itself joined from several.
         """
         start, timestamps = len(self.values), run.timestamps(first, last)
         if isinstance(log_times, int):
@@ -113,7 +114,7 @@ class JoinedRecords:
 
 
 def with_timestamps(run: Run, timestamps: Iterable[int]) -> bytes:
-    """Return a copy of a run with this timestamp column, for readers. It omits the sizes of erased records."""
+    """Encode a copy of the batch ``run`` with these record timestamps, for readers. It omits the sizes of erased records."""
     value_ends, values, _ = run.value_columns(0, run.count)
     columns: list[bytes | memoryview] = [value_ends]
     blobs = {KEYS: b"", HEADERS: b""}

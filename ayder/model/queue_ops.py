@@ -1,8 +1,11 @@
 """The binary encoding of queue operations, and the receipts of leased records.
 
 One ``QUEUE_OPS`` command carries all the leases, acknowledgements and nacks that a queue's workers submitted while the
-previous block was being written. A lease of 100 records therefore costs as much as a lease of one, and 64 workers cost one
-command per block. ``broker/state/queues.py`` applies the operations.
+previous log entry was being written. A lease of 100 records therefore costs as much as a lease of one, and 64 workers cost one
+command per entry. ``broker/state/queues.py`` applies the operations.
+
+A *lease* gives records to one worker for a time. The worker gets a *receipt* for each record, with which it acknowledges the
+record or *nacks* it (reports a failure). A record is *finished* once it is acknowledged, dead-lettered, cancelled or deleted.
 
 The body is ``u64 queue id`` followed by the operations, little-endian: ``u8 kind | u8 flags | u16 partition | u32 count | u64
 first | u64 lease | i64 milliseconds``. With flag 1, ``count`` 64-bit hashes of the records' keys follow. With flag 2, each

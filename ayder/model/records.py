@@ -21,7 +21,7 @@ PartitionUid = NewType("PartitionUid", int)
 MAX_PARTITIONS = 1024
 NO_OFFSET = -1
 NO_PARTITION = -1
-"""Means "no partition specified" in a request. The C implementation returns this value, and its clients send it back."""
+"""Means "no partition specified" in a request. The C version of ayder returns this value, and its clients send it back."""
 
 TOPIC_NAME: Final = "[A-Za-z0-9_][A-Za-z0-9._:-]{0,127}"
 """Pattern for topic and group names."""
@@ -36,17 +36,17 @@ def partition_uid(topic_id: int, partition: int) -> PartitionUid:
 
 
 def topic_of(uid: int) -> TopicId:
-    """Return the id of the topic that a partition belongs to."""
+    """Return the topic id in a partition's id, which is ``topic_id << 16 | partition``."""
     return TopicId(uid >> 16)
 
 
 def whole_topic(uid: int) -> int:
-    """Return a pseudo-uid that stands for all partitions of this partition's topic. No real partition has it."""
+    """Return an id that stands for all partitions of the topic of partition ``uid``. No real partition has number 0xFFFF."""
     return uid | 0xFFFF
 
 
 def partition_of(uid: int) -> int:
-    """Return a partition's number within its topic."""
+    """Return a partition's number within its topic, which is the low 16 bits of its id."""
     return uid & 0xFFFF
 
 

@@ -14,13 +14,14 @@ ONLY_FOR: Final = "ayder-only-for"
 """Header that marks a redriven copy and names the group that it is for. Only a redrive can set it."""
 _ENCODED_NAME: Final = bytes((len(ONLY_FOR),)) + ONLY_FOR.encode()
 _SMALL_RUN_BYTES: Final = 2048
-"""Size up to which searching a whole run is faster than locating its headers."""
+"""Size up to which searching a whole batch of records is faster than locating its headers."""
 
 
 def redriven_indexes(run: Run, first: int, last: int, group: str = "") -> list[int]:
-    """Return the indexes, among records ``first..last-1``, of the redriven copies that are not for ``group``.
+    """Return the indexes, among records ``first..last-1`` of a batch, of the retried dead letters that ``group`` must skip.
 
-    Omit ``group`` for a reader that belongs to none, such as a query. A run without copies costs one substring search.
+    Those are the copies that were appended for another group's queue. Omit ``group`` for a reader that belongs to none, such as
+    a query. A batch without copies costs one substring search.
     """
     if not run.flags & HEADERS:
         return []

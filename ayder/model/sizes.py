@@ -2,7 +2,7 @@
 
 A record's *size* is the length of its key plus the length of its value, as it was written. It never changes, not even when the
 record is erased. A record's *byte position* is the total size of all earlier records of its partition. The offset index stores
-the position of each run, and ``RunSizes`` gives the positions within a run.
+the position of each *run* (a stored batch of records), and ``RunSizes`` gives the positions within a run.
 
 Releases before 0.4.0 did not store the sizes of the records that they erased, so only the total of such a run is known. The
 missing bytes count towards the first of those records, and the others have size 0. This is exact for a run with one erased
@@ -19,7 +19,7 @@ from ayder.model.runs import HEADERS, Run
 
 
 class RunSizes:
-    """The sizes of a stored run's records. ``total`` is the distance from the run's byte position to that of the next run."""
+    """The original sizes of the records in a stored batch, including erased ones. ``total`` is their sum in bytes."""
 
     __slots__ = ("_erased", "_erased_until", "_run")
 
@@ -42,7 +42,7 @@ class RunSizes:
 
 
 def lacks_sizes(run: Run) -> bool:
-    """Return whether a run may have erased records whose sizes it does not store."""
+    """Return whether a batch may have erased records whose sizes it does not store."""
     return bool(run.flags & HEADERS) and ERASED_HEADERS in run.data and _first_without_size(run, run.erased_sizes()) is not None
 
 
