@@ -1,8 +1,9 @@
 """Copy-on-write captures of partition state at one log entry, read by a worker thread while later entries are applied.
 
-Starting a capture does no work per partition; each partition is read when the worker reaches it. A partition that changes
-before then first saves its state into the capture and marks itself with the newest capture number. ``Partition.state_at``
-reads the state first and checks the mark afterwards, so it never returns a state that changed during the read.
+A *capture* is the view from which a checkpoint is written. Captures are numbered, and starting one does no work per partition;
+each partition is read when the worker reaches it. A partition that changes before then first saves its state into the capture,
+and then records the newest capture's number. ``Partition.state_at`` reads the state first and checks that number afterwards, so
+it never returns a state that changed during the read.
 
 Invariant: every change to a partition is preceded by ``Partition._before_change`` and happens on the state machine's thread.
 """
@@ -17,7 +18,7 @@ S = TypeVar("S")
 
 
 class Capture(Generic[S]):
-    """The partitions' state at one log entry. ``kept`` holds the saved state of those that have changed since, by uid."""
+    """The partitions' state at one log entry. ``kept`` has the saved state of those changed since, by partition id."""
 
     __slots__ = ("__weakref__", "is_complete", "kept", "number")
 
@@ -33,7 +34,7 @@ class Capture(Generic[S]):
 
 
 class Captures(Generic[S]):
-    """The open captures of one topic catalogue. Each ends when it is completed or no longer referenced."""
+    """The open captures (copy-on-write views of all partitions). Each ends when it is completed or no longer referenced."""
 
     __slots__ = ("_open", "newest")
 
@@ -51,9 +52,9 @@ class Captures(Generic[S]):
         return capture
 
     def keep(self, uid: int, since: int, state: Callable[[], S]) -> None:
-        """Save the state of a partition that is about to change into each open capture that began after its last change.
+        """Save the state of partition ``uid``, which is about to change, in each open view that began after its last change.
 
-        ``since`` is the number of the capture that was the newest at the time of that change.
+        ``since`` is the number of the view that was the newest at the time of that change.
         """
         for reference in self._open:
             capture = reference()

@@ -7,9 +7,10 @@ A snapshot is started on the event loop, between two entries, and encoded by a w
 applied. The event loop therefore only *shares* each part of the state: the snapshot gets a table that is immutable or
 copy-on-write. Partitions use ``captures.py`` for this, and committed offsets use ``ConsumerGroups.share``.
 
-A new part of the state needs a new feature level and image version. Share it in ``Snapshot``, rebuild it in
-``StateMachine.restore`` and adopt it in ``StateMachine.become``. Add its commands to ``tests/broker/test_captures.py``, which
-compares a delayed encoding with an immediate one.
+The cluster's *feature level* is raised once every member supports a newer format. A new part of the state needs a new feature
+level and image version. Share it in ``Snapshot``, rebuild it in ``StateMachine.restore`` and adopt it in
+``StateMachine.become``. Add its commands to ``tests/broker/test_captures.py``, which compares a delayed encoding with an
+immediate one.
 
 Invariant: equal states produce equal bytes. Tables are written in insertion order, and every node fills them in log order.
 """
@@ -56,7 +57,7 @@ _PREFIX_BYTES: Final = len(_MAGIC) + 1
 
 
 class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """One partition's counters and its idempotency window, oldest key first."""
+    """One partition's offsets, its byte counters and its recent idempotency keys, oldest first."""
 
     next_offset: int
     log_start_offset: int
@@ -65,7 +66,7 @@ class PartitionImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
     seen: dict[bytes, Seen]
     """Full idempotency keys, recorded before feature level 2."""
     compact: tuple[int, list[memoryview]] | None = None
-    """The number of idempotency keys in compact form and their chunks (``key_window.py``). Omitted if there are none."""
+    """The number of hashed idempotency keys, and the byte strings that hold them (``key_window.py``). Omitted if none."""
 
 
 class TopicImage(msgspec.Struct, array_like=True, frozen=True):
@@ -184,7 +185,7 @@ class Snapshot:
         return self._partitions
 
     def offsets(self) -> tuple[dict[int, int], dict[int, int]]:
-        """Return each partition's next offset and each nonzero log start offset, by uid. Runs in a worker thread."""
+        """Return each partition's next offset and each nonzero log start offset, by partition id. Runs in a worker thread."""
         ends, starts = {}, {}
         for (_, _, partitions, count), states in zip(self._topics, self.collect(), strict=True):
             for partition, (end, start, *_) in zip(partitions[:count], states, strict=True):
@@ -198,7 +199,7 @@ class Snapshot:
         return b"".join(self.encode_pieces(pause))  # releases the GIL while copying
 
     def encode_pieces(self, pause: Callable[[], None]) -> list[bytes]:
-        """Return the result of ``encode`` in pieces. Chunks of idempotency keys are shared with the state, not copied."""
+        """Return the result of ``encode`` in pieces. The byte strings that hold idempotency keys are not copied."""
         pieces: list[bytes] = []
         since_pause = 0
         for piece in self._pieces(pause):
@@ -263,7 +264,8 @@ class Snapshot:
 
 
 def _partition_pieces(state: PartitionState) -> Iterator[bytes | tuple[bytes, bytes]]:
-    """Yield the encoding of a ``PartitionImage``. The generations of full keys are joined into one map, without their headers."""
+    """Yield the encoding of a ``PartitionImage``. Its ``seen`` field is one map, joined from several dictionaries of keys."""
+    # A list or dictionary is spliced into a larger one by cutting the header off its encoding.
     *counters, generations, compact = state
     fields = ARRAY.head(len(counters) + (1 if compact is None else 2))
     yield fields + _encoder.encode(counters)[1:] + MAP.head(sum(map(len, generations)))

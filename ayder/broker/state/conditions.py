@@ -1,6 +1,7 @@
 """Evaluates conditions on topics, groups and queues, and reports the first that fails.
 
-A ``Guard`` in the log is evaluated on every node, whereas a transaction is evaluated only on the leader (ADR 0033).
+A ``Guard`` is a command that makes the following commands depend on conditions, and every node evaluates it. The conditions of a
+transaction are evaluated only on the leader (ADR 0033).
 """
 
 from __future__ import annotations

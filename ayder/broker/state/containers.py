@@ -1,4 +1,4 @@
-"""Headers of MessagePack arrays, maps and byte strings, for images that are encoded incrementally."""
+"""Headers of MessagePack arrays, maps and byte strings, for checkpoints that are encoded in pieces."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ _SHORT: Final = 16
 
 
 class _Container(NamedTuple):
-    """Type bytes of a container's fix format (to which the length is added) and of its 16-bit length format."""
+    """The MessagePack type bytes of an array or a map.
+
+    ``short`` is for fewer than 16 elements, and has the count added to it. ``wide`` precedes a 16-bit count, and ``wide + 1`` a
+    32-bit count.
+    """
 
     short: int
     wide: int
@@ -26,7 +30,7 @@ MAP: Final = _Container(0x80, 0xDE)
 
 
 def binary_head(length: int) -> bytes:
-    """Return the shortest header for a byte string of this length."""
+    """Return the shortest MessagePack header (bin 8, bin 16 or bin 32) for a byte string of this length."""
     if length < 1 << 8:
         return bytes((0xC4, length))
     return struct.pack(">BH", 0xC5, length) if length < 1 << 16 else struct.pack(">BI", 0xC6, length)

@@ -1,6 +1,8 @@
 """The idempotency window of one partition below feature level 2.
 
-It stores full keys, because older releases expect them in checkpoints. Its successor is in ``key_window.py``.
+The *window* remembers the results of recent produce requests by idempotency key, so that a retry gets the same result. Feature
+level 2 is reached once every node supports the more compact form in ``key_window.py``. Until then full keys are stored, because
+older releases expect them in checkpoints.
 """
 
 from __future__ import annotations
@@ -29,9 +31,9 @@ class Seen(msgspec.Struct, array_like=True, frozen=True, gc=False):
 class IdempotencyWindow:
     """The idempotency keys of the last ``entries`` requests, none older than ``window_ms`` of log time (guarantee I-2).
 
-    Keys are stored in full, with a 128-bit digest of the request (guarantee I-1), in generations, oldest first. Only the
-    oldest generation, which is being emptied, and the newest, which is being filled, ever change. Snapshots share all the
-    others, so taking one does no work per key.
+    Keys are stored in full, with a 128-bit digest of the request (guarantee I-1), in a series of dictionaries called
+    *generations*. Only the oldest generation, which is being emptied, and the newest, which is being filled, ever change.
+    Checkpoints share all the others instead of copying them.
     """
 
     __slots__ = ("_count", "_generation_entries", "_newest", "_oldest", "_oldest_keys", "_settled", "entries", "window_ms")

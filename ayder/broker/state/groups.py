@@ -19,7 +19,7 @@ The group remains listed for that partition, but reads as if it had never commit
 
 @attrs.define(slots=True, eq=False)
 class ConsumerGroups:
-    """Committed offsets, by group name and partition uid."""
+    """Committed offsets, by group name and partition id (``uid``, which combines the topic id and the partition number)."""
 
     committed: dict[str, dict[int, int]] = attrs.field(factory=dict)
     committed_at: dict[str, dict[int, int]] = attrs.field(factory=dict)

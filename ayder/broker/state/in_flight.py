@@ -1,8 +1,9 @@
 """The unacknowledged records of one queue partition, with each record's lease, deadline and delivery count.
 
-Every record before ``frontier`` has been read once. Those not yet acknowledged are stored here in columns, at 26 bytes per
-record, or 34 in a queue ordered by key. The columns are split into chunks of a few thousand records, so that a change moves
-little memory and checkpoints can share chunks copy-on-write. ``broker/queues/`` decides which record to deliver next.
+A *lease* gives a record to one worker until a deadline. ``frontier`` is the first offset that the queue has never read. Earlier
+records that are not yet acknowledged are stored here in columns, at 26 bytes per record, or 34 in a queue ordered by key. The
+columns are split into *chunks* of a few thousand records, so that a change moves little memory and checkpoints can share chunks
+copy-on-write. ``broker/queues/`` decides which record to deliver next.
 
 A record is in one of these states:
 
@@ -33,16 +34,16 @@ _SPARSE_RECORDS: Final = CHUNK_RECORDS // 8
 """A chunk with fewer records than this is merged with a neighbour, if both are small."""
 _MAX_ATTEMPTS: Final = (1 << 16) - 1
 MAX_MARKS: Final = 100_000
-"""Maximum number of marked unread records in a partition. Changing it would change the meaning of existing logs."""
+"""Maximum number of a partition's unread records that are cancelled or set to run now. Existing logs depend on this value."""
 
 Refused = tuple[int, str]
 """An offset and the reason why its receipt, or an operation on it, was rejected."""
 
 FINISHED: Final = "finished"
-TAKEN_OVER: Final = "taken_over"
-GIVEN_BACK: Final = "given_back"
-ENDED: Final = "ended"
-TOO_EARLY: Final = "too_early"
+TAKEN_OVER: Final = "taken_over"  # the record has been leased again
+GIVEN_BACK: Final = "given_back"  # the record was nacked or released, and has no lease
+ENDED: Final = "ended"  # the group was reset, or the queue was deleted
+TOO_EARLY: Final = "too_early"  # in a queue ordered by partition, an earlier record is unfinished
 LEASED: Final = "leased"
 NOT_FOUND: Final = "not_found"
 TOO_MANY: Final = "too_many"
@@ -57,7 +58,7 @@ class Failure(NamedTuple):
 
 
 class RecordState(NamedTuple):
-    """One row of a ``Chunk``."""
+    """An unfinished record: when its lease or delay ends, its lease number (0 for none), and its delivery count."""
 
     until_ms: int
     lease: int
@@ -65,7 +66,7 @@ class RecordState(NamedTuple):
 
 
 class _Hidden(NamedTuple):
-    """A chunk's cached numbers of leased and delayed records.
+    """The cached numbers of records in one ``Chunk`` that cannot be delivered now, because they are leased or delayed.
 
     They are valid from log time ``from_ms`` to ``until_ms``, while the chunk has ``size`` records. An acknowledgement changes
     the size, so its fast path need not clear the cache.
@@ -89,7 +90,10 @@ class Watcher(Protocol):
 
 
 class Chunk:
-    """Columns for consecutive unfinished records. If ``shared`` is set, a checkpoint refers to them and they must not change."""
+    """The state of up to a few thousand unacknowledged records, in offset order, with one array per field.
+
+    If ``shared`` is set, a checkpoint refers to the arrays and they must not change.
+    """
 
     __slots__ = ("attempts", "earliest_ms", "hidden", "keys", "leases", "offsets", "shared", "until")
 
@@ -136,7 +140,7 @@ class Chunk:
 
 
 class InFlightImage(msgspec.Struct, array_like=True, frozen=True, gc=False):
-    """The checkpoint form of ``InFlightRecords``. Each chunk is a list of its columns as bytes."""
+    """The checkpoint form of ``InFlightRecords``. Each element of ``chunks`` has the arrays of one ``Chunk``, as bytes."""
 
     frontier: int
     leased: int
@@ -195,7 +199,7 @@ class InFlightRecords:
         return self.chunks[0].offsets[0] if self.chunks else self.frontier
 
     def unfinished_from(self, offset: int) -> int:
-        """Return the first unfinished offset at or after ``offset``, or ``frontier`` if there is none."""
+        """Return the first offset at or after ``offset`` that is read but unfinished, or else the first unread offset."""
         number = bisect_left(self._lasts, offset)
         if number == len(self.chunks):
             return self.frontier
@@ -203,13 +207,13 @@ class InFlightRecords:
         return offsets[bisect_left(offsets, offset)]
 
     def chunk_from(self, offset: int) -> Chunk | None:
-        """Return the chunk that contains the first unfinished record at or after ``offset``."""
+        """Return the ``Chunk`` that has the first record at or after ``offset`` that is read but not yet acknowledged."""
         number = bisect_left(self._lasts, offset)
         return self.chunks[number] if number < len(self.chunks) else None
 
     # -- queries --------------------------------------------------------------------------------------------------
     def pieces(self, first: int, count: int) -> Iterator[tuple[int, int, int]]:
-        """Yield the locations of the unfinished records in a range, as (chunk number, begin, end)."""
+        """Yield where the unacknowledged records of an offset range are stored, as (index in ``chunks``, begin row, end row)."""
         number, stop = bisect_left(self._lasts, first), first + count
         while number < len(self.chunks):
             offsets = self.chunks[number].offsets
@@ -281,7 +285,7 @@ class InFlightRecords:
 
     # -- changes --------------------------------------------------------------------------------------------------
     def _own(self, number: int) -> Chunk:
-        """Return a chunk for modification, copying it first if a checkpoint shares it."""
+        """Return ``chunks[number]`` for modification, copying it first if a checkpoint shares it."""
         chunk = self.chunks[number]
         if chunk.shared:
             chunk = self.chunks[number] = chunk.copy()
@@ -327,7 +331,7 @@ class InFlightRecords:
                     self.release(offset, 0)
 
     def skip(self, offset: int) -> None:
-        """Advance the frontier past any unread records before ``offset``."""
+        """Treat all unread records before ``offset`` as finished, without delivering them."""
         if offset > self.frontier:
             _take_range(self.cancelled, self.frontier, offset)
             _take_range(self.expedited, self.frontier, offset)
@@ -473,13 +477,13 @@ class InFlightRecords:
         return True
 
     def finish_each(self, first: int, count: int, lease: int) -> list[int]:
-        """Finish records that have consecutive leases, and return the offsets of those not held under the expected lease."""
+        """Finish ``count`` records whose lease numbers count up from ``lease``. Return the offsets whose lease differs."""
         if self.finish_all(first, array("Q", range(lease, lease + count))):
             return []
         return [first + nth for nth in range(count) if not self.finish_one(first + nth, lease + nth)]
 
     def _tidy(self, number: int) -> None:
-        """After a removal, drop the chunk if it is empty, or merge it with a neighbour if both are small."""
+        """After records were removed from ``chunks[number]``, drop it if empty, or merge it with a small neighbour."""
         offsets = self.chunks[number].offsets
         if not offsets:
             del self.chunks[number], self._lasts[number]
@@ -490,7 +494,7 @@ class InFlightRecords:
                 self._join(left)
 
     def _join(self, left: int) -> None:
-        """Merge a chunk with the next one if either is sparse and their combined size is small."""
+        """Merge ``chunks[left]`` with the next one if either has few records and together they are less than half full."""
         if not 0 <= left < len(self.chunks) - 1:
             return
         sizes = [len(chunk.offsets) for chunk in self.chunks[left : left + 2]]
@@ -559,7 +563,7 @@ class InFlightRecords:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def share(self) -> list[Chunk]:
-        """Return the current chunks for a checkpoint and mark them copy-on-write."""
+        """Return the records' current state for a checkpoint, and mark each ``Chunk`` as copy-on-write."""
         for chunk in self.chunks:
             chunk.shared = True
         return self.chunks[:]
@@ -571,7 +575,7 @@ class InFlightRecords:
         records.cancelled, records.expedited = set(image.cancelled), set(image.expedited)
         records.failures = dict(image.failures)
         for columns in image.chunks:
-            filled = [array(code) for code in ("Q", "q", "Q", "H", "Q")[: len(columns)]]
+            filled = [array(code) for code in ("Q", "q", "Q", "H", "Q")[: len(columns)]]  # in the order of ``Chunk.columns``
             for column, data in zip(filled, columns, strict=True):
                 column.frombytes(data)
             offsets, until, leases, attempts, *keys = filled

@@ -11,7 +11,7 @@ from ayder.model.errors import AyderError, ErrorCode
 
 
 class KeyLimits:
-    """The current idempotency policy, and each window's *excess*: the memory used by keys beyond its configured size.
+    """The idempotency policy, and each partition's *excess*: the memory of its idempotency keys beyond the configured number.
 
     Only the excess counts against the memory limit. Excess keys expire within the minimum key lifetime, so new keys are never
     rejected for longer than that.
@@ -23,7 +23,7 @@ class KeyLimits:
         self.policy = policy
         """The policy, or ``None`` before feature level 2."""
         self.excess: dict[int, int] = {}
-        """Excess bytes by partition uid, for the partitions that have any."""
+        """Excess bytes by partition id, for the partitions that have any."""
         self.excess_bytes = 0
 
     def minimum_ms(self, window_entries: int) -> int:
@@ -33,11 +33,11 @@ class KeyLimits:
 
     @property
     def is_exhausted(self) -> bool:
-        """Whether the windows together have used up the memory limit."""
+        """Whether the idempotency keys that partitions keep beyond their configured number have reached the memory limit."""
         return self.policy is not None and self.excess_bytes >= self.policy.memory_bytes
 
     def is_reached(self, window_entries: int) -> bool:
-        """Return whether the memory limit stops a window of this size from growing further."""
+        """Return whether the memory limit stops a partition from keeping more keys beyond its configured ``window_entries``."""
         return self.is_exhausted and self.minimum_ms(window_entries) > 0
 
     def set_excess(self, uid: int, size_bytes: int) -> None:

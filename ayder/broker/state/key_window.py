@@ -1,22 +1,25 @@
 """The idempotency window of one partition from feature level 2 on, at about 70 bytes per key (ADR 0011).
 
-The window remembers the result of each recent idempotent produce request, so that a retry gets the same result.
+The window remembers the result of each recent idempotent produce request, so that a retry gets the same result. A request's
+records for one partition are a *run*. A *batch* is a request that may have several runs under one idempotency key.
 
-Keys are fixed-size records in arrival order, stored in *chunks*. A full chunk is an immutable ``bytes`` object that
-checkpoints share, so neither taking nor writing a checkpoint does any work per key. A record has this little-endian layout::
+Each key is a fixed-size *row* (``_RECORD``), and rows are stored in arrival order in *chunks* of up to 256. The newest chunk is
+*open*. A full one is an immutable ``bytes`` object that checkpoints share, so neither taking nor writing a checkpoint does any
+work per key. A row has this little-endian layout::
 
     BLAKE2b-128 of the key | digest of the body, 16 bytes | u64 base offset | u64 log index | u64 log time | u32 result
 
 ``result`` is the number of records appended. For a batch, bit 30 is set if it had a single run. If it had several, bit 31 is
-set and the other bits are a position in the *tail*, the bytes after the chunk's last record. That position holds a u16 number
+set and the other bits are a position in the *tail*, the bytes after the chunk's last row. That position holds a u16 number
 of runs and, for each run, a u64 base offset and a u32 count.
 
 ``find`` decides from a key's age and position whether it has expired. Memory is released later, a chunk at a time, and at the
 same log entry on every node.
 
 The index is a linear hash table, derived from the chunks and not part of the replicated state. Each bucket is a byte string of
-8-byte slots. A key's bucket number is its hash masked with ``_mask``, or with one bit fewer if that bucket does not exist yet.
-That calculation is repeated inline, because a call would slow every request.
+8-byte *slots*: the first four bytes of a key's hash (its *fingerprint*) and its row number. A key's bucket number is its hash
+masked with ``_mask``, or with one bit fewer if that bucket does not exist yet. That calculation is repeated inline, because a
+call would slow every request.
 """
 
 from __future__ import annotations
@@ -57,7 +60,7 @@ _INDEX_BYTES: Final = 12
 KEY_BYTES: Final = _RECORD_BYTES + _INDEX_BYTES
 """Memory counted for one key, including its share of the index."""
 RUN_BYTES: Final = _RUN.size + 1
-"""Upper bound of the additional memory per run of a batch that spans partitions."""
+"""Upper bound of the additional memory, per partition, for the key of a request that spans partitions."""
 
 _NO_LOOKUP: Final = (None, b"", 0)
 _HASHER: Final = blake2b(digest_size=16)
@@ -75,14 +78,17 @@ def hash_keys(keys: Sequence[bytes]) -> list[bytes]:
 
 
 class WindowImage(NamedTuple):
-    """The keys of a window, as a checkpoint stores them. Every chunk is full except the last, which may be empty."""
+    """A partition's idempotency keys, as a checkpoint stores them.
+
+    ``keys`` is their number. Each of ``chunks`` encodes equally many, except the last, which has fewer or none.
+    """
 
     keys: int
     chunks: tuple[bytes, ...]
 
 
 class CompactWindow:
-    """Remembers the newest ``entries`` keys and all keys within the minimum lifetime, but none older than ``window_ms``.
+    """A partition's newest ``entries`` idempotency keys and all within the minimum lifetime, but none older than ``window_ms``.
 
     ``older`` holds the keys from before feature level 2. They expire by the same rule and are never converted.
     """
@@ -147,10 +153,10 @@ class CompactWindow:
         while at >= 0:
             if not at % _SLOT.size:  # otherwise the match is not at the start of a slot
                 place = (_SLOT.unpack_from(bucket, at)[1] - self._first) & _POSITION_MASK
-                first = self._read(place, hashed)
-                if first is not None:
-                    return first if self._remembers(self._count - place, first.log_time_ms, now_ms) else None
-            at = bucket.rfind(fingerprint, 0, at + 3)
+                first_use = self._read(place, hashed)
+                if first_use is not None:
+                    return first_use if self._remembers(self._count - place, first_use.log_time_ms, now_ms) else None
+            at = bucket.rfind(fingerprint, 0, at + 3)  # the previous 4-byte match, which may overlap this one
         return None if self.older is None else self.older.find(key, now_ms)
 
     def candidates(self, keys: Sequence[bytes], hashes: Sequence[bytes]) -> Sequence[bytes]:
@@ -234,7 +240,7 @@ class CompactWindow:
                 self._release_older(self.older, now_ms)
 
     def _close_chunk(self, now_ms: int) -> None:
-        """Make the full open chunk immutable, free expired ones, and grow the index."""
+        """Move the newest keys, which now fill a chunk, into an immutable byte string. Free expired keys and grow the index."""
         self._keep(bytes(self._open + self._open_tail))
         self._open, self._open_tail = bytearray(), bytearray()
         self.release(now_ms, 2 * self._chunk_keys)
@@ -260,7 +266,7 @@ class CompactWindow:
         if new > self._mask:
             self._mask = self._mask << 1 | 1
         old, bit = new & (self._mask >> 1), (self._mask >> 1) + 1
-        slots = memoryview(self._buckets[old]).cast("Q").tolist()
+        slots = memoryview(self._buckets[old]).cast("Q").tolist()  # the low bits of a slot are those of the key's hash
         stay = [slot for slot in slots if not slot & bit]
         move = [slot for slot in slots if slot & bit]
         self._buckets[old] = struct.pack(f"<{len(stay)}Q", *stay)
@@ -276,7 +282,7 @@ class CompactWindow:
         return not self._remembers(self._count - keys + 1, time_ms, now_ms)
 
     def release(self, now_ms: int, max_keys: int) -> int:
-        """Free chunks whose keys have all expired, stopping after about ``max_keys``. Return the number of keys freed."""
+        """Free expired idempotency keys, a whole chunk of up to 256 at a time, until ``max_keys`` are freed. Return how many."""
         freed = 0
         while freed < max_keys and self.has_forgotten_chunk(now_ms):
             keys = min(self._count, self._chunk_keys)

@@ -4,7 +4,9 @@ This module holds the queue settings and applies queue operations (``model/queue
 to deliver (``broker/queues/``); applying a lease only checks that its records are available.
 
 A *lease* gives records to one worker for a time. The worker presents a *receipt*, which contains the lease number, to *settle* a
-record: to acknowledge, nack, release or dead-letter it, or to extend the lease. ``in_flight.py`` describes a record's states.
+record: to acknowledge, nack, release or dead-letter it, or to extend the lease. A record is *finished* once it is acknowledged,
+dead-lettered, cancelled or removed by retention. In each partition, ``floor`` is the first unfinished offset and ``frontier`` the
+first unread one (``in_flight.py``). A partition's ``uid`` is ``topic_id << 16 | partition``.
 
 Invariants:
 
@@ -57,8 +59,8 @@ class QueueChanged(NamedTuple):
 class OpsApplied(NamedTuple):
     """Result of a ``QUEUE_OPS`` command, with one outcome per operation.
 
-    A lease yields its lease number, a park or skip yields 1, and all three yield 0 if they are rejected. Other operations
-    yield the receipts that were rejected.
+    The outcome of a ``LEASE`` is its lease number, and that of a ``PARK`` or ``SKIP`` is 1. For all three, it is 0 if they are
+    rejected. For other operations it is the offset and reason of each rejected record.
     """
 
     outcomes: list[int | tuple[Refused, ...]]
@@ -75,7 +77,7 @@ class QueueImage(msgspec.Struct, array_like=True, frozen=True, omit_defaults=Tru
     removed: int
     in_flight: dict[int, InFlightImage]
     growths: list[list[int]] = []
-    """Written only if not empty. Release 0.2.0 ignores it, which is safe because it affects only the leader's choices."""
+    """``Queue.growths``, written only if not empty. Release 0.2.0 can ignore it: it affects only what the leader delivers."""
     is_paused: bool = False
     """Written only if true, which needs feature level 3."""
 
@@ -103,7 +105,7 @@ class Queue:
     in_flight: dict[int, InFlightRecords] = attrs.field(factory=dict)
     """The in-flight records of every partition, keyed by partition uid."""
     growths: list[list[int]] = attrs.field(factory=list)
-    """Where the partitions ended each time that more were added. An entry is kept while an earlier record is unfinished."""
+    """For each time that partitions were added, the end offsets of the old ones. Kept until all records before them finish."""
     is_paused: bool = False
     """Whether the leader must not deliver records. Leases that were granted earlier can still be settled."""
 
@@ -167,7 +169,7 @@ class QueueTable:
             del self.of_topic[queue.topic_id]
 
     def claim(self, command: ClaimPartitions) -> QueueChanged | AyderError:
-        """Assign partitions to a worker, ending the previous owner's leases."""
+        """Assign partitions to a worker, ending the leases of the worker that had them before."""
         queue = self.by_id.get(command.queue_id)
         if queue is None:
             return _queue_deleted()
@@ -189,7 +191,7 @@ class QueueTable:
         if queue is None:
             return _queue_deleted()
         outcomes: list[int | tuple[Refused, ...]] = []
-        moved: set[int] = set()
+        moved: set[int] = set()  # the partitions whose committed offset may advance
         in_order = queue.settings.order == BY_PARTITION
         in_flight, first_uid = queue.in_flight, queue.topic_id << 16
         for op in decode_ops(payload, position, length):
@@ -225,7 +227,7 @@ class QueueTable:
             if not _records_exist(queue, op, catalogue) or (records.cancelled and _covers_cancelled(records, op)):
                 return 0
             records.add(op.count, now_ms + op.ms, lease, op.keys, is_each=op.is_each)
-        elif op.is_each:
+        elif op.is_each:  # only unread records can get one lease each in a single operation
             return 0
         else:
             if queue.settings.order == BY_PARTITION and records.is_free(op.first, now_ms):
@@ -305,7 +307,7 @@ class QueueTable:
 
     # -- checkpoints ----------------------------------------------------------------------------------------------
     def share(self) -> QueuesSnapshot:
-        """Return a copy-on-write snapshot for a checkpoint. Its cost is per chunk of in-flight records, not per record."""
+        """Return a copy-on-write snapshot for a checkpoint. The state of the in-flight records is not copied."""
         return QueuesSnapshot(self)
 
     @classmethod
@@ -321,7 +323,7 @@ class QueueTable:
 
 
 class QueuesSnapshot:
-    """All queues at one log index. A worker thread can encode it while the queues change, because chunks are copied on write."""
+    """All queues at one log index. A worker thread can encode it while the queues change, because it is copy-on-write."""
 
     __slots__ = ("_counters", "_queues")
 
@@ -341,10 +343,11 @@ class QueuesSnapshot:
 
     def __bool__(self) -> bool:
         """Return whether any queue has ever existed."""
-        return self._counters != (1, 0)
+        return self._counters != (1, 0)  # the initial ``next_id`` and ``last_lease``
 
     def pieces(self) -> Iterator[bytes]:
-        """Yield the encoded ``QueuesImage`` in pieces of at most one chunk each."""
+        """Yield the encoded ``QueuesImage`` in small pieces, so that the encoding thread can pause between them."""
+        # The array lengths are numbers of fields: 3 in ``QueuesImage``, 7 or more in ``QueueImage``, 4 or 7 in ``InFlightImage``.
         yield ARRAY.head(3) + b"".join(map(_encode, self._counters)) + ARRAY.head(len(self._queues))
         for fields, in_flight, trailing in self._queues:
             yield ARRAY.head(7 + len(trailing)) + b"".join(map(_encode, fields)) + MAP.head(len(in_flight))
@@ -366,7 +369,7 @@ def _trailing_fields(queue: Queue) -> tuple[object, ...]:
 
 
 def _copy_of_controls(records: InFlightRecords) -> tuple[list[int], list[int], object] | None:
-    """Return the last three ``InFlightImage`` fields, or ``None`` if they are empty."""
+    """Return copies of the cancelled offsets, the run-now offsets and the failure reasons, or ``None`` if all are empty."""
     if records.cancelled or records.expedited or records.failures:
         return list(records.cancelled), list(records.expedited), records.failures.copy()
     return None

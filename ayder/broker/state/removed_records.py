@@ -15,7 +15,7 @@ from ayder.broker.state.groups import AT_START
 from ayder.broker.state.partition import Partition
 
 _MAX_ENTRIES: Final = 100_000
-"""Beyond this number of groups and partitions, further ones report only their current gap."""
+"""Maximum number of (group, partition) totals. Others report only the gap between their committed offset and the log start."""
 
 
 class _Count(NamedTuple):
@@ -25,7 +25,10 @@ class _Count(NamedTuple):
 
 
 class RemovedRecords:
-    """The counts by group and partition. ``committed`` is always the group's committed offset, or ``None`` if it has none."""
+    """Counts, by group and partition, the records that retention deleted before the group had committed them.
+
+    An argument named ``committed`` is the group's committed offset, or ``None`` if it has none.
+    """
 
     def __init__(self) -> None:
         self._counts: dict[tuple[str, int], _Count] = {}
@@ -35,7 +38,7 @@ class RemovedRecords:
         self._store(group, partition, 0)
 
     def count(self, group: str, partition: Partition, committed: int | None) -> int:
-        """Return the count. Without a commit, the first call takes the current log start as the group's position."""
+        """Return how many records the group has missed. Without a committed offset, counting starts at the first call."""
         known = self._counts.get((group, partition.uid))
         if known is not None:
             position = known.counted_to if committed is None else max(known.counted_to, committed + 1)

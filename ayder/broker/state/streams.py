@@ -48,7 +48,7 @@ class Stream(msgspec.Struct, array_like=True):
     reason: str = ""
     """Why the query failed."""
     next_offsets: dict[int, int] = {}
-    """The next offset to read. Each key is a partition uid, with the source number in the bits above it."""
+    """The next offset to read. A key's low 48 bits are a partition's id, and the rest number the query's input (join side)."""
     facts: bytes = b""
     """Operator state, which is opaque to the broker."""
     stepped_at_ms: int = 0
@@ -56,7 +56,7 @@ class Stream(msgspec.Struct, array_like=True):
 
     @property
     def fence(self) -> Fence:
-        """The fencing state that determines which commands are accepted."""
+        """The fields that decide whether the query's next command is accepted, or rejected as stale or duplicate."""
         return Fence(self.incarnation, self.seq, self.state == RUNNING)
 
     @property
@@ -65,7 +65,7 @@ class Stream(msgspec.Struct, array_like=True):
         return {topic_of(key & _UID_BITS) for key in self.next_offsets}
 
     def sides_of(self, topic_ids: Collection[int]) -> set[int]:
-        """Return the numbers of the query's sources that read any of these topics."""
+        """Return the numbers of the query's inputs (the sides, for a join) that read any of these topics."""
         return {key >> _SOURCE_SHIFT for key in self.next_offsets if topic_of(key & _UID_BITS) in topic_ids}
 
 

@@ -1,8 +1,9 @@
 """Record timestamps: maps log time, by which records age, to wall-clock time.
 
-Log time advances steadily and ignores changes to the wall clock (ADR 0031). A record's timestamp is its log time plus the
-correction in effect at that time. Corrections change only through commands in the log, so every node reports the same
-timestamps and a record's timestamp never changes. ``broker/timekeeping.py`` decides when a correction is needed.
+*Log time* is the time stored in each log entry. It advances steadily and ignores changes to the wall clock (ADR 0031). A record's
+timestamp is its log time plus the *correction* in effect at that time, and a *stretch* is a period with one correction.
+Corrections change only through commands in the log, so every node reports the same timestamps and a record's timestamp never
+changes. ``broker/timekeeping.py`` decides when a correction is needed.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ class Timestamps:
         self.stretches = image.stretches
         """The periods with one correction each, sorted by ``since_ms``. The correction before the first period is 0."""
         self.uncounted_ms = image.uncounted_ms
-        """The part of the current correction that may be unconfirmed downtime, or ``None`` if there was no downtime.
+        """The part of the current correction that may be downtime which log time missed, or ``None`` if there was none.
 
         It is zero or negative if an incorrectly set clock masks the downtime.
         """
@@ -77,7 +78,7 @@ def _since(stretch: Stretch) -> int:
 
 
 def correction_at(stretches: tuple[Stretch, ...], log_time_ms: int) -> int:
-    """Return the correction that was in effect at a log time."""
+    """Return the milliseconds to add to ``log_time_ms`` to get the wall-clock timestamp of a record written then."""
     at = bisect_right(stretches, log_time_ms, key=_since) - 1
     return stretches[at].correction_ms if at >= 0 else 0
 
