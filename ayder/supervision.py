@@ -128,7 +128,7 @@ class Supervisor:
         self.tasks: dict[str, Task] = {}
         """Every task that has been started, by name."""
         self.callbacks = CallbackGuard(partial(self.report, _CALLBACKS, _WHOLE_TASK))
-        """Contains the failures of response callbacks and listeners."""
+        """Logs and suppresses the exceptions of response callbacks and listeners."""
 
     # -- tasks ----------------------------------------------------------------------------------------------------
     def start_soon(self, nursery: trio.Nursery, *tasks: Task) -> None:
@@ -174,11 +174,11 @@ class Supervisor:
             raise rest from None
 
     def is_due(self, task: str, subject: str) -> bool:
-        """Return whether to work on a subject now, which is the case unless it is waiting for a retry."""
+        """Return whether to work on ``subject``, such as a topic, now. That is so unless it failed and its retry is not due."""
         return not self._failures or not self.retry_delay(task, subject)
 
     def retry_delay(self, task: str, subject: str) -> float:
-        """Return the seconds until a subject should be retried, or 0 if it is due."""
+        """Return the seconds until ``task`` should retry its failed work on ``subject``, such as a topic, or 0 if it may now."""
         failure = self._failures.get((task, subject))
         return 0.0 if failure is None else max(0.0, failure.at + failure.delay_s - self._clock())
 
@@ -216,7 +216,7 @@ class Supervisor:
             return {task: failure.error_type for (task, _), failure in self._failures.items()}
 
     def totals(self) -> dict[str, int]:
-        """Return the number of contained failures since the node started, by task."""
+        """Return the number of logged and suppressed failures since the node started, by task."""
         with self._lock:
             restartable = {name: 0 for name, task in self.tasks.items() if task.policy is Policy.RESTART}
             return {**restartable, _CALLBACKS: 0, **self._totals}

@@ -49,7 +49,7 @@ class SurvivorFreezer:
         """Freeze all objects that exist now."""
         self._collector = collector
         self._is_full_pass = False
-        """Whether the next collection visits all objects."""
+        """Whether everything has been unfrozen, so that the next collection (a *full pass*) visits all objects."""
         self._added = 0
         """Number of objects frozen since the last full pass. Some may already have been freed."""
         collector.freeze()

@@ -12,6 +12,7 @@ def has_only_zombies(group: int) -> bool:
         return False
     for pid in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError, ValueError), open(f"/proc/{pid}/stat", "rb") as file:
+            # The format is "pid (command) state parent group ...", and the command may contain parentheses.
             state, _, member_of = file.read().rpartition(b")")[2].split()[:3]
             if int(member_of) == group and state != b"Z":
                 return False
