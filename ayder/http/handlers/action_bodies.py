@@ -26,7 +26,10 @@ Handler = Callable[[Context, Request, tuple[bytes, ...]], HandlerResult]
 
 
 async def decode_in_thread(decode: _Decode, request: Request, max_operations: int = 0) -> Any:
-    """Decode a large body in a thread. Raise the errors of ``decode_json``, and also payload_too_large and overloaded."""
+    """Decode a large body in a thread. ``max_operations`` limits the number of operations if the body is a transaction.
+
+    Raise the errors of ``decode_json``, and also payload_too_large and overloaded.
+    """
 
     def work(meter: WorkMeter) -> Any:
         def in_steps(text: bytes) -> Any:

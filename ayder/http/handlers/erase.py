@@ -1,6 +1,7 @@
 """Handlers that erase all records with given keys and report the progress of an erasure.
 
-``broker/erasure_mask.py`` hides the records from readers, and ``broker/erasure.py`` removes them from disk.
+An *erasure* is one such request, and its id is the index of its log entry. ``broker/erasure_mask.py`` hides the records from
+readers, and ``broker/erasure.py`` removes them from disk. Rocket topics, which are held only in memory, are not supported.
 """
 
 from __future__ import annotations
@@ -60,7 +61,7 @@ def erase(context: Context, request: Request, _parameters: tuple[bytes, ...]) ->
     keys = [as_bytes(key) for key in body.keys]
     stored = [(kv_key.namespace, as_bytes(kv_key.key)) for kv_key in body.stored]
     topic_ids = _topic_ids(context, body.topics)
-    keys += keys_of_rows(context.broker.state, topic_ids, keys)
+    keys += keys_of_rows(context.broker.state, topic_ids, keys)  # the keys of the rows that continuous queries derived from them
     for namespace, key in stored:
         context.kv.stored_key(namespace, key)  # raises if the namespace or key is invalid
 
@@ -82,7 +83,7 @@ async def _delete(context: Context, namespace: str, key: bytes) -> LogIndex:
     broker = context.broker
     waiter = CommandWaiter(broker.clock_ns() + broker.config.http.default_produce_timeout_ms * 1_000_000)
     context.kv.delete(namespace, key, waiter)
-    broker.proposals.fence()
+    broker.proposals.fence()  # later writes wait until the deletion is applied, so that a retry cannot store the value again
     result, index = await waiter.result()
     if not result.deleted:  # an expired key counts as absent, but stays stored until the next expiry command
         stored = context.kv.stored_key(namespace, key)
@@ -102,7 +103,7 @@ def _from_base64(key: str) -> bytes:
 
 
 def _topic_ids(context: Context, names: str | list[str]) -> list[int]:
-    """Return the ids of the topics to erase from. Raise ``AyderError`` for an unknown topic or a rocket topic.
+    """Return the ids of the topics to erase from. Raise ``AyderError`` for an unknown topic or a rocket (memory-only) topic.
 
     ``"*"`` includes deleted topics, because the archive still has their records.
     """
@@ -155,7 +156,7 @@ def progress(context: Context, _request: Request, parameters: tuple[bytes, ...])
 def _erasure_status(context: Context, erasure: Erasure) -> dict[str, object]:
     catalogue, archive = context.broker.state.catalogue, context.node.archive
     members = {name: index >= erasure.index for name, index in context.node.eraser.reached().items()}
-    topic_ids = dict.fromkeys(map(topic_of, erasure.ends))
+    topic_ids = dict.fromkeys(map(topic_of, erasure.ends))  # ``ends`` has an entry for each partition that the erasure covers
     return {
         "ok": True,
         "id": erasure.index,

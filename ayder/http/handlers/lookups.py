@@ -1,7 +1,7 @@
-"""Resolves the names in a request to topics, partitions and committed offsets, for sealed and rocket topics alike.
+"""Resolves the names in a request to topics, partitions and committed offsets.
 
-The replicated catalogue lists every topic, but the records and committed offsets of a rocket topic are only in the leader's
-memory (``broker/rocket_topics.py``).
+A *sealed* topic is stored in the replicated log. A *rocket* topic is listed in the same catalogue of topics, but its records and
+committed offsets are only in the leader's memory (``broker/rocket_topics.py``). These functions hide that difference.
 """
 
 from __future__ import annotations
@@ -16,7 +16,10 @@ from ayder.model.records import check_name
 
 
 def path_name(kind: str, segment: bytes) -> str:
-    """Return the name of a topic, group or other ``kind`` in a path segment. Raises ``AyderError`` (invalid_request)."""
+    """Decode and validate the name in a URL path segment. Raises ``AyderError`` (invalid_request).
+
+    ``kind`` says what is named, such as ``"topic"`` or ``"group"``.
+    """
     return check_name(kind, segment.decode("utf-8", "replace"))
 
 

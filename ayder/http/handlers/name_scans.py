@@ -12,7 +12,7 @@ from ayder.http.handlers.pagination import NamePage
 async def scan_names(
     page: NamePage, names: Iterable[str], is_listed: Callable[[str], bool | Awaitable[bool]]
 ) -> tuple[list[str], str | None]:
-    """Select a page like ``NamePage.select``, keeping only the names that pass ``is_listed``, which may be async.
+    """Return the sorted names on ``page`` that pass ``is_listed`` (which may be async), and the last of them if more follow.
 
     Other tasks run during the scan, so a returned name may already have been deleted.
     """

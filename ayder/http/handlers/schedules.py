@@ -1,5 +1,7 @@
 """Handlers that create, replace, list, describe and delete schedules.
 
+A schedule produces a record to a topic at a fixed interval, or at the times given by a cron expression.
+
 Access to a schedule depends on the scopes for its topic. Writing a schedule needs ``produce`` on its topic, and on the topic of
 the schedule that it replaces. Requests without a token have no access, because a schedule outlives its request and is not
 subject to rate limits.
@@ -50,7 +52,7 @@ def _not_found(name: str) -> AyderError:
 
 
 def _token_holder(request: Request) -> Principal:
-    """Return the request's principal. Raises ``AyderError`` (unauthorized) if it has only anonymous scopes."""
+    """Return the request's authenticated client. Raises ``AyderError`` (unauthorized) if the request has no token."""
     if request.principal.is_anonymous:
         raise request.principal.refusal(DESCRIBE)
     return request.principal

@@ -20,7 +20,7 @@ from ayder.runtime import clocks
 
 _STREAMS: Final = Router(route for route in (*partition.ROUTES, *topic.ROUTES, *kv.ROUTES) if route.method == "GET")
 _URL_PUNCTUATION: Final = "%/?&=:@!$()*+,;"
-"""The characters that browsers leave as they are. Others are escaped, so that the signed path is the one that they send."""
+"""The characters that browsers do not escape in a URL. All others are escaped before signing, as a browser would do."""
 
 
 class TicketBody(msgspec.Struct, forbid_unknown_fields=True):

@@ -5,6 +5,9 @@ topic that exists returns 200 with its partition count, or 409 if the request sp
 unchanged; a ``schema`` in the request replaces the topic's schema, and ``null`` removes it. Exceeding the topic limit returns
 400, because a retry cannot succeed.
 
+A topic's storage is *sealed* (in the replicated log) or *rocket* (only in the leader's memory). A rocket topic's *epoch*
+identifies the period in which one leader process holds its records.
+
 Invariants: an unknown partition returns 404 and never means "all partitions". Deleting beyond the end of a partition returns
 409 and changes nothing. The counts in a delete-before response are those of the command that was applied.
 """
@@ -338,7 +341,7 @@ def _deleted(partition: Partition, records: int, record_bytes: int) -> Response:
 
 
 async def _trim(context: Context, partition: Partition, before_offset: int) -> Response:
-    """Advance a sealed partition's log start offset, and report the records that this command deleted."""
+    """Delete a durable partition's records before ``before_offset``, and respond with the number and size of those deleted."""
     bytes_before = await context.cleaner.retention.bytes_before(partition, before_offset)
     if before_offset <= partition.log_start_offset:
         return _deleted(partition, 0, 0)

@@ -3,9 +3,12 @@
 ``begin`` creates an empty plan, and ``Plan.read`` validates and authorizes the operations one at a time. Some plans then need
 records from the log before they can be submitted:
 
-* A conditional commit may expect its group to be further than it is, because the group's reads skipped records that a redrive
-  had copied for other groups. ``find_skipped_copies`` checks that the gap holds nothing else.
+* A conditional commit may expect its group's offset to be higher than it is. That happens if the group's reads skipped records
+  that a redrive (a return of dead letters to their topic) had copied for other groups. ``find_skipped_copies`` checks that the
+  gap holds only such records.
 * A nack may store a failure reason or move a record to the dead-letter topic. ``write_dead_letters`` adds those records.
+
+A partition's *uid* is its topic id and partition number in one integer. A *run* is the encoded records for one partition.
 """
 
 from __future__ import annotations
@@ -152,7 +155,7 @@ class Plan:
     copies: dict[int, list[Copy]] = attrs.field(factory=dict)
     """The dead letters among ``records``, by partition uid."""
     values: dict[str, ProducedValues] = attrs.field(factory=dict)
-    """By topic name."""
+    """The produced values, by topic name."""
     json_values: list[bytes] = attrs.field(factory=list)
     """The values of records and KV keys that were given as ``json``."""
     ttls_ms: list[int] = attrs.field(factory=list)
@@ -162,8 +165,8 @@ class Plan:
     scope: str = ""
     """The topic or namespace of the first operation, which is the scope of the idempotency key."""
     reasons: dict[int, str] = attrs.field(factory=dict)
-    """The reason given by each nack that has one or includes a record on its last attempt, by operation index. If there are
-    any, ``write_dead_letters`` must be called before submitting."""
+    """The reason of each nack, by operation index. Only nacks that give a reason, or that include a record on its last attempt,
+    are listed. If there are any, ``write_dead_letters`` must be called before submitting."""
     warning: str = ""
     """Text for the response's ``warning`` field."""
     key_bytes: int = 0
@@ -171,7 +174,7 @@ class Plan:
     _encoded: dict[int, bytes] = attrs.field(factory=dict, init=False)
     """The ``records`` of each partition, encoded for the log, by partition uid."""
     _expanded: int = attrs.field(default=0, init=False)
-    """The number of operations so far, where a cursor counts once for each partition."""
+    """The number of operations so far. A commit with a cursor counts once for each partition of its topic."""
     _authorized: set[tuple[str, str]] = attrs.field(factory=set, init=False)
     """The actions and topics that have been checked. Most large transactions repeat a few."""
     _receipts: int = attrs.field(default=0, init=False)
@@ -218,11 +221,11 @@ class Plan:
         return self._encoded[uid]
 
     def runs(self) -> list[tuple[int, int, bytes]]:
-        """Return the partition uid, record count and encoded records for each partition that receives records."""
+        """Return ``(partition uid, record count, encoded records)`` for each partition that the transaction appends to."""
         return [(uid, len(self.records[uid]), self._run(uid)) for uid in sorted(self.records)]
 
     def _check_limits(self) -> None:
-        """Raise ``AyderError`` if the transaction expands to too much work to evaluate and apply in one step."""
+        """Raise ``AyderError`` if the transaction has too many operations or receipts to apply without blocking the node."""
         limit = max_expanded(self.context)
         if self._expanded > limit:
             raise too_many_operations(limit, "; a cursor counts as one for each partition of its topic")
@@ -366,11 +369,11 @@ class Plan:
 
     @property
     def has_offset_gap(self) -> bool:
-        """Whether a commit expects its group to be further than it is. If so, call ``find_skipped_copies`` before submitting."""
+        """Whether a conditional commit expects a higher offset than its group has. If so, call ``find_skipped_copies``."""
         return any(self._gap(commit, expected) for operation in self.operations for commit, expected in _expectations(operation))
 
     def _gap(self, commit: Commit, expected_next_offset: int) -> tuple[Partition, int] | None:
-        """Return the partition and the group's next offset in it, if that is lower than expected."""
+        """Return the commit's partition and its group's next offset, or ``None`` unless that is below the expected offset."""
         state, command = self.context.broker.state, commit.command
         partition = state.catalogue.partition(partition_uid(command.topic_id, command.partition))
         if partition is None:
@@ -380,7 +383,10 @@ class Plan:
         return (partition, next_offset) if next_offset < expected_next_offset <= partition.next_offset else None
 
     async def find_skipped_copies(self) -> None:
-        """Give each conditional commit the offsets that its group's reads have skipped. May raise ``AyderError``."""
+        """Find the records that each commit's group never sees, because they were redriven for other groups.
+
+        Their offsets are stored in the commit's ``skipped``, so that its condition ignores them. May raise ``AyderError``.
+        """
         for number, operation in enumerate(self.operations):
             commits = []
             for commit, expected in _expectations(operation):

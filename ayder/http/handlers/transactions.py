@@ -56,7 +56,7 @@ class _Summary(NamedTuple):
 
 
 class _Acknowledgement(WriteAck):
-    """The deferred response to a transaction. It implements ``ResultWaiter``, and its ``detail`` is a ``_Summary``."""
+    """The deferred response to a transaction. The broker calls ``applied`` with the outcome. ``detail`` is a ``_Summary``."""
 
     def applied(self, result: Result, log_index: int) -> None:
         assert isinstance(result, KvDecided), result
@@ -141,7 +141,10 @@ def _respond(context: Context, request: Request, plan: Plan) -> HandlerResult:
 
 
 def _idempotency_use(context: Context, request: Request, plan: Plan) -> Use:
-    """Return the request's idempotency key and digest. The key is scoped to the first operation's topic or namespace."""
+    """Return the request's idempotency key and body digest, with the limits on how long the key is remembered.
+
+    The key is scoped to the first operation's topic or namespace.
+    """
     if not plan.idempotency_key:
         return NO_USE
     prefix = namespace_prefix(plan.scope)
@@ -155,8 +158,8 @@ def _idempotency_use(context: Context, request: Request, plan: Plan) -> Use:
 async def _prepare(context: Context, request: Request, plan: Plan, use: Use) -> Response:
     """Do the preparation that requires waiting, then submit the transaction.
 
-    As needed, this raises the feature level, removes obsolete groups, looks for skipped copies, validates values against
-    schemas and builds dead letters.
+    As needed, this raises the cluster's feature level, removes unused groups to make room for new ones, checks the offsets that
+    conditional commits skip, validates values against schemas and builds dead letters.
     """
     broker = context.broker
     for command in context.node.levels.require(TRANSACTIONS_LEVEL):

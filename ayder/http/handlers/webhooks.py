@@ -1,7 +1,10 @@
 """Webhook endpoints: ``POST /hooks/{name}`` verifies an event and produces it, and ``GET /broker/webhooks`` reports status.
 
 Every node verifies a request before it forwards it or waits for a leader, so unauthenticated requests never get that far.
-Validation handshakes store nothing, so any node responds to them itself.
+The handshakes with which a sender validates a hook's URL store nothing, so any node responds to them itself.
+
+A hook's *scheme* is the way in which its sender authenticates, such as GitHub's signature. An event's *delivery id* is the id
+that the sender repeats when it redelivers the event. The record's idempotency key is derived from it.
 """
 
 from __future__ import annotations
@@ -39,6 +42,7 @@ from ayder.runtime import clocks
 _TIME_LIMIT_MS: Final = 9000
 """GitHub waits 10 seconds for a response and does not retry."""
 _MIN_COMMIT_NS: Final = 500_000_000
+"""Minimum time that a write gets to commit, even if the request's time limit has almost passed."""
 _LARGE_BODY_BYTES: Final = 256 << 10
 """Body size above which the signature is verified in a worker thread."""
 _KEY_BYTES: Final = 16
@@ -108,7 +112,8 @@ def _verify(keys: Sequence[bytes], message: Message) -> _Event | Response:
 def cloud_events_consent(context: Context, request: Request, match: Match | tuple[str, ...]) -> Response | None:
     """Respond to the ``OPTIONS`` request with which a CloudEvents sender asks whether it may deliver events to a URL.
 
-    ``match`` is the route that a ``POST`` would take. Return ``None`` unless that is a hook, with its secret if it needs one.
+    ``match`` is the route that a ``POST`` to the same URL would take. Return ``None`` if that is not a hook, or if the hook needs
+    a secret in the URL and the URL does not have it.
     """
     if not isinstance(match, Match) or match.route not in ROUTES:
         return None

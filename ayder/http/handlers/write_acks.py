@@ -27,7 +27,7 @@ from ayder.http.parsing.params import Query
 from ayder.model.errors import AyderError, ErrorCode
 
 LEVELS: Final = {"async": "leader", "sync-majority": "majority", "sync-all": "all"}
-"""The ack level of each write mode, for requests without ``ack``."""
+"""The ack level that each write mode implies, for requests without the ``ack`` parameter."""
 _MAX_TIMEOUT_MS: Final = 3_600_000
 
 
@@ -73,7 +73,10 @@ class WriteAck(Deferred):
 
     @classmethod
     def start(cls, context: Context, ack: AckOptions, write_mode: str | None, detail: object) -> Self:
-        """Create the acknowledgement of a write submitted now. ``write_mode`` is the topic's, or ``None`` for the default."""
+        """Create the pending response of a write that is submitted now. ``detail`` is data for the subclass's response body.
+
+        ``write_mode`` is the topic's write mode, or ``None`` for the cluster's. It applies if ``ack`` names no level.
+        """
         now_ns, level = monotonic_ns(), ack.level or LEVELS[write_mode or context.config.cluster.write_mode]
         deadline_ns = now_ns + (ack.timeout_ns or context.config.http.default_produce_timeout_ms * 1_000_000)
         return cls(context, ack, level, now_ns, deadline_ns, level == "leader", detail)
@@ -93,7 +96,7 @@ class WriteAck(Deferred):
             self._copies_known(body, log_index, True)
 
     def _copies_known(self, body: bytes, log_index: int, everywhere: bool) -> None:
-        """Send the response. If ``ack=all`` timed out, send an error that says the write is nevertheless committed."""
+        """Respond to a committed write. If it has ``ack=all`` and is not on every voter (``everywhere``), send an error."""
         if self.level == "all" and not everywhere:
             self.resolve(error_response(self._copies_missing(log_index)))
             return

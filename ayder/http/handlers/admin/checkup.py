@@ -1,6 +1,7 @@
 """Handlers for ``GET /admin/checkup``, which returns the data that `ayder doctor` evaluates, and for raising the feature level.
 
-Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them.
+Information about the machine comes from ``node/machine.py``. Other members are reported as this node sees them. The *feature
+level* determines which commands the log may contain. After an upgrade, the leader can raise it by itself after a delay.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ def _member(name: str, peer: PeerStatus) -> dict[str, object]:
         "node_id": name,
         "connected": peer.connected,
         "refusal": peer.refusal or None,
-        "older_release": 0 < peer.newest_version < NEWEST_VERSION,
+        "older_release": 0 < peer.newest_version < NEWEST_VERSION,  # protocol versions; 0 means unknown
         "clock_ahead_ms": None if peer.clocks is None else _ahead_ms(peer.clocks),
     }
 

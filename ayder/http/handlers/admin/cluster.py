@@ -32,7 +32,7 @@ class TransferBody(msgspec.Struct, forbid_unknown_fields=True):
 
 # -- describe -----------------------------------------------------------------------------------------------------
 def membership(context: Context, _request: Request, _parameters: tuple[bytes, ...]) -> HandlerResult:
-    """Handle ``GET /ha/membership``: return this node's current membership, as a node list and as bit masks over it."""
+    """Handle ``GET /ha/membership``: list the nodes, with bit masks in which bit N stands for node N of that list."""
     consensus = context.broker.driver.consensus
     names = known_nodes(context)
     members = consensus.membership

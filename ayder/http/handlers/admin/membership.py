@@ -8,8 +8,10 @@ and reaches all nodes in the log entry that makes it a member. A node whose disk
 because it repairs itself (``raft/repair.py``).
 
 Invariants: only one change is in progress at a time. The response is sent when the change is committed or, for a promotion,
-when the joint configuration has ended. A request for the existing state changes nothing and returns once that state is
-committed. References: Raft thesis, sections 4.1 to 4.4; ADR 0035.
+when the joint configuration (in which both old and new voters decide) has ended. A request for the existing membership changes
+nothing, and returns once that membership is committed.
+
+References: Raft thesis, sections 4.1 to 4.4; ADR 0035.
 """
 
 from __future__ import annotations
@@ -37,7 +39,7 @@ from ayder.raft.membership_change import confirm, settle
 
 _NODE_ID: Final = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,127}")
 _NO_TIME_MS: Final = 0
-"""Log time proposed for membership changes. Zero is enough, because an entry gets at least its predecessor's log time."""
+"""The timestamp proposed for a membership change's log entry. It is raised to that of the previous entry, so zero is enough."""
 
 
 class ThisNode(msgspec.Struct, forbid_unknown_fields=True):

@@ -1,10 +1,13 @@
 """Handlers for operators: health, readiness, metrics, disk usage, snapshots and backups.
 
-``/admin/sealed/gc``, ``/admin/compact`` and ``/admin/sealed/release`` all run the same garbage collection
-(``broker/log_cleaner.py``): sealed segments with no retained records are deleted, and the others are packed or, if they have
-few, rewritten. ``max_age_ms`` (log time since a segment's newest entry) and ``max_bytes`` (total size of all segments) are only
-targets. No retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep
-less data, lower the retention limits first.
+The log consists of files called *segments*, which are *sealed* once they are full. ``/admin/sealed/gc``, ``/admin/compact`` and
+``/admin/sealed/release`` all run the same garbage collection (``broker/log_cleaner.py``). It deletes the sealed segments that
+have no retained records. The others are *packed* (grouped by partition and compressed) or, if they have few retained records,
+rewritten with only those.
+
+``max_age_ms`` (the age of a segment's newest entry) and ``max_bytes`` (the total size of all segments) are only targets. No
+retained record is deleted to meet them, and ``targets_met`` in the response says whether they were met. To keep less data, lower
+the retention limits first.
 
 Invariants: ``last_synced_batch_id`` never decreases, even across a restart. Metrics are rendered for one scrape at a time,
 off the event loop.
@@ -37,7 +40,7 @@ _LEARNER: Final = 3
 _INITIALIZING, _READY, _DEGRADED = 0, 1, 3
 """Values of the gauge ``ramforge_ha_state``."""
 _ITEMS_PER_SLICE: Final = 2000
-"""Number of topics that a scrape processes between two Trio checkpoints."""
+"""Number of topics or partitions that a scrape processes before it lets other tasks run."""
 _HEALTHY: Final = b'{"ok":1}'
 _NO_STORE: Final = ((b"cache-control", b"no-store"),)
 
@@ -141,7 +144,7 @@ def _state(context: Context) -> int:
     """
     driver = context.broker.driver
     if not context.node.starting_reasons:
-        return _DEGRADED if driver.refuse_until_ns else _READY
+        return _DEGRADED if driver.refuse_until_ns else _READY  # writes are rejected while the disk is full
     is_new_leader = driver.consensus.role is Role.LEADER and not driver.ready
     return _INITIALIZING if driver.consensus.leader_id is None or is_new_leader else _DEGRADED
 

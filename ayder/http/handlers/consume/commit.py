@@ -3,13 +3,15 @@
 ``offset`` is the last record processed and ``next_offset`` is the first one not yet processed. A ``cursor`` holds a next
 offset for every partition of a topic. All commits in a request form one log command and are applied atomically. A commit to a
 partition that does not exist, or beyond the end of one, is rejected. As an exception, an ``offset`` equal to the high
-watermark marks all records as processed, because some clients commit the offset that they will read next.
+watermark (the offset of the next record to be produced) marks all records as processed, because some clients commit the offset
+that they will read next.
 
-Offsets in a rocket topic are kept in memory, like its records, and are only valid within one epoch. Such a commit returns
-immediately with ``durable`` set to false. One request cannot mix rocket and sealed topics.
+A *rocket* topic keeps its records and offsets only in the leader's memory. They are valid for one *epoch*, which ends when that
+process stops leading. Such a commit returns immediately with ``durable`` set to false. One request cannot mix rocket topics with
+durable (*sealed*) ones.
 
-Invariants: -1 is never stored. ``offset`` -1 (``next_offset`` 0) deletes the committed offset, and only with ``reset``.
-Groups are compared by name, not by a hash. See guarantees G-1 to G-4.
+Invariants: ``offset`` -1 (``next_offset`` 0) takes effect only with ``reset``, and then moves the group back to the start.
+Groups are identified by their full name, so two groups never share offsets. See guarantees G-1 to G-4.
 """
 
 from __future__ import annotations
@@ -136,7 +138,7 @@ def _expand(context: Context, principal: Principal, bodies: list[CommitBody], re
 
 
 def _require_same_epochs(context: Context, requested: list[list[_Commit]]) -> None:
-    """Raise ``AyderError`` if a rocket topic was deleted, or began a new epoch, after its commits were checked."""
+    """Raise ``AyderError`` if a memory-only (rocket) topic was deleted or lost its records after its commits were checked."""
     for first, *_ in requested:
         if isinstance(first.partition, RocketPartition):
             topic = context.broker.topic(first.topic.name)
@@ -190,8 +192,8 @@ def _results(requested: list[list[_Commit]], ignored: list[bool]) -> list[dict[s
 def _is_high_watermark(body: CommitBody, partition: Partition) -> bool:
     """Return whether ``offset`` is the high watermark, and log a warning the first time that a group commits it.
 
-    Clients of the C implementation commit the offset that they will read next, meaning that all earlier records are
-    processed.
+    The high watermark is the offset of the next record to be produced. Clients written for the earlier C server commit the offset
+    that they will read next, meaning that all earlier records are processed.
     """
     if body.offset != partition.next_offset:
         return False
@@ -206,7 +208,7 @@ def _is_high_watermark(body: CommitBody, partition: Partition) -> bool:
 
 
 def enable_start_commits(context: Context, commits: Sequence[CommitOffset]) -> None:
-    """Raise the feature level, if all nodes support it, so that a group that is reset to the start remains listed."""
+    """If a commit resets a group to the start, try to raise the cluster's feature level to one that can store such a group."""
     if any(commit.offset == AT_START for commit in commits):
         try:
             context.node.levels.propose(GROUPS_LEVEL)
@@ -220,7 +222,7 @@ def _effective(commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
 
 
 def _ignored(commits: tuple[CommitOffset, ...], moved: list[bool]) -> list[bool]:
-    """Return, for each commit, whether it was ignored. ``moved`` says which of ``_effective(commits)`` changed an offset."""
+    """Return whether each commit was ignored. ``moved`` says, for each of ``_effective(commits)``, whether it took effect."""
     flags = iter(moved)
     return [(commit.offset < 0 and not commit.reset) or not next(flags) for commit in commits]
 
@@ -243,7 +245,7 @@ def _commits(context: Context, principal: Principal, body: CommitBody) -> list[_
     partition = live_partition(context, topic, body.partition)
     if body.epoch:
         require_epoch(body.epoch, partition)
-    adjusted = _is_high_watermark(body, partition)
+    adjusted = _is_high_watermark(body, partition)  # if so, the offset is lowered by one
     return [_Commit(_commit_offset(body, topic, partition, offset - adjusted), topic, partition, adjusted)]
 
 
@@ -286,8 +288,9 @@ def _commit_offset(body: CommitBody, topic: Topic, partition: Partition, offset:
 def group_evictions(context: Context, commits: tuple[CommitOffset, ...]) -> tuple[CommitOffset, ...]:
     """Return the commits that remove obsolete groups, so that the new groups in ``commits`` fit within ``topics.max_groups``.
 
-    A group is obsolete if it would read the same records as a new group. The number of groups is limited because all of them
-    are kept in memory and in checkpoints. Raise ``AyderError`` if too few groups are obsolete.
+    A group is obsolete if it is unused and retention has deleted every record that it has processed, so that deleting it loses
+    nothing. The number of groups is limited because all of them are kept in memory and in checkpoints. Raise ``AyderError`` if
+    too few groups are obsolete.
 
     Submit the result before the next ``await``, or a group may be in use again by then.
     """

@@ -5,8 +5,10 @@ partitions in turn, oldest records first, which keeps it ahead of retention.
 
 Invariant: a response that ends normally contains every selected record. After a failure, the body ends with a line that is not
 JSON and the transfer is aborted, so that the failure is visible even through a proxy that hides the missing last chunk. A
-node that dies cannot write that line, so a client can request the opposite with ``end_marker=1``: a complete export then ends
-with the line given in the ``Ayder-End-Marker`` header.
+node that dies cannot write that line, so a client can also ask for proof of success: with ``end_marker=1``, a complete export
+ends with the line given in the ``Ayder-End-Marker`` header.
+
+The ``epoch`` parameter applies to rocket topics, which are held in memory. It identifies the period in which offsets are valid.
 """
 
 from __future__ import annotations
@@ -48,7 +50,7 @@ _PAGE_RECORDS: Final = 2000
 _PAGE_BYTES: Final = 256 << 10
 _MAX_CURSOR_BYTES: Final = 1 << 20
 _MIN_EPOCH_DIGITS: Final = 12
-"""A shorter number is probably in seconds, or a date such as 20260131, and would silently select the wrong records."""
+"""Minimum length of a time in Unix milliseconds. A shorter number is probably in seconds, or a date such as 20260131."""
 
 
 @attrs.frozen(slots=True)
@@ -147,7 +149,10 @@ class _Export:
         self._end_marker = b'{"_end":"%b"}' % secrets.token_hex(8).encode() if options.end_marker else b""
 
     async def respond(self, rights: TokenValidity) -> Response:
-        """Read the first page, so that most failures get an error status, and return the streamed response."""
+        """Return the streamed response, which ends early if ``rights`` is revoked.
+
+        The first page is read before responding, so that most failures get an error status.
+        """
         options = self._options
         self._position = TopicPosition(tuple([await self._start_of(number, at) for number, at in enumerate(self._given_start())]))
         first = await self._next_lines(may_skip=options.offset is None and not options.cursor)
@@ -240,7 +245,7 @@ class _Export:
 
 
 def _first_records(slices: list[Slice], limit: int | None) -> tuple[list[Slice], int]:
-    """Return the slices that hold the first ``limit`` records, and the number of records in them."""
+    """Return the record ranges in ``slices``, cut off after ``limit`` records, and the number of records in the result."""
     count = 0
     for at, piece in enumerate(slices):
         count += piece.last - piece.first

@@ -1,4 +1,7 @@
-"""Counts a read as a use of its consumer group for as long as the read lasts (``broker/group_activity.py``)."""
+"""Marks a consumer group as in use while one of its reads lasts, so that it is not deleted as idle.
+
+``broker/group_activity.py`` tracks when each group was last used.
+"""
 
 from __future__ import annotations
 
@@ -12,7 +15,7 @@ from ayder.http.messages import ChunkSender, Request, Response, Work
 
 
 def note_group_read(context: Context, request: Request, topic: str, group: str, *, uses_commits: bool = True) -> bool:
-    """Count ``request`` as a use of ``group``, on this node and on the leader, and return whether it counts.
+    """Record that ``request`` uses ``group``, so that the group is not deleted as idle. Return whether it was recorded.
 
     A token that has only the ``read`` scope must change nothing, so its requests do not count. ``uses_commits`` is false if the
     client chooses its own offsets, in which case the absence of commits says nothing about its lag.
@@ -43,7 +46,7 @@ def _note_if_uncommitted(context: Context, name: str, group: str) -> None:
 def as_group_read(
     context: Context, request: Request, topic: str, group: str | None, result: Response | Work, *, uses_commits: bool
 ) -> Response | Work:
-    """Count a read as a use of ``group``, and wrap its ``result`` so that the use lasts until the response or stream ends."""
+    """Mark ``group`` as in use, and return ``result`` wrapped so that it stays in use until the response or stream ends."""
     if not group:
         return result
     is_counted = note_group_read(context, request, topic, group, uses_commits=uses_commits)

@@ -3,6 +3,9 @@
 A group exists as long as it has a committed offset or has been reset to the start. In a topic where a group has committed,
 its lag also includes the partitions without a commit. The leader also reports the groups that have read without committing
 (``broker/group_activity.py``). See guarantees G-1 to G-4.
+
+Committed offsets are stored by partition *uid*, which combines the topic id and the partition number. Those of a *rocket* topic
+are only in the leader's memory, like its records.
 """
 
 from __future__ import annotations

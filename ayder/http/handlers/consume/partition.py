@@ -1,8 +1,11 @@
-"""Handlers that read one partition as a page, a long poll or a tail, with or without a consumer group.
+"""Handlers that read one partition as a page, a long poll or a tail (a live event stream), with or without a consumer group.
 
 This module determines the start offset, selects the format from the ``Accept`` header and adds the page metadata. A small
 page that is in memory is returned immediately. A read that waits or needs the disk becomes a ``Work``, which is cancelled
 when the client disconnects. See guarantees C-1 to C-5.
+
+The *log start* is a partition's lowest retained offset. A *rocket* topic is held only in the leader's memory, and its offsets are
+valid for one *epoch*, which ends when that process stops leading.
 """
 
 from __future__ import annotations
@@ -122,7 +125,7 @@ class _Reader:
     skips: bool
     """Whether an offset before the log start is advanced to it and reported as ``skipped_to``, instead of being rejected."""
     group: str = ""
-    """If not empty, records that a redrive copied for another group are left out."""
+    """The reading group, if any. Dead letters that were returned to the topic for a different group are hidden from it."""
 
 
 def consume(context: Context, request: Request, parameters: tuple[bytes, ...]) -> HandlerResult:
@@ -364,7 +367,9 @@ def _response(reader: _Reader, requested: int, page: Page) -> Response | Work:
 def page_response(
     context: Context, topic: Topic, parts: list[Page], content_type: bytes, headers: Headers, fields: bytes, *, b64: bool
 ) -> Response | Work:
-    """Return a response with the records of ``parts``. For JSON, ``fields`` is the text that follows the records.
+    """Return a response with the records of ``parts``, which has one page for each partition that was read.
+
+    For JSON, ``fields`` is the text that follows the records.
 
     The page is encoded immediately if the event loop's time budget allows. Otherwise the result is a ``Work`` that encodes it
     later or in a thread.

@@ -1,7 +1,7 @@
 """Tails, which stream the records of a partition or topic as server-sent events as soon as they are committed.
 
-``http/fan_out/records.py`` wakes all subscribers of a partition or topic together, and ``http/fan_out/feeds.py`` sends the
-stream.
+Each stream reads from a *feed*, which holds its position. All streams of one partition or topic share a *hub*, which wakes them
+together (``http/fan_out/records.py``). ``http/fan_out/feeds.py`` sends the stream.
 
 Invariant: within a stream, each partition's offsets only increase, and every gap is announced by a ``skipped`` event.
 References: HTML Living Standard 9.2 (server-sent events); guarantees C-1 and C-5.
@@ -28,8 +28,9 @@ _EVENT_ID: Final = re.compile(rb"(?:([0-9a-f]{1,32}):)?([0-9]{1,18}|-1)")
 
 
 def resume_offset(request: Request) -> tuple[int, str] | None:
-    """Return the offset after ``Last-Event-ID`` and its epoch, or ``None`` if the header is absent.
+    """Return the offset that follows the event in ``Last-Event-ID`` and that event's epoch, or ``None`` without the header.
 
+    The epoch identifies the period in which a memory-only (rocket) topic's offsets are valid, and is empty for other topics.
     Raise ``AyderError`` if the header is malformed.
     """
     raw = request.headers.get(b"last-event-id", b"")
@@ -44,10 +45,10 @@ def resume_offset(request: Request) -> tuple[int, str] | None:
 def tail_response(
     context: Context, hub: Hub[Any, S], start: S, limit_bytes: int, *, b64: bool, start_from: str = "", start_event: bool = False
 ) -> Response:
-    """Return a response that streams records from ``start``, in chunks limited by ``limit_bytes``.
+    """Return an event stream of the records from ``start`` on. ``hub`` reads them, at most ``limit_bytes`` at a time.
 
-    ``start_from`` is the ``from`` parameter, if it determined ``start``. Raise ``AyderError`` (overloaded) if too
-    many streams are open.
+    ``start_from`` is the ``from`` parameter, if it determined ``start``. With ``start_event``, a start position that depends on
+    the time of the request is announced in an event. Raise ``AyderError`` (overloaded) if too many streams are open.
     """
     feed = _Records(context, hub, start, min(limit_bytes, MAX_PIECE_BYTES), b64=b64)
     start_id = hub.id_before(start) if start_from.startswith(("latest", "tail:")) else b""

@@ -1,10 +1,12 @@
-"""Handler that reads all partitions of a topic with one cursor, as a page, a long poll or a tail.
+"""Handler that reads all partitions of a topic with one cursor, as a page, a long poll or a tail (a live event stream).
 
 Cursors are encoded in ``http/parsing/cursors.py``, and ``broker/topic_reader.py`` divides a page among the partitions. Code
 shared with partition reads is in ``partition.py``.
 
-Cursors are opaque, so a client cannot advance one itself. If retention has deleted unread records, the read therefore
-continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
+A cursor holds the next offset in every partition. It is opaque, so a client cannot advance it. If retention has deleted unread
+records, the read therefore continues after them and the response reports the gap in ``skipped``. See guarantees C-1 to C-5.
+
+A topic that is held only in memory has an *epoch*, which identifies the period in which its offsets are valid.
 """
 
 from __future__ import annotations
@@ -98,6 +100,7 @@ def _committed_position(context: Context, topic: Topic, cursors: TopicCursors, g
     if not group:
         return start_of(cursors.partitions)
     committed = consumer_groups(context, topic).committed.get(group, {})
+    # AT_START is -1, so a partition without a commit gets 0 here, which is replaced by its log start.
     offsets = [committed.get(partition.uid, AT_START) + 1 or partition.log_start_offset for partition in cursors.partitions]
     return context.group_turns.position(topic.topic_id, group, tuple(offsets))
 

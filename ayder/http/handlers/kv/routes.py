@@ -1,8 +1,10 @@
 """KV store endpoints: put, get, delete, metadata and list.
 
-A put costs the same as a produce request: the response is sent when its block is applied, without a task. The key is the part
-of the path after the namespace, percent-decoded once, so ``a/b`` and ``a%2Fb`` are the same key. ``GET KEY/meta`` returns the
-metadata of ``KEY``; with ``raw_key=1`` it reads the key ``KEY/meta`` instead.
+A put needs no task: like a produce request, it gets its response from a callback once its log entry is applied.
+
+The key is the part of the path after the namespace, percent-decoded once, so ``a/b`` and ``a%2Fb`` are the same key.
+``GET KEY/meta`` returns the metadata of ``KEY``; with ``raw_key=1`` it reads the key ``KEY/meta`` instead. The API calls a key's
+version ``cas`` (compare-and-swap).
 
 A put or delete that is retried with its idempotency key gets the original response. A conditional write that is retried
 without one may get ``cas_mismatch`` even though the first attempt succeeded (guarantee I-7).
@@ -125,7 +127,7 @@ def _namespace(parameters: tuple[bytes, ...]) -> str:
 
 # -- put and delete -----------------------------------------------------------------------------------------------
 class KvWriteAck(WriteAck):
-    """Acknowledges a put or delete. ``detail`` is its idempotency key, which may be empty. Implements ``ResultWaiter``."""
+    """The deferred response to a put or delete, sent when the broker calls ``applied``. ``detail`` is the idempotency key."""
 
     def applied(self, result: Result, log_index: int) -> None:
         """Respond with the outcome. A retry reports the outcome and the log index of its first attempt."""
@@ -251,7 +253,7 @@ def _meta(context: Context, options: _ReadOptions, namespace: str, key: bytes) -
 
 
 def _look_up(context: Context, options: _ReadOptions, namespace: str, key: bytes) -> KvFound:
-    """Return a key's entry. For a local read, key_not_found says how current this node's state is."""
+    """Return a key's entry. With ``consistency=local``, a key_not_found error includes the log index that was read."""
     try:
         return context.kv.get(namespace, key)
     except AyderError as error:

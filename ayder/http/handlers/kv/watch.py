@@ -2,9 +2,10 @@
 
 ``http/fan_out/keys.py`` encodes changes and wakes watchers, and ``http/fan_out/feeds.py`` sends streams.
 
-Any node can serve a watch from its applied state, and all nodes assign the same revision to a change. A client can therefore
-resume on any node after the last revision that it saw; a lagging node waits until it has that revision. A stream survives a
-leader change. The leader responds with 400 to a revision newer than its latest, which must come from a different store.
+Every change has a sequence number, its *revision*. Any node can serve a watch from its applied state, and all nodes assign the
+same revision to a change. A client can therefore resume on any node after the last revision that it saw; a lagging node waits
+until it has that revision. A stream survives a leader change. The leader responds with 400 to a revision newer than its latest,
+which must come from a different store.
 
 Invariants: revisions in a stream only increase; no matching change between the first and the last is omitted; a watcher
 buffers one chunk at a time. Reference: HTML Living Standard 9.2 (server-sent events).
@@ -119,7 +120,10 @@ async def _stream(context: Context, selection: _Watch, *, starts_now: bool, star
 
 
 class _Changes(Feed[int]):
-    """A feed of the changes that match a watch. Its positions are revisions."""
+    """Supplies one event stream with the changes that match its watch. Its positions are revisions.
+
+    ``pacer`` is shared by all streams that watch the same keys. Its ``frontier`` is the revision up to which they may read.
+    """
 
     pacer: Hub
 

@@ -26,13 +26,16 @@ def require_defaults_fit(config: Config, head: ProduceHead, count: int) -> None:
 
 
 def encode_lines(topic_id: int, partition: int, lines: Lines, head: ProduceHead, producer: bytes = b"") -> bytes:
-    """Encode lines as a run in which every record has the request's key and headers. See ``producer_section``."""
+    """Encode ``lines`` for the log as records of one partition, each with the request's key and headers.
+
+    ``producer`` is the body digest and idempotency key by which a retry is recognised, or empty.
+    """
     key, headers, count = head.options.key, head.headers, lines.count
     columns, flags = lines.ends, 0
     for flag, size in ((KEYS, len(key)), (HEADERS, len(headers))):
         if size:
             flags |= flag
-            columns += array("I", range(size, size * count + 1, size)).tobytes()
+            columns += array("I", range(size, size * count + 1, size)).tobytes()  # the end position of each copy
     return encode_run(
         topic_id, partition, count, columns, lines.values,
         flags=flags, gap=lines.gap, keys=key * count, headers=headers * count, producer=producer,

@@ -1,4 +1,4 @@
-"""Warn a producer whose delay will not work: its header is misspelt, or retention deletes the record first.
+"""Warns a producer if a record's delivery delay will not work: its header is misspelt, or retention deletes the record first.
 
 The records are still stored, because a header may have any name, and because consumers that are not queues ignore delays.
 """

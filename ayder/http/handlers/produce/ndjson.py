@@ -1,11 +1,14 @@
 """Parses the body of a batch request: lines of text or JSON (``split_lines``), CSV (``csv_lines``) or typed records.
 
-Lines are returned in the columnar form in which the log stores them. A line that consists of one JSON string is stored as the
-string's content. A typical body (LF between lines, and no line that is a JSON string) is stored unchanged, and is split only to
-find the line ends. ``formats/record_files.py`` handles other text encodings, and JSON that does not have one value per line.
+Lines are returned as the log stores them: all values in one byte string, and an array of their end positions. A line that
+consists of one JSON string is stored as the string's content. A typical body (LF between lines, and no line that is a JSON
+string) is stored unchanged, and is split only to find the line ends. ``formats/record_files.py`` handles other text encodings,
+and JSON that does not have one value per line.
 
-Large bodies are parsed in a thread. The functions therefore report their work and memory to a ``WorkMeter``, which pauses or
-stops them.
+A *typed record* is a JSON object that gives a record's value and, optionally, its key, headers and partition.
+
+Large bodies are parsed in a thread. The functions therefore report their estimated CPU time in microseconds (``spend``) and their
+memory in bytes (``allocate``) to a ``WorkMeter``, which pauses or stops them.
 """
 
 from __future__ import annotations
@@ -45,7 +48,7 @@ _RECORD_OVERHEAD_BYTES = 256
 
 
 class Lines(NamedTuple):
-    """The values of a run (a batch of one partition's records), in the columnar form that ``runs.encode_run`` takes."""
+    """The values of a batch of records, joined in one byte string as the log stores them."""
 
     count: int  # type: ignore[assignment]  # hides tuple.count, which has no use here
     ends: bytes
@@ -83,6 +86,7 @@ def split_lines(body: bytes, max_records: int, content_type: bytes = b"", meter:
     if b"\r" not in text and (are_objects or _is_plain(text)):
         _check_count(breaks + 1, max_records)
         lines = lines or text.split(b"\n")
+        # Each value ends after the lengths of all lines so far, plus one LF for each earlier line.
         ends = array("I", map(operator.add, accumulate(map(len, lines)), range(len(lines))))
         return Lines(len(lines), ends.tobytes(), text, 1)
     stripped = (line.removesuffix(b"\r") for line in _non_empty_lines(text, meter))
@@ -106,7 +110,7 @@ def json_records(
     """Split a JSON array or a series of indented objects into records. Return ``None`` if each line is a record instead.
 
     A single line is split further only if the body is declared as JSON or may come from ``curl -d``, which drops line feeds.
-    ``are_objects`` is the result of ``lines_start_with_objects``.
+    ``are_objects`` says that every line starts like a JSON object (``lines_start_with_objects``).
     """
     try:
         values = json_values(text, max_records, meter, are_objects=are_objects, splits_lines=content_type in (JSON, _FORM))

@@ -1,8 +1,11 @@
 """Parses the head of a produce request: its query parameters, record headers, trace context and idempotency key.
 
-This runs once per record, so two things are cached. Parsed query parameters are cached by query string. And requests with the
-same header names share a ``HeadMemo``, whose regular expression has captured each header's value in a numbered group; the
-numbers of the groups that matter to a record are stored in that memo.
+This runs once per record, so two things are cached:
+
+* The parsed query parameters, by query string.
+* The location of the headers that affect a record. Requests with the same header names are usually parsed by one regular
+  expression, which captures each header's value in a numbered group, and they share a ``HeadMemo``. The numbers of the relevant
+  groups are stored in that memo (``_RecordHeaders``).
 """
 
 from __future__ import annotations
@@ -51,7 +54,7 @@ class ProduceOptions(msgspec.Struct, frozen=True, gc=False):
     idempotency_key: bytes
     ack: AckOptions
     epoch: str
-    """For a rocket topic, the epoch that must be current for the write to succeed. Empty accepts any epoch."""
+    """For a memory-only (rocket) topic: fail the write unless the topic is still in this epoch, and so has kept its records."""
     delivery: tuple[tuple[str, bytes], ...]
     """The record header that delays delivery by queues, or an empty tuple if no delay was requested."""
 
@@ -157,7 +160,7 @@ def _locate_record_headers(context: Context, request: Request, memo: HeadMemo) -
 
 
 def record_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
-    """Parse the head of a request with one record. Raises ``AyderError``."""
+    """Parse the topic, query and headers of a request that produces one record. Raises ``AyderError``."""
     options = _cached_options.get(request.query) or produce_options(context, request.query)
     idempotency_key, headers, memo = options.idempotency_key, b"", request.memo
     if memo is None:
@@ -188,7 +191,10 @@ def _captured(request: Request, groups: dict[bytes, int]) -> dict[bytes, bytes]:
 
 
 def produce_head(context: Context, request: Request, topic: bytes) -> ProduceHead:
-    """Parse the head of a batch. Its trace context describes the request, so the records do not get it. Raises ``AyderError``."""
+    """Parse the topic, query and headers of a request that produces a batch. Raises ``AyderError``.
+
+    Its trace context describes the request and not its records, so it is not copied to them.
+    """
     options = produce_options(context, request.query)
     idempotency_key = idempotency_key_of(context, options.idempotency_key or request.header(b"idempotency-key") or b"", {})
     if options.delivery:

@@ -1,4 +1,9 @@
-"""JSON acknowledgements of produce requests: for one record, a batch for one partition, and a batch for several."""
+"""JSON acknowledgements of produce requests: for one record, a batch for one partition, and a batch for several.
+
+The broker calls these objects through ``AppendWaiter``. It calls ``appended`` when the records are committed or, if the request
+allows an ``early`` response, ``written`` when they are on the leader's disk. In a *typed batch* each record may name its own
+partition, and a *run* is the batch's records for one partition. ``context.claims`` has the encoded durability fields.
+"""
 
 from __future__ import annotations
 
@@ -49,10 +54,10 @@ class RunResult(msgspec.Struct):
 
 
 class TypedBatchAck(WriteAck):
-    """Acknowledges a batch that is split into one run of records per partition. ``detail`` is the number of runs.
+    """Acknowledges a batch whose records may go to several partitions. ``detail`` is the number of those partitions.
 
-    The runs are written to the log together, in one block, so the first failure fails the whole batch. A typed batch is never
-    acknowledged before it is committed.
+    All the records are in one log entry, so the first failure fails the whole batch. Such a batch is never acknowledged before it
+    is committed.
     """
 
     results: list[RunResult] = msgspec.field(default_factory=list)
@@ -93,7 +98,7 @@ class TypedRunWaiter(msgspec.Struct, eq=False):
         self.batch.run_appended(RunResult(self.partition, base_offset, count, duplicate), log_index)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Never called, because a typed batch is not acknowledged before it is committed (``early`` is false)."""
+        """Never called, because such a batch is acknowledged only after it is committed, not when it is on the leader's disk."""
 
     def failed(self, error: AyderError) -> None:
         self.batch.failed(error)

@@ -1,8 +1,10 @@
 """Produces to rocket topics, whose records are stored in memory instead of the log (guarantees RK-1 to RK-3).
 
-The records are stored by the time the handler returns. The response is sent together with others in the next event-loop
-iteration (``RocketTopics.hold``). It claims no durability: ``sealed`` and ``durable`` are false, ``batch_id`` is 0, and the
-offset is valid only within the reported epoch, which ends when this node stops being the leader.
+The records are stored by the time the handler returns. The response is *held* until the next event-loop iteration, and sent
+together with others (``RocketTopics.hold``). It claims no durability: ``sealed`` and ``durable`` are false, ``batch_id`` is 0,
+and the offset is valid only within the reported *epoch*, which ends when this node stops being the leader.
+
+In this module, ``live`` is a topic's in-memory state, and a *run* is the encoded records for one partition.
 
 These requests are counted under separate route templates, so that they do not distort the latency histograms of durable
 writes.
@@ -56,7 +58,7 @@ def store_one(context: Context, request: Request, topic: Topic, head: ProduceHea
 
 
 class _Held(Deferred):
-    """A finished response that waits for ``RocketTopics`` to release it. Implements ``HeldResponse``."""
+    """A finished response that is sent when the broker calls ``release``, in the next iteration of the event loop."""
 
     result: bytes | Response
     """The body of a 200 response, or an error response."""
@@ -101,7 +103,10 @@ def store_lines(context: Context, request: Request, topic: Topic, head: ProduceH
 def store_records(
     context: Context, request: Request, topic: Topic, head: ProduceHead, records: Sequence[TypedRecord], untraced_body: bytes
 ) -> Deferred:
-    """Store a batch of typed records in one or more partitions. If this raises ``AyderError``, nothing was stored."""
+    """Store records that may each name a partition and key. If this raises ``AyderError``, nothing was stored.
+
+    ``untraced_body`` is the request body without trace headers, by whose digest a retry is recognised.
+    """
     started_ns = time.monotonic_ns()
     live = _live(context, request, topic, head.options, _BATCH_ROUTE)
     broker, default, idempotency_key = context.broker, head.options.partition, head.idempotency_key
@@ -118,9 +123,9 @@ def store_records(
 
 
 def _live(context: Context, request: Request, topic: Topic, options: ProduceOptions, counted_as: Match) -> RocketTopic:
-    """Return the topic's in-memory state, and count the request under the route ``counted_as`` in metrics.
+    """Return a rocket topic's in-memory state, and count the request under the route ``counted_as`` in metrics.
 
-    Raises ``AyderError`` if the request specifies ``ack`` or a different epoch.
+    Raises ``AyderError`` if the request specifies ``ack``, or an ``epoch`` whose records have since been lost.
     """
     request.route = counted_as
     if options.ack.level:

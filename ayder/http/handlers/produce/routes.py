@@ -1,7 +1,11 @@
 """Produce endpoints: one record, a batch of lines, or a batch of typed records. They respond once the write is durable.
 
-The hot path is one record per request, for which no task is started or woken. The handler passes the broker a ``WriteAck`` as
-the waiter. When the block is applied, that object is resolved and the connection sends the response directly.
+A batch of lines has one value per line, and goes to one partition. In a *typed* batch, each line is a JSON object that may also
+give the record's key, headers and partition. A *run* is the encoded records for one partition. *Rocket* topics, which are held
+only in memory, are handled in ``rocket.py``. A request's ``head`` is its parsed topic, query and headers.
+
+The hot path is one record per request, for which no task is started or woken. The handler passes the broker a ``WriteAck``. Once
+the record's log entry is applied, the broker resolves that object and the connection sends the response directly.
 """
 
 from __future__ import annotations
@@ -62,7 +66,8 @@ def produce(context: Context, request: Request, parameters: tuple[bytes, ...]) -
         raise broker.not_ready()
     head = record_head(context, request, parameters[0])
     topic = broker.state.catalogue.by_name.get(head.topic)
-    # This is the common case of ``Submission.respond``, without the cost of creating that object.
+    # This is the common case of ``Submission.respond``, without the cost of creating that object. While partitions are being
+    # added (``growing``), a request with an idempotency key may have to wait, because its partition is not yet known.
     if topic is not None and topic.schema is None and not (head.idempotency_key and broker.growing):
         return _submit_record(context, request, head, topic)
     record = _RecordSubmission(context, request, head)
@@ -162,7 +167,7 @@ async def _produce_large(
     parse: Callable[[WorkMeter], list[TypedRecord]],
     threads: trio.CapacityLimiter,
 ) -> Response:
-    """Produce a typed batch that is parsed and encoded in a thread."""
+    """Produce a large batch of records, which ``parse`` extracts from the body. Parsing and encoding run in a thread."""
     records = await parse_in_thread(parse, request.reservation, threads)
     require_ready(context)
     submission = _TypedSubmission(context, request, head, records)
@@ -191,7 +196,7 @@ async def _produce_keyed(
     key_field: str,
     threads: trio.CapacityLimiter,
 ) -> Response:
-    """Produce a file's records with keys taken from their JSON field ``key_field``. They become a typed batch."""
+    """Produce the lines that ``split`` returns, each with the key that is in its JSON field ``key_field``."""
 
     def parse(meter: WorkMeter) -> list[TypedRecord]:
         return keyed_records(split(meter), key_field, context.config.topics.max_key_bytes, meter)
@@ -253,7 +258,7 @@ class _LinesSubmission(Submission):
 
 
 class _EncodedBatch(NamedTuple):
-    """A typed batch that was encoded for ``topic`` and spread over ``partition_count`` partitions."""
+    """A batch of records that was encoded for ``topic`` and spread over ``partition_count`` partitions."""
 
     topic: Topic
     partition_count: int
@@ -264,7 +269,7 @@ class _EncodedBatch(NamedTuple):
 
 @attrs.define(eq=False)
 class _TypedSubmission(Submission):
-    """Submits a batch of typed records, grouped by partition."""
+    """Submits a batch in which each record may have its own key, headers and partition."""
 
     _records: Sequence[TypedRecord]
     _encoded: _EncodedBatch | None = None
@@ -282,7 +287,7 @@ class _TypedSubmission(Submission):
         return partition_count(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def encode(self, topic: Topic, count: int) -> _EncodedBatch:
-        """Encode the records for ``count`` partitions of a sealed topic. Safe to call from any thread. Raises ``AyderError``.
+        """Encode the records for ``count`` partitions of a durable topic. Safe to call from any thread. Raises ``AyderError``.
 
         The result is cached, so that ``submit`` need not repeat the work of a thread unless the topic has changed meanwhile.
         """
@@ -295,6 +300,7 @@ class _TypedSubmission(Submission):
             )
             runs = {number: encode_records(topic.topic_id, number, group) for number, group in groups.items()}
             self._untraced_body()  # cached now, because a large batch is encoded in a thread
+            # An empty string sorts first, so ``max`` returns a warning if there is one.
             warning = max(first_delay_warning(broker, topic, number, group) for number, group in groups.items())
             self._encoded = _EncodedBatch(topic, count, runs, warning)
         return self._encoded

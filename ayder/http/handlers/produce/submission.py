@@ -2,6 +2,9 @@
 
 Each partition remembers its own idempotency keys, so a retry is recognised only if it goes to the same partition as the first
 attempt. A request with an idempotency key is therefore always placed by a hash, modulo the partition count at its first attempt.
+
+``topic.growths`` lists recent additions of partitions to a topic, and ``broker.growing`` has the topics with one in progress.
+A *rocket* topic is held only in memory, and its offsets are valid for one *epoch*. A durable (*sealed*) topic has no epoch.
 """
 
 from __future__ import annotations
@@ -38,7 +41,7 @@ def choose_partition(
     """Return a record's partition: the requested one, else by its key, else by the idempotency key, else by round-robin.
 
     ``count`` is the result of ``partition_count``, if an earlier record of the request has determined it. ``rocket`` is the
-    in-memory state of a rocket topic. Raises ``AyderError`` (partition_not_found).
+    in-memory state of a memory-only topic, or ``None`` for a durable one. Raises ``AyderError`` (partition_not_found).
     """
     if requested is not None:
         if not 0 <= requested < len(topic.partitions):
@@ -67,7 +70,7 @@ def partition_count(
 
 
 def require_no_epoch(head: ProduceHead) -> None:
-    """Raise ``AyderError`` (epoch_changed) if a request for a sealed topic specifies an epoch."""
+    """Raise ``AyderError`` (epoch_changed) if a request for a durable topic has ``epoch``, which only memory-only topics have."""
     if head.options.epoch:
         raise AyderError(
             ErrorCode.EPOCH_CHANGED,
@@ -104,7 +107,7 @@ class Submission(ABC):
         return self._head.options.partition
 
     def first_partition(self, topic: Topic) -> int:
-        """Return the first record's partition, whose idempotency window determines whether the request is a retry."""
+        """Return the first record's partition. The idempotency keys that it remembers determine whether this is a retry."""
         return choose_partition(self._context.broker, topic, *self.first(), self._head.idempotency_key)
 
     def is_retry(self, topic: Topic) -> bool:

@@ -4,7 +4,9 @@ Each record is delivered to one worker, so its JSON is not cached for other read
 headers, and such records take a fast path: their values are encoded together as one string, and the JSON between them is
 shared. The fast path repeats the message format of ``http/encoding/pages.py``, and a test checks that the two agree.
 
-A receipt has 32 hexadecimal digits: 16 for the record's offset, followed by 16 for its partition and lease.
+A receipt has 32 hexadecimal digits: 16 for the record's offset, followed by 16 for its partition and lease number.
+
+A *run* is a stored batch of one partition's records, and a ``Slice`` is a range of the records of one run.
 """
 
 from __future__ import annotations
@@ -30,7 +32,7 @@ _encode = msgspec.json.Encoder().encode
 
 
 def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64: bool) -> bytes:
-    """Return the page's messages as comma-separated JSON objects.
+    """Return the page's records as comma-separated JSON objects, each with its receipt for the lease numbered ``lease``.
 
     ``attempts`` has each record's delivery attempt number, or is ``None`` if all records are on their first attempt.
     """
@@ -55,15 +57,16 @@ def with_receipts(page: Page, lease: int, attempts: Sequence[int] | None, *, b64
 
 
 def _plain_parts(piece: Slice, first: int, receipt_end: bytes) -> list[bytes] | None:
-    """Encode plain-text records as JSON fragments, from the first record's offset up to the last one's ``attempt`` field.
+    """Encode plain-text records as JSON fragments. ``first`` is the first record's offset; ``receipt_end`` ends every receipt.
 
-    Return ``None`` unless every record is plain text.
+    Joined together, the fragments lack only the opening ``{"offset":`` and the closing ``"attempt":1}``. Return ``None`` unless
+    every record is plain text.
     """
     cached, count = piece.cached, piece.last - piece.first
     run = cached.run
-    if run.flags:
+    if run.flags:  # the records have keys, headers or their own timestamps
         return None
-    if run.gap:
+    if run.gap:  # the values are already stored with line feeds between them
         text = bytes(run.value_columns(piece.first, piece.last)[1])
     else:
         text = b"\n".join(run.values(piece.first, piece.last))
@@ -97,9 +100,10 @@ def _plain_parts(piece: Slice, first: int, receipt_end: bytes) -> list[bytes] | 
 
 
 def next_message(cached: CachedRun, at: int, queue_id: int, *, b64: bool) -> bytes:
-    """Return the JSON of the record at index ``at`` of a run, without its closing brace, for a receive of one record.
+    """Return the JSON of one record, without its closing brace. ``at`` is its index in the stored batch ``cached``.
 
-    Encoding in bulk is cheaper, so the following records are encoded too, and cached until the last of them has been requested.
+    This serves workers that receive one record at a time. Encoding in bulk is cheaper, so the following records are encoded too,
+    and are cached for this queue until the last of them has been requested.
     """
     ahead, reader = cached.ahead, (queue_id, b64)
     if ahead is None:

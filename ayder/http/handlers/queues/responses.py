@@ -1,6 +1,7 @@
 """Responses of the queue endpoints: leased records with their receipts, and the outcome of acks, nacks and extensions.
 
-Each response is sent when the log block that holds its operations is applied. It needs a task only if its records are large.
+Each response is sent when the log entry that holds its operations is applied. It needs a task only if its records are large.
+To *settle* a leased record is to acknowledge it, nack it or extend its lease.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ from ayder.model.records import partition_of
 Ranges = Sequence[tuple[int, int, int, int]]
 """Decoded receipts. Each range holds consecutive records of one lease as (partition, first offset, count, lease)."""
 INCOMPLETE: Final = b',"incomplete":true'
-"""The field of an empty response that tells the worker that records may be due nevertheless."""
+"""The field of an empty response that tells the worker that the search stopped early, so some records may be available."""
 _MAX_UNSORTED_RANGES: Final = 1000
 
 
@@ -38,7 +39,7 @@ _MAX_UNSORTED_RANGES: Final = 1000
 class InlineAck:
     """Waits for the acknowledgements that are included in a receive request.
 
-    Their operations precede the lease operations in the log, so this waiter is notified first.
+    They are written to the log before the request's leases, so their outcome is known before the response is built.
     """
 
     __slots__ = ("_ranges", "error", "extra", "ops", "settled")
@@ -92,7 +93,10 @@ class ReceiveResponse(Deferred):
 def received(
     context: Context, queue: Queue, topic: Topic, batch: LeasedBatch, acked: InlineAck | None, *, b64: bool
 ) -> Deferred | Work:
-    """Return the pending response for records whose leases were just proposed. Large records are encoded in a thread."""
+    """Return the pending response to a receive whose leases were just submitted to the log.
+
+    ``acked`` has the outcome of any acknowledgements in the same request. Large records are encoded in a thread.
+    """
     if not is_slow(batch.slices, b64=b64):
         pending = ReceiveResponse(context, queue, topic, batch, acked, b64)
         batch.on_done = pending.applied
@@ -117,7 +121,7 @@ def received(
 
 
 async def encoded_page(context: Context, queue: Queue, topic: Topic, batch: LeasedBatch, extra: bytes, *, b64: bool) -> Response:
-    """Return the same response as ``page_of``, but encode large records in a thread. They are released if that fails."""
+    """Encode leased records with their receipts, in a thread if they are large. If that fails, their leases are released."""
     slices = [piece for leased in batch.leased for piece in leased.page.slices]
     if not is_slow(slices, b64=b64):
         return page_of(context, topic, batch, extra, b64=b64)
@@ -138,7 +142,7 @@ async def encoded_page(context: Context, queue: Queue, topic: Topic, batch: Leas
 
 
 def _attempts(leased: LeasedRange) -> list[int] | None:
-    """Return each record's attempt number, or ``None`` if all are first attempts or retention has removed some of the records."""
+    """Return each record's attempt number, or ``None`` if all are first attempts or retention has deleted some of the records."""
     attempts = leased.attempts
     return attempts if attempts is not None and len(attempts) == leased.page.count else None
 
@@ -166,7 +170,7 @@ class SettleResponse(Deferred):
     count: int
 
     def applied(self, outcomes: Sequence[Outcome], log_index: int) -> None:
-        if not any(outcomes):
+        if not any(outcomes):  # each outcome lists the records that its operation rejected
             self.succeed(b'{"ok":true,"%b":%d,"refused":[],"batch_id":%d}' % (self.count_field, self.count, log_index))
             return
         refused = _rejections(self.ranges, outcomes)
@@ -192,9 +196,9 @@ def _rejections(ranges: Ranges, outcomes: Sequence[Outcome]) -> list[dict[str, s
 
 
 def ranges_of(receipts: Sequence[str], queue: Queue | None) -> Ranges:
-    """Decode receipts into ranges. Raises ``AyderError`` (invalid_request) for a malformed receipt.
+    """Decode receipts into ``(partition, first offset, count, lease)`` ranges. Raises ``AyderError`` for a malformed receipt.
 
-    Each range becomes one log operation, so a long list is sorted and merged unless ``queue`` depends on the order.
+    Each range becomes one log operation, so a long list is sorted and merged, unless ``queue`` is ordered by partition.
     """
     try:
         ranges = read_receipts(receipts)

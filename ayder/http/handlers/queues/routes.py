@@ -1,7 +1,10 @@
 """Queue endpoints, through which workers receive, acknowledge and nack records and extend leases (guarantees Q-1 to Q-6).
 
 ``broker/queues/`` selects the records, and the state machine validates receipts. Acknowledgements, and receives that find
-their records in memory, get their response when their block is applied, without a task.
+their records in memory, need no task: a callback sends their response when their log entry is applied.
+
+A receive *leases* records to a worker for a limited time, and returns a *receipt* for each. To *settle* a record is to
+acknowledge it, nack it (report a failed attempt) or extend its lease.
 """
 
 from __future__ import annotations
@@ -101,7 +104,7 @@ _cached_names: BoundedCache[tuple[bytes, ...], tuple[str, str]] = BoundedCache(_
 
 
 def target(context: Context, parameters: tuple[bytes, ...]) -> tuple[Topic, str]:
-    """Return the topic and group named in the path. Raises ``AyderError`` for a bad name or a missing or rocket topic."""
+    """Return the topic and group in the path. Raises ``AyderError`` for a bad name, or a topic that is missing or not durable."""
     names = _cached_names.get(parameters)
     if names is None:
         name = path_name("topic", parameters[0])
@@ -172,7 +175,10 @@ def receive(context: Context, request: Request, parameters: tuple[bytes, ...]) -
 
 
 def _receive_single(context: Context, queue: Queue, topic: Topic, options: _Options, acked: Ranges) -> HandlerResult | None:
-    """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible."""
+    """Lease one record in a log operation shared with other workers. Return ``None`` if that is not possible.
+
+    ``acked`` has the records that the same request acknowledges.
+    """
     if options.wanted.limit != 1 or queue.settings.order == BY_PARTITION:
         return None
     return receive_one(context, queue, topic, acked, options.wanted, b64=options.b64)

@@ -1,6 +1,7 @@
 """Handlers that configure, list, describe and purge a queue, and redrive or discard its dead letters.
 
-The endpoints for workers are in ``routes.py``, and those for single jobs in ``jobs.py``.
+A *dead letter* is a copy, in the queue's dead-letter topic, of a record that failed its last attempt. A *redrive* returns dead
+letters to the queue. The endpoints for workers are in ``routes.py``, and those for single records (*jobs*) in ``jobs.py``.
 """
 
 from __future__ import annotations
@@ -251,7 +252,8 @@ async def _describe(context: Context, principal: Principal, topic: Topic, queue:
     reasons = dict[Position, str]()
     with_error = may_see_webhook_errors(principal, topic.name)
     webhook = context.webhooks.queue_status(topic.name, queue.group, with_error=with_error)
-    if principal.allows("read", topic.name) and (with_error or not webhook):  # a reason may quote the record
+    # A failure reason may quote the record, or reveal the address of a webhook's receiver.
+    if principal.allows("read", topic.name) and (with_error or not webhook):
         with suppress(AyderError):  # the counts are needed most when records cannot be read
             reasons = await failure_reasons(context.fetcher, queue, topic, list(listed), now_ms)
     records = []
@@ -322,7 +324,7 @@ def _handle_dead_letters(context: Context, request: Request, topic: Topic, queue
 async def _locate(
     context: Context, topic: Topic, queue: Queue, jobs: JobIds, options: RedriveOptions
 ) -> tuple[RedriveCursor, list[dict[str, object]]]:
-    """Return the part of the dead-letter topic that holds these jobs, and the ``refused`` field for those that are not dead."""
+    """Return a cursor over the dead letters of these jobs, and the response's ``refused`` field for the jobs that have none."""
     index, wanted, located = context.queues.dead_letters, set(positions_of(jobs)), dict[Position, Position]()
     if (dead := index.topic_of(queue)) is not None:
         located = await index.locate(queue, topic, dead, wanted, include_acknowledged=options.include_acknowledged)

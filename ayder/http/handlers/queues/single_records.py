@@ -1,7 +1,7 @@
 """Responses to workers that receive or acknowledge one record, whose log operations are merged with those of other workers.
 
-With 64 such workers, this saves roughly a third of the node's CPU time per record. It handles only unread records without
-headers or ordering; everything else goes through ``Dispatcher.acquire``.
+With 64 such workers, merging saves roughly a third of the node's CPU time per record. This module handles only records that have
+never been delivered and have no headers or ordering. Everything else goes through ``Dispatcher.acquire``.
 
 A receive request proposes up to two operations: the acknowledgement of the worker's previous record, and the lease of its next
 one. ``OpBatcher`` reports their outcomes in that order, which takes ``_SingleReceive`` through these states:
@@ -16,7 +16,7 @@ Invariants:
 * The dispatcher learns the outcome of a proposed lease exactly once. Until then, it cannot rebuild its view of the queue.
 * If the acknowledgement was applied and the lease was not, the response is an empty, incomplete page and not an error, because
   an error would say that nothing happened.
-* A record that is leased for a client that has disconnected is released, and so loses no attempt.
+* A record that is leased for a client that has disconnected is released, so that this does not use one of its attempts.
 """
 
 from __future__ import annotations
@@ -117,6 +117,7 @@ class _SingleReceive(Deferred):
         self.is_acknowledged = True
 
     def leased(self, lease: int) -> None:
+        """Respond with the record. ``lease`` is the number of its lease, or 0 if the lease was rejected."""
         self.dispatcher.lease_resolved(granted=lease > 0)
         self.is_lease_resolved = True
         if lease and self.abandoned:

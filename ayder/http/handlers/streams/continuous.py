@@ -4,6 +4,9 @@ A definition is validated as far as possible before it is written to the log: it
 whether the output topic could accept any row) and the token's scopes. The output topic is created if it does not exist.
 ``streams/continuous/supervisor.py`` runs the queries. The API calls a continuous query a *stream*.
 
+A query's ``machine`` computes its output, one batch of records (a *step*) at a time. Its ``rules`` are the version of the rules
+for interpreting records (``streams/rules.py``). The cluster's *feature level* determines which features a definition may use.
+
 Repeating a ``PUT`` succeeds only if it leads to the same stored definition, byte for byte. The handler adds defaults to the
 request's body before storing it, and takes them from the existing query if there is one.
 """
@@ -125,8 +128,8 @@ def _choose_rules(context: Context, body: dict[str, Any], existing: Stream | Non
     """Return the version of the rules by which a query interprets records, and the warnings about that choice.
 
     If the query already exists, its version is used, so that the two definitions match. A new query gets the newest version
-    that every member supports, because any of them could become the leader. Version 4 waits for feature level 3 unless it is
-    asked for, so that creating a query does not end the period in which an upgrade can be rolled back.
+    that every member supports, because any of them could become the leader. Version 4 needs the cluster's feature level 3, and
+    raising the level prevents a rollback of an upgrade. Below that level, version 4 is therefore used only on request.
     """
     if "rules" in body:
         return body["rules"], []
@@ -161,7 +164,7 @@ def _named_sources(spec: StreamQuery | StreamJoin) -> Iterator[tuple[str, Source
 def _use_topic_schemas(
     context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any], existing: Stream | None, rules: Rules
 ) -> None:
-    """Set ``decode`` in the sources that rely on their topic's schema.
+    """Add a ``decode`` setting to each source in ``body`` that relies on its topic's schema.
 
     If the query already exists with a source that reads plain JSON, that source is left alone, so that the definitions match.
     """
@@ -178,7 +181,7 @@ def _use_topic_schemas(
 
 
 def _pin_sources(context: Context, spec: StreamQuery | StreamJoin, body: dict[str, Any]) -> None:
-    """Write the sources' implicit settings into the definition.
+    """Write the sources' implicit settings into ``body``, the definition that will be stored.
 
     The current schema version is pinned, so that the query's meaning does not change while it runs. Reading all partitions is
     made explicit, because members on release 0.1.0 require that.
@@ -244,7 +247,7 @@ async def _create(
 
 
 async def _sample_warnings(context: Context, spec: StreamQuery | StreamJoin, machine: ContinuousMachine) -> list[str]:
-    """Return the warnings about the records of a new query's first step."""
+    """Run a new query on a sample of its input, and return warnings about those records."""
     inputs, clock_ms = inputs_of(context.broker.state, spec), context.streams.now_ms()
     with suppress(AyderError, StepTooLarge):  # the running query reports these
         await read_round(machine, context.fetcher, inputs, lambda: clock_ms, records=_SAMPLE_RECORDS, seconds=STEP_S)
@@ -271,7 +274,8 @@ def _require_creatable(context: Context, name: str, text: bytes) -> None:
 async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response:
     """Run the query on stored records until a limit is reached. Nothing is written.
 
-    The clock stands still until all records are read, and then advances by ``idle_ms``, so that every partition is idle.
+    The query's clock stands still until all records are read. It then advances by ``idle_ms``, so that every partition counts as
+    idle and no longer holds back the output.
     """
     with spec_errors():
         machine = await build_machine(spec, context.schemas)
@@ -318,7 +322,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
 
 @attrs.define
 class _DryRunOutput:
-    """What a dry run would have written to its topic and its KV table. The limits are checked only between steps."""
+    """The rows that a dry run would have written to its topic and KV table. A batch of rows may exceed the limits."""
 
     max_rows: int
     max_bytes: int

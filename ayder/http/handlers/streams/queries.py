@@ -1,8 +1,11 @@
 """Handlers for one-off queries and joins over stored records.
 
-A query is either a JSON request or a line of text, which is translated into such a request. Its *sources* are the topics or
-partitions that it reads. This module resolves their start offsets and builds the response; ``ayder.streams`` does the
-computation. Reads are linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed.
+A query is either a JSON request or a line of text (``OneLineQuery``), which is translated into such a request. Its *sources* are
+the topics or partitions that it reads, with one ``Cursor`` for each partition. This module resolves their start offsets and
+builds the response; a ``QueryMachine`` or ``JoinMachine`` from ``ayder.streams`` does the computation.
+
+Reads are linearizable unless ``consistency=local`` is given. Responses larger than 1 MiB are streamed. A join may take several
+requests, each of which returns one *page* of its rows.
 """
 
 from __future__ import annotations
@@ -68,9 +71,9 @@ DEFAULT_QUERY_RECORDS: Final = 200
 _MAX_UNSTREAMED_BYTES: Final = 1 << 20
 _ALL_RECORDS: Final = 1 << 63
 _MIN_UNMERGED_RECORDS: Final = 1000
-"""A scan that reads all of at least this many records counts as large."""
+"""A scan that reads at least this many records, up to the end of its source, may read one partition at a time."""
 _SCAN_SCALE: Final = 4
-"""Factor by which a long scan enlarges its reads and batches."""
+"""Factor by which such a scan enlarges its reads and batches."""
 _RESPONSE_MS: Final = 30_000
 """Time that a follower allows the leader, beyond the query's time limit, to sort and send the result."""
 
@@ -179,7 +182,7 @@ class OneLineQuery:
         return cls(request, parsed.sorted_body(), parsed.limit, words)
 
     def sample_options(self) -> ReadOptions:
-        """Return the decoding options for ``resolve_words``, under which any word may be the name of a Protobuf field."""
+        """Return the options for decoding a sample of records. Any unquoted word of the query may name a Protobuf field."""
         options = read_options(self.spec())
         names = {name for word in self.words for path in (word.text, *OPERATOR.split(word.text)) for name in path.split(".")}
         return attrs.evolve(options, names=options.names | names)
@@ -221,11 +224,11 @@ class _ResolvedSource:
     decode: Decode
     """The source's ``decode``, or the one that it gets from its topic's schema."""
     identity: tuple[int, str]
-    """The topic's id and, for a rocket topic, its epoch. Offsets refer to the same records only while these stay the same."""
+    """The topic's id and, for a memory-only topic, its epoch. Offsets refer to the same records only while both are unchanged."""
 
     @classmethod
     def open(cls, context: Context, request: Request, source: Source, side: int, records: int) -> _ResolvedSource:
-        """Resolve a source. ``side`` is its side of a join, or 0, and ``records`` is the default of its ``limit``.
+        """Resolve a source. ``side`` is its side of a join, or 0. ``records`` limits the records read if it has no ``limit``.
 
         Raise ``AyderError`` (forbidden, topic_not_found, partition_not_found, offset_out_of_range).
         """
@@ -277,7 +280,7 @@ class _ResolvedSource:
         return _by_name({cursor.partition: cursor.end_offset for cursor in self.cursors})
 
     def stop_at(self, ends: Mapping[str, int]) -> None:
-        """Read no further than these offsets, and nothing of a partition that they lack."""
+        """Stop reading each partition at its offset in ``ends``. A partition that is not in ``ends`` is not read at all."""
         for cursor in self.cursors:
             cursor.end_offset = max(cursor.next_offset, min(cursor.end_offset, ends.get(str(cursor.partition), 0)))
 
@@ -329,7 +332,10 @@ def _start(groups: ConsumerGroups, source: Source, number: int, partition: Parti
 
 # -- responses ----------------------------------------------------------------------------------------------------
 async def _scan(run: QueryMachine, opened: _ResolvedSource, scheduler: QueryScheduler, deadline: float, *, is_long: bool) -> None:
-    """Feed a source to the operator. A large scan reads one partition at a time if it can, because merging is slower."""
+    """Feed a source's records to the query ``run``.
+
+    A large scan reads one partition at a time unless the order matters to the query, because merging partitions is slower.
+    """
     available = sum(cursor.end_offset - cursor.next_offset for cursor in opened.cursors)
     is_large = is_long or _MIN_UNMERGED_RECORDS <= available <= opened.cursors[0].budget.records
     if not is_large or run.depends_on_order:
@@ -438,7 +444,7 @@ async def _run_join(
 def _page_key(
     spec: JoinRequest, sides: Sequence[_ResolvedSource], offsets: Sequence[Mapping[int, int]], skip_rows: int
 ) -> Hashable:
-    """Return a key for a page of a join, which covers everything that the join's indexes depend on."""
+    """Return the cache key under which a join's indexes are kept for its next page. It covers everything they depend on."""
     sources = [(side.identity, side.decode, sorted(starts.items())) for side, starts in zip(sides, offsets, strict=True)]
     fields = (spec.emit.left_fields, spec.emit.right_fields)  # they can affect the names of Protobuf fields
     return hashlib.blake2b(encode((sources, spec.on, spec.window, spec.join, fields, skip_rows))).digest()
