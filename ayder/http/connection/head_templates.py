@@ -1,9 +1,9 @@
 """Parses request heads with regular expressions that are compiled from heads the server has already accepted (ADR 0041).
 
-A client library sends the same headers in the same order with every request. A *template* is a pattern for such heads. The
-method, the header names and the values of ``KEY_HEADERS`` are literal. The path, the query and all other values are capture
-groups that accept printable ASCII only. A head that matches therefore has the framing of the head that the strict
-``HeadReader`` checked, and contains no byte that it would reject. Any other head goes to ``HeadReader``.
+A *head* is the request line and headers. A client library sends the same headers in the same order with every request, and a
+*template* is a pattern for such heads. The method, the header names and the values of ``KEY_HEADERS`` are literal. The path, the
+query and all other values are capture groups that accept printable ASCII only. A head that matches therefore has the framing of
+the head that the strict ``HeadReader`` checked, and contains no byte that it would reject. Any other head goes to ``HeadReader``.
 
 All connections of a server share the templates. The token is a capture group, so no pattern contains a secret.
 """
@@ -50,7 +50,7 @@ class HeadTemplate:
         self.keep_alive = keep_alive
         self.length_group = groups.get(b"content-length", compiled.groups)
         self.is_delimited = b"content-length" in groups or method not in BODY_METHODS
-        """Whether the head settles the body length. If not, the client may send an undeclared body (``undeclared_body.py``)."""
+        """Whether the body's length is known from the head. If not, a body may follow anyway (``undeclared_body.py``)."""
         self.memo = HeadMemo(groups, groups.get(b"authorization", compiled.groups))
 
 
@@ -109,7 +109,7 @@ def _compile(head: bytes, method: str, *, keep_alive: bool) -> HeadTemplate | No
         name = spelling.lower()
         if name in groups or name in _UNSUPPORTED_HEADERS or b":" in name or value != value.strip(b" \t"):
             return None
-        groups[name] = len(groups) + 3
+        groups[name] = len(groups) + 3  # groups 1 and 2 are the path and the query
         if name in KEY_HEADERS:
             group = re.escape(value)
         else:

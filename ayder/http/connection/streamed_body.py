@@ -1,6 +1,7 @@
 """Sends the body of a streamed HTTP/1 response through the connection's response queue.
 
-An event stream that has caught up may join a subscriber group, in which one task writes to many streams (``fan_out/groups.py``).
+An event stream reads its events from a *feed*. Once it has caught up, it may join a subscriber group, in which one task writes to
+many streams (``fan_out/groups.py``).
 """
 
 from __future__ import annotations
@@ -59,7 +60,7 @@ class StreamedBody:
         if not (self._http11 and groups.admits(feed)):
             await feed.wait()
             return
-        is_offloaded = self._server.frontends is not None
+        is_offloaded = self._server.frontends is not None  # other processes write the sockets, so wake-ups can be more frequent
         feed.pacer.offloaded += is_offloaded
         try:
             await groups.follow(feed, self._output.send_now)

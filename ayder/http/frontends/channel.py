@@ -1,4 +1,4 @@
-"""One end of the Unix stream socket between a node and a frontend.
+"""One end of the Unix stream socket between a node and a frontend, its helper process for clients' sockets.
 
 The messages of one poller iteration are sent together, as a length followed by a MessagePack array. Sending never waits: what
 does not fit into the socket is buffered, so the callers limit what they send (``wire.WINDOW_BYTES``).

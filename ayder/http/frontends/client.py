@@ -1,6 +1,7 @@
-"""A client's connection in a frontend.
+"""A client's connection in a frontend, a helper process that handles sockets and produce requests for the node.
 
-After the TLS handshake, if any, a connection starts as *local* and alternates between the first two states:
+To *take* a request is to handle it here, and to *relay* it is to pass its bytes to the node. After any TLS handshake, a
+connection starts as *local* and alternates between the first two states:
 
 * **Local.** The node's ``Connection`` is between requests. The frontend takes the produce requests at the start of the input,
   and enforces the idle timeout. It takes no more until they all have their responses.
@@ -10,7 +11,7 @@ After the TLS handshake, if any, a connection starts as *local* and alternates b
   closed once the output is written. After a socket error or a write stall it is closed at once.
 
 Invariants: requests take effect, and responses are written, in the order of the input. The requests that are pending here are
-all in one block, so none is stored ahead of an earlier one that has to be relayed.
+all in one batch for the node (a *block*), so none is stored ahead of an earlier one that has to be relayed.
 """
 
 import socket
@@ -154,7 +155,7 @@ class Client:
         self._advance()
 
     def _advance(self, *, may_wait: bool = True) -> None:
-        """Send the responses that are ready, then take or relay the input, as far as the state allows."""
+        """Send the responses that are ready, then handle the input here or pass it to the node, as far as the state allows."""
         self._is_advance_due = self._awaits_body = False
         if self._pending:
             self._respond()
@@ -173,7 +174,7 @@ class Client:
         self._watch(not self._has_eof and len(self._input) < MAX_BUFFERED_BYTES)
 
     def _take(self) -> bool:
-        """Take the produce requests at the start of the input. Return ``True`` if the first is waiting for its short body."""
+        """Handle the produce requests at the start of the input. Return ``True`` if the first is waiting for its short body."""
         producer, data, start, pending = self._services.producer, self._input, 0, self._pending
         while start < len(data) and len(pending) < self._services.config.max_pipelined_requests:
             template, limit = self._template, start + producer.max_head_bytes

@@ -1,4 +1,4 @@
-"""Entry point of a frontend process. It has no state of its own and no timers, and exits when its channel to the node closes."""
+"""Entry point of a frontend, a helper process that serves clients for a node. It exits when its channel to the node closes."""
 
 import pickle
 import signal
@@ -25,7 +25,7 @@ from ayder.runtime.process import raise_limit, share_heaps, tune_process
 
 
 class _Frontend:
-    """Dispatches the node's messages. It is created when the first view arrives."""
+    """Dispatches the node's messages. It is created when the first copy of the node's settings (a view) arrives."""
 
     def __init__(self, view: wire.View, channel: Channel, poller: Poller, nursery: trio.Nursery) -> None:
         config: Config = pickle.loads(view.config)  # noqa: S301  (from the parent process)

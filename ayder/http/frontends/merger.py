@@ -1,9 +1,10 @@
-"""Merges a frontend's blocks of records into the node's next log entry, and keeps the frontend's view of the node up to date.
+"""Merges the records that a frontend (a helper process that validates produce requests) sends into the node's next log entry.
 
-One rule makes a stale view harmless: a block states everything that its requests were validated against, and the node accepts
-it only if all of that is true *now*, and if its rate limits and write queue admit all of the requests. An accepted request is
-therefore treated as if the node had read it at that moment. A rejected block leaves no trace, and the frontend relays its
-requests to the node unchanged.
+A frontend sends records in *blocks*, and validates them against its *view*, a copy of the node's settings and topics that this
+module keeps up to date. A stale view is harmless: a block states everything that its requests were validated against, and the
+node accepts it only if all of that is true *now*, and if its rate limits and write queue admit all of the requests. An accepted
+request is therefore treated as if the node had read it at that moment. A rejected block leaves no trace, and the frontend passes
+its requests to the node unchanged.
 
 The node also enforces the requests' deadlines and counts them in its metrics, before their responses can reach a client.
 """
@@ -37,7 +38,7 @@ _MAX_SCHEMA_CHARACTERS: Final = 64 << 10
 
 
 class Merger:
-    """Handles the blocks of one frontend."""
+    """Accepts or rejects the batches of records that one frontend process sends."""
 
     def __init__(self, context: Context, server: HttpServer, channel: Channel) -> None:
         self._context, self._server, self._channel = context, server, channel
@@ -46,7 +47,7 @@ class Merger:
         self._principals: dict[str, Principal] = {}
 
     def refresh_view(self) -> None:
-        """Send the frontend a new version of its view if anything in it has changed."""
+        """Send the frontend the node's settings and state again if they have changed."""
         broker, authenticator, server = self._context.broker, self._context.authenticator, self._server
         accepts_writes = broker.driver.ready and not (broker.shutting_down or server.state.draining)
         state = (broker.store.survives_restart, server.tls_files, accepts_writes, server.state.draining)
@@ -58,7 +59,7 @@ class Merger:
             self._channel.send(wire.View(self._version, pickle.dumps(config), *state))
 
     def send_topic(self, name: str) -> None:
-        """Send the frontend the current facts of a topic."""
+        """Send the frontend what it needs to validate produce requests for a topic."""
         facts, registered = self._describe(name)
         schema = () if registered is None else (registered.version, encode_content(registered.content))
         self._channel.send(wire.TopicUpdate(facts, *schema))
@@ -80,7 +81,7 @@ class Merger:
         return wire.TopicFacts(name, topic.topic_id, len(topic.partitions), has_grown, topic.schema, schema_id), registered
 
     def receive(self, block: wire.Block) -> None:
-        """Accept or reject a whole block."""
+        """Queue all the records of a frontend's batch for the log, or reject them all, and tell the frontend which."""
         self.refresh_view()
         stale_topics = [facts.name for facts in block.topics if facts != self._describe(facts.name)[0]]
         for name in stale_topics:
@@ -117,7 +118,7 @@ class Merger:
         broker, uid, parts, waiters = self._context.broker, command.uids[0], command.parts, [waiter]
         try:
             if command.kind == "values":
-                waiter.requests = len(parts) // 3
+                waiter.requests = len(parts) // 3  # a value, a key and headers for each request
                 broker.produce_values(uid, parts, waiter)
             elif command.kind == "idempotent_value":
                 broker.produce_idempotent_value(uid, parts[0], waiter, parts[1], parts[2], parts[3])
@@ -133,7 +134,7 @@ class Merger:
                 failed.failed(error)
 
     def finish(self, waiter: _Waiter, result: wire.Result, status: int | None) -> None:
-        """Send a result. Its requests are counted with ``status``, unless that is ``None``."""
+        """Send the frontend the result of a write, and count its requests in the metrics unless ``status`` is ``None``."""
         if status is not None:
             seconds = (time.monotonic_ns() - waiter.received_ns) / 1e9
             self._context.metrics.request_seconds(waiter.route, status).observe(seconds, waiter.requests)
@@ -156,7 +157,7 @@ class _Waiter(msgspec.Struct, eq=False, gc=False):
         self.merger.finish(self, wire.Result(self.number, (base_offset, count, log_index, duplicate)), 200)
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Never called, because ``early`` is false."""
+        """Never called, because these writes are acknowledged only after they are committed."""
 
     def failed(self, error: AyderError) -> None:
         status = None if error.code in wire.RESUBMITTED else STATUS[error.code]

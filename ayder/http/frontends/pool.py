@@ -1,4 +1,4 @@
-"""Starts the frontend processes, assigns clients to them, and replaces one that exits or hangs.
+"""Starts the frontends (helper processes that serve clients' sockets), assigns clients to them, and replaces failed ones.
 
 A frontend is *starting* until its first reply to a ping, and then *responsive*. After a second of silence it is *unresponsive*,
 until it replies again. Only a responsive one gets new clients; if there is none, the node serves them itself. A frontend that

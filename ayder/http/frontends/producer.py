@@ -1,10 +1,10 @@
-"""Handles produce requests in a frontend, with the node's own templates, access checks and handlers.
+"""Handles produce requests in a frontend (a helper process of the node), with the node's own parser, checks and handlers.
 
-A request is *taken* only if every check passes and its handler adds records to the open block. Anything else has no effect here,
-and is relayed, so only the node ever rejects a request.
+A request is *taken* only if every check passes and its handler adds records to the open *block*, the next batch for the node.
+Anything else has no effect here and is *relayed* (passed to the node unparsed), so only the node ever rejects a request.
 
-A block is sent at the end of a poller iteration. While earlier records are still being committed, it first stays open for a
-moment, because each message costs the node as much as dozens of records.
+A block is sent once all readable sockets have been served, and the node accepts or rejects it in a *verdict*. While earlier
+records are being committed, it stays open a moment longer, because each message costs the node as much as dozens of records.
 """
 
 import re
@@ -84,7 +84,7 @@ class Producer:
 
     # -- requests -------------------------------------------------------------------------------------------------
     def template_for(self, data: bytes, start: int) -> HeadTemplate | None:
-        """Return the template for the head at ``start``, or ``None`` unless it is a complete produce head with a template."""
+        """Return the pattern that parses the produce request at ``start``, or ``None`` if it is incomplete or has no pattern."""
         if not (self._accepts_writes and _PRODUCE_LINE.match(data, start)):
             return None
         end = data.find(b"\r\n\r\n", start, start + self.max_head_bytes)
@@ -114,7 +114,7 @@ class Producer:
         return request.principal.has_token
 
     def admit(self, template: HeadTemplate, head: re.Match[bytes], length: int) -> tuple[Request, TopicView] | None:
-        """Check a head whose body has ``length`` bytes. Return ``None`` if the request has to be relayed."""
+        """Check a request whose headers matched as ``head``, given its body length. Return ``None`` to leave it to the node."""
         if not self._accepts_writes:
             return None
         request = Request(template.method, head[1], head[2], None, b"", "", monotonic_ns(), template.memo, head)
@@ -133,7 +133,7 @@ class Producer:
         return None
 
     def take(self, request: Request, topic: TopicView) -> Deferred | None:
-        """Run the handler of an admitted request with its body. Return ``None`` if the request has to be relayed."""
+        """Run the handler of a checked request, which now has its body. Return ``None`` if only the node can handle it."""
         match, block = request.route, self._shared.block
         try:
             result = match.route.handler(topic.context, request, match.parameters)
@@ -150,7 +150,7 @@ class Producer:
 
     # -- blocks ---------------------------------------------------------------------------------------------------
     def send_if_full(self) -> None:
-        """Send the open block if it is large. Never call this between the pipelined requests of one connection."""
+        """Send the collected records to the node if they are large. Never call this between one client's pipelined requests."""
         if self._shared.block.size_bytes >= _FULL_BLOCK_BYTES:
             self._send_block()
 
@@ -177,7 +177,7 @@ class Producer:
         self._channel.send(wire.Block(first, self._view_version, topics, tokens, block.size_bytes, received_ns, block.commands))
 
     def use_verdict(self, verdict: wire.Verdict) -> None:
-        """Give the requests of an accepted block their rate limit headers, or have those of a rejected block relayed."""
+        """Handle the node's decision on a batch: set its requests' rate limit headers or, if rejected, pass them to the node."""
         block = self._unanswered.pop(verdict.number)
         if verdict.allowances is None:
             self._throttled_tokens.update(verdict.throttled_tokens)

@@ -1,6 +1,6 @@
-"""The node's side of a frontend's connections. Each has an ordinary ``Connection`` here, whose transport is the channel.
+"""The node's side of the connections that a frontend (a helper process) holds. Each has an ordinary ``Connection`` here.
 
-The node therefore parses, limits, times and handles relayed requests exactly as it does without frontends. Flow control
+The frontend *relays* their bytes over its channel, and the node parses, limits, times and handles them as usual. Flow control
 (``wire.WINDOW_BYTES``) takes the place of a socket's buffers. Each ``Output`` says whether the connection is between requests,
 which is when the frontend may handle the next request itself.
 """

@@ -1,7 +1,7 @@
-"""A stand-in ``Context`` for the produce handlers in a frontend. Its broker knows one topic and collects records into a block.
+"""A stand-in ``Context`` for the produce handlers in a frontend, a helper process. Its broker only collects records.
 
-Only the attributes that those handlers use are provided. Whatever depends on other state of the node raises an exception
-before anything is added to the block, and the request is then relayed.
+The records go into a *block*, the next batch for the node. Only the attributes that those handlers use are provided. Whatever
+needs other state of the node raises an exception before anything is added to the block, and the node then gets the request.
 """
 
 from contextlib import suppress
@@ -48,7 +48,7 @@ class OpenBlock:
     topics: dict[str, wire.TopicFacts] = attrs.field(factory=dict)
     size_bytes: int = 0
     open_runs: dict[int, tuple[wire.Command, list[Any]]] = attrs.field(factory=dict)
-    """By partition uid, the command that takes the next record without an idempotency key, and its waiters."""
+    """For each partition, the command that takes the next record without an idempotency key, and its waiters."""
 
 
 @attrs.define(eq=False)
@@ -62,7 +62,7 @@ class Shared:
 
 
 class TopicView:
-    """One topic that frontends serve. In ``context``, it stands in for the ``Broker`` and for its ``state``."""
+    """One topic in a frontend process. The produce handlers use it in place of the ``Broker`` and of the broker's ``state``."""
 
     growing: Final = False
     driver: Final = SimpleNamespace(ready=True, clock_ms=_needs_node)
@@ -89,7 +89,7 @@ class TopicView:
         return 0
 
     def produce_value(self, topic: Topic, partition: int, value: bytes, ack: WriteAck, key: bytes, headers: bytes) -> None:
-        block, uid = self._shared.block, topic.topic_id << 16 | partition
+        block, uid = self._shared.block, topic.topic_id << 16 | partition  # ``partition_uid``, inlined
         run = block.open_runs.get(uid)
         if run is None or not ack.ack.plain or ack.ack.timeout_ns != run[1][0].ack.timeout_ns:
             self._add(wire.Command("values", [uid], [value, key, headers], ack.deadline_ns), ack, [ack], is_idempotent=False)

@@ -1,4 +1,4 @@
-"""The messages between a node and a frontend. A node starts its own frontends, so the protocol needs no versions."""
+"""The messages between a node and its frontends (helper processes). Both run the same release, so there are no versions."""
 
 from typing import Any, Final, Literal
 
@@ -88,7 +88,7 @@ class Output(_Message):
 
 
 class Command(_Message):
-    """A call of the ``Broker`` method ``produce_<kind>``. Each partition uid in ``uids`` gets one result."""
+    """A call of the ``Broker`` method ``produce_<kind>``. ``uids`` identifies its partitions, each of which gets one result."""
 
     kind: Literal["values", "idempotent_value", "run", "batch"]
     uids: list[int]
@@ -97,7 +97,7 @@ class Command(_Message):
 
 
 class Block(_Message):
-    """Records that a frontend has validated against this view and these topics. Their results are numbered from ``number``."""
+    """A batch of records, with the state that a frontend validated them against. Their results are numbered from ``number``."""
 
     number: int
     view_version: int
@@ -109,7 +109,7 @@ class Block(_Message):
 
 
 class Verdict(_Message):
-    """Whether the node has queued a block. If not, it has neither stored nor counted any of it."""
+    """Whether the node has queued a frontend's batch of records. If not, it has neither stored nor counted any of it."""
 
     number: int
     allowances: dict[str, tuple[bytes, int]] | None  # ``Usage.spend`` for each token with limits; ``None`` is a rejection

@@ -180,6 +180,7 @@ class Connection:
         except (httptools.HttpParserError, httptools.HttpParserUpgrade):
             self.close("the response is not valid HTTP")
         completed, self._completed = self._completed, []
+        # Close the connection if the server does not keep it alive, or if it responded before the whole request was sent.
         if completed and not (self._is_reusable and completed[-1].was_sent):
             for exchange in self.exchanges:
                 exchange.was_sent = False  # a server that announces the end processes no later request (RFC 9112 section 9.6)

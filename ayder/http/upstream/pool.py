@@ -73,7 +73,7 @@ class ConnectionPool:
         )  # fmt: skip
 
     def pipeline(self, head: bytes, body: bytes, max_buffered: int) -> Exchange | None:
-        """Send a small request at the end of this poller iteration, in one write with the others that are pipelined meanwhile.
+        """Queue a small request, to be sent in one write with the others that arrive before the poller's iteration ends.
 
         The requests share a connection, so a slow one delays those after it, and aborting one fails them all. Return ``None``
         if the request is too large or no connection is idle; ``start`` may then be used.
