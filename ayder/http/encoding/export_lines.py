@@ -1,4 +1,7 @@
-"""Encodes records as the NDJSON lines of an export. Every record becomes exactly one line of valid JSON."""
+"""Encodes records as the NDJSON lines of an export. Every record becomes exactly one line of valid JSON.
+
+The records are given as slices, each of which is a range of one *run*, a stored batch of one partition's records.
+"""
 
 from __future__ import annotations
 
@@ -43,7 +46,7 @@ class _Failure(msgspec.Struct, omit_defaults=True, gc=False, rename=lambda name:
 
 
 async def stored_lines(slices: list[Slice]) -> bytes:
-    """Encode records as an NDJSON page does, without decoding their values."""
+    """Encode records as lines in the format of an ordinary NDJSON read, without decoding their values by schema."""
     if is_slow(slices, b64=False):
         return await render_in_thread(slices, NDJSON, b64=False)
     return b"}\n".join([*open_messages(slices, b64=False), b""])

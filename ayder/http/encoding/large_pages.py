@@ -3,6 +3,9 @@
 A worker thread is not enough, because a C function holds the GIL until it returns: 8 MiB of control characters become 48 MiB of
 JSON, and even copying that takes longer than a request may block the loop. So records are encoded in small steps, large values
 included, and the body is assembled once, in the thread. Pages are encoded one at a time, which bounds the memory they take.
+
+A page is a list of slices. Each is a range of one *run*, a stored batch of one partition's records. A slice's ``weight`` is the
+size of its records in bytes, including their headers.
 """
 
 from __future__ import annotations
@@ -122,7 +125,7 @@ async def join_messages(slices: list[Slice], start: bytes, endings: Iterable[byt
 
 
 def _steps(slices: list[Slice]) -> Iterator[Slice]:
-    """Split slices into ones of at most ``_STEP_BYTES``, or of a single record."""
+    """Split ranges of records into smaller ones, each of at most ``_STEP_BYTES`` or with a single record."""
     for piece in slices:
         first, weight_until = piece.first, piece.cached.run.weight_until
         while first < piece.last:
@@ -140,7 +143,7 @@ def _large_message(record: Slice, meter: WorkMeter, *, b64: bool) -> list[bytes]
     if parts is None:
         parts = [b64encode(chunk) for chunk in _chunks(value, meter)]
         before, field, after = open_message_with(record, b"\xff", b64=b64).partition(b',"value_b64":"')
-        return [before, field, *parts, after.removeprefix(b"/w==")]
+        return [before, field, *parts, after.removeprefix(b"/w==")]  # the stand-in in base64
     before, field, after = open_message_with(record, b"x", b64=False).partition(b',"value":"')
     return [before, field, *parts, after.removeprefix(b"x")]
 

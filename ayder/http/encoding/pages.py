@@ -3,8 +3,9 @@
 A page is a list of *slices*. Each is a range of one *run*, a group of a partition's records that is stored in columns.
 
 JSON needs one object per record, which is encoded in C. If a partition has several readers, its JSON is cached with the runs
-(``broker/run_cache.py``) and shared by pages and event streams. A binary page needs no work per record, because its frames
-are slices of the runs' columns. These encoders run on the event loop; ``large_pages.py`` handles pages that would block it.
+(``broker/run_cache.py``), in *chunks* of 100 records, and shared by pages and event streams. A binary page needs no work per
+record, because its frames are slices of the runs' columns. These encoders run on the event loop; ``large_pages.py`` handles
+pages that would block it.
 
 Frame, little-endian::
 
@@ -15,7 +16,7 @@ Frame, little-endian::
     keys if flags & 1 | headers if flags & 2 | values
 
 Record ``i``'s value is ``values[value_ends[i-1] + gap - values_start : value_ends[i] - values_start]``, with 0 for the first
-start. Keys and headers work the same way, without a gap.
+start. ``gap`` is the number of separator bytes between two values. Keys and headers work the same way, without a gap.
 """
 
 from __future__ import annotations
@@ -132,7 +133,7 @@ def open_message_with(record: Slice, value: bytes, *, b64: bool) -> bytes:
 def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
     """Return the page as NDJSON without the last LF, using the shared cache. Return ``None`` if caching is not worthwhile.
 
-    The JSON of uncached runs, such as those of rocket topics, is never cached, because their memory is reserved for records.
+    JSON is cached only for records in the record cache. Memory-only topics are not, and their memory is reserved for records.
     """
     if not page.slices:
         return None
@@ -162,13 +163,13 @@ def _cached_lines(page: Page, *, b64: bool) -> bytes | None:
 
 
 def _excess_bytes(page: Page) -> int:
-    """Return the size of the records that share a cached chunk with the page but are not part of it."""
-    first, last = page.slices[0], page.slices[-1]
+    """Return the size of the records outside the page that must be encoded with it, because JSON is cached in fixed groups."""
+    first_slice, last_slice = page.slices[0], page.slices[-1]
     excess = 0
-    if before := first.first % _CHUNK_RECORDS:
-        excess += Slice(first.cached, first.first - before, first.first).weight
-    if last.last < last.cached.count and (after := -last.last % _CHUNK_RECORDS):
-        excess += Slice(last.cached, last.last, last.last + after).weight
+    if before := first_slice.first % _CHUNK_RECORDS:
+        excess += Slice(first_slice.cached, first_slice.first - before, first_slice.first).weight
+    if last_slice.last < last_slice.cached.count and (after := -last_slice.last % _CHUNK_RECORDS):
+        excess += Slice(last_slice.cached, last_slice.last, last_slice.last + after).weight
     return excess
 
 
@@ -184,7 +185,7 @@ def _base64_messages(slices: list[Slice]) -> list[_Base64Message]:
         partition = partition_of(run.uid)
         base, time_ms = cached.base_offset, cached.timestamp_ms
         values = run.values(first, last)
-        if not run.flags:
+        if not run.flags:  # no keys, headers or timestamps of their own
             messages += map(_Base64Message, range(base + first, base + last), repeat(partition), values, repeat(time_ms))
             continue
         if run.flags == TIMESTAMPS:
@@ -205,7 +206,7 @@ def _text_messages(slices: list[Slice]) -> list[_TextMessage]:
         partition = partition_of(run.uid)
         base, time_ms = cached.base_offset, cached.timestamp_ms
         values = run.values(first, last)
-        if not run.flags:
+        if not run.flags:  # no keys, headers or timestamps of their own
             try:
                 messages += [
                     _TextMessage(offset, partition, "", time_ms, value.decode())
@@ -259,7 +260,7 @@ def render_binary(page: Page) -> bytes:
 
 
 def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
-    """Return the buffers that make up the binary frames, without copying any record."""
+    """Return the buffers that, joined together, encode these records in the binary page format. No record is copied."""
     parts: list[bytes | memoryview] = []
     for piece in slices:
         cached, first, last = piece.cached, piece.first, piece.last
@@ -279,7 +280,7 @@ def binary_parts(slices: list[Slice]) -> list[bytes | memoryview]:
                 blobs.append(blob)
             columns.append(run.timestamp_column(first, last))
         body = [*columns, *blobs, values]
-        length = _FRAME.size - 4 + sum(map(len, body))
+        length = _FRAME.size - 4 + sum(map(len, body))  # the length field does not count its own 4 bytes
         parts.append(
             _FRAME.pack(
                 length,

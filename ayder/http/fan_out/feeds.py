@@ -1,7 +1,8 @@
 """The send loop of a server-sent event stream, and the ``Feed`` interface that supplies its events.
 
-A lagging subscriber reads one chunk at a time, at its own pace. Subscribers that have caught up are written together
-(``groups.py``).
+A *subscriber* is one open stream. It reads *chunks* (batches of encoded events) from its feed, and is woken by a *hub*, which it
+shares with the other subscribers of the same data. A lagging subscriber reads one chunk at a time, at its own pace. Subscribers
+that have caught up are written together, as a *group* (``groups.py``).
 
 Invariants: a stream holds one chunk at a time, and its position advances in the same synchronous step in which the chunk
 is passed on for sending.
@@ -52,11 +53,11 @@ class Feed(ABC, Generic[S]):
 
     @abstractmethod
     def join(self) -> None:
-        """Subscribe to the hub when the stream starts."""
+        """Register with the object that wakes all subscribers of the same data. Called when the stream starts."""
 
     @abstractmethod
     def leave(self) -> None:
-        """Unsubscribe from the hub when the stream ends."""
+        """Undo ``join``. Called when the stream ends."""
 
     @property
     @abstractmethod
@@ -101,7 +102,7 @@ class Feed(ABC, Generic[S]):
 
 @runtime_checkable
 class GroupSender(Protocol):
-    """A ``ChunkSender`` whose stream can join a subscriber group."""
+    """Sends the body of an event stream, and lets one task write to many such streams once they have caught up."""
 
     async def __call__(self, chunk: bytes) -> None:
         """Send one chunk of the response body."""
@@ -119,11 +120,12 @@ def event(kind: str, details: Mapping[str, object]) -> bytes:
 
 
 def event_stream(feed: Feed[Any], slot: StreamSlot, start_id: bytes = b"", *, start_event: bool = False) -> Response:
-    """Return a response that streams ``feed`` and releases ``slot`` when it ends.
+    """Return an event stream of ``feed``. ``slot`` counts it against the limit on streams, and is released when it ends.
 
-    Pass ``start_id`` if the same URL would start at a later position next time. A client that reconnects before its first record
-    then misses nothing. The id is sent without data, because scripts take every ``data:`` line for a record. ``start_event``
-    sends it in a ``start`` event instead, for clients that ignore an id without data.
+    ``start_id`` is the event id of the start position. Pass it if the same URL would start at a later position next time, so
+    that a client that reconnects before its first record misses nothing. The id is sent without data, because scripts take
+    every ``data:`` line for a record. ``start_event`` sends it in a ``start`` event instead, for clients that ignore an id
+    without data.
     """
     opening = _RETRY
     if start_id:

@@ -1,7 +1,8 @@
 """Subscriber groups: event streams that have caught up with the same feed are all written by one task.
 
-Waking a subscriber's task and running its feed costs several times as much as the send itself. So the first subscriber to catch
-up becomes the group's *writer*. It reads each chunk once and sends it to every *member*, whose own task sleeps.
+Each stream has a *feed*, which holds its position and returns *chunks* of encoded events. Waking a stream's task and running its
+feed costs several times as much as the send itself. So the first stream to catch up becomes the group's *writer*. It reads each
+chunk once and sends it to every *member*, whose own task sleeps.
 
 A member leaves, and continues on its own from the group's position, when its client does not accept a whole chunk. All members
 leave when the writer does, and form a new group once they have caught up again.
@@ -41,7 +42,10 @@ class _Group:
     members: dict[_Subscriber, None] = attrs.field(factory=dict)
 
     async def write(self, encode: Callable[[bytes], bytes]) -> None:
-        """Send the writer's feed to the whole group, until the writer has to leave. Raises ``AyderError``."""
+        """Read events once and send them to every stream in the group, until the stream that reads them has to leave.
+
+        Raises ``AyderError``.
+        """
         feed = self.writer.feed
         while not feed.end_reason:
             chunk = await feed.next()
@@ -57,7 +61,7 @@ class _Group:
                     return
 
     def release(self, member: _Subscriber) -> None:
-        """Let a member continue on its own, from the group's position."""
+        """Remove a stream from the group and wake its task, which continues from the group's position."""
         if member in self.members:
             del self.members[member]
             member.feed.position, member.feed.sent_at = self.writer.feed.position, self.writer.feed.sent_at
@@ -83,7 +87,10 @@ class SubscriberGroups:
         return group is None or group.writer.feed.position == feed.position
 
     async def follow(self, feed: Feed[Any], send_now: Callable[[bytes], bool]) -> None:
-        """Keep a stream in its feed's group until it has to leave. Call ``admits`` first. Raises ``AyderError``."""
+        """Share one writing task with the other streams of the same events, and return when this stream must continue alone.
+
+        Call ``admits`` first. ``send_now`` queues bytes and returns whether the client took them all. Raises ``AyderError``.
+        """
         subscriber, kind = _Subscriber(feed, send_now), feed.kind
         group = self._groups.get(kind)
         if group is not None:

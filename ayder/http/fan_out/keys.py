@@ -1,6 +1,7 @@
 """Fan-out of KV changes to watchers. Changes are encoded once for all watchers of a prefix.
 
-Watchers of the same keys share a hub, which sleeps until one of those keys changes, however busy the rest of the store is.
+Every change has a sequence number, its *revision*. Watchers of the same keys share a *hub*, which sleeps until one of those keys
+changes, however busy the rest of the store is. It then advances its ``frontier``, the revision up to which its watchers may read.
 The hub knows the revision of the first matching change, so watchers skip the revisions before it. Watchers at the same
 revision share one encoded batch.
 
@@ -36,7 +37,7 @@ def entity_text(name: bytes, value: bytes) -> bytes:
 
 
 def change_json(change: KvChange, correction_ms: int) -> bytes:
-    """Encode a change as a JSON object. ``correction_ms`` converts log time to wall-clock time."""
+    """Encode a KV change as a JSON object. ``correction_ms`` is added to the log's timestamps to get wall-clock time."""
     kind = change.kind.name.lower().encode()
     head = b'"revision":%d,"type":"%b",%b' % (change.revision, kind, entity_text(b"key", change.key))
     if kind != b"put":
@@ -67,7 +68,7 @@ class Watchers:
         self._cache = BatchCache()
 
     def join(self, namespace: str, prefix: bytes, *, one_key: bool) -> Hub:
-        """Add a watcher, and return the hub for the keys that it watches."""
+        """Add a watcher, and return the object that wakes it when one of its keys changes."""
         target = (namespace, prefix, one_key)
         hub = self._hubs.get(target)
         if hub is None:

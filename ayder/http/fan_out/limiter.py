@@ -1,4 +1,4 @@
-"""Limits the number of open event streams (tails and watches together) on a node.
+"""Limits the number of open event streams on a node, whether they carry records or KV changes.
 
 A slot is acquired when the request is accepted, before the first byte is sent, so simultaneous requests cannot exceed the
 limit.

@@ -58,7 +58,7 @@ class Pacer(Generic[T]):
         """Subscribers read up to this position until the next wake-up."""
         self.subscribers = 0
         self.offloaded = 0
-        """The number of subscribers that are in a group and whose sockets are written by frontend processes."""
+        """The number of subscribers whose sockets are written by frontend processes, in groups that share one task."""
         self._position, self._grown, self._ended = position, grown, ended
         self._poll_s = poll_s
         self._pacing = False
@@ -66,7 +66,7 @@ class Pacer(Generic[T]):
         self._woken_at = 0.0
 
     async def wait(self) -> None:
-        """Wait until the frontier has moved, the streams must end, or a heartbeat may be due."""
+        """Wait until there may be more to read, the streams must end, or a heartbeat may be due."""
         if self._pacing:
             await self._woken.wait()
             return

@@ -1,7 +1,10 @@
 """Fan-out of records to tail subscribers. Records are encoded once for all subscribers of a partition or topic.
 
-The subscribers of a hub are woken together (``pacing.py``) and share encoded batches, so a wake-up costs one task switch and
-one send per subscriber. Between two wake-ups, they all read up to the same position, the *frontier*.
+A *tail* is a live event stream of records. All subscribers of one partition or topic share a *hub*, which wakes them together
+(``pacing.py``). They also share encoded batches, so a wake-up costs one task switch and one send per subscriber. Between two
+wake-ups, they all read up to the same position, the *frontier*.
+
+A topic that is held only in memory (a *rocket* topic) has an *epoch*, which identifies the period in which its offsets are valid.
 
 Invariants: only committed records are cached, and a hub exists only while it has subscribers.
 """
@@ -62,9 +65,9 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
     """Wakes the subscribers of a partition or topic together, and reads records for them."""
 
     def __init__(self, driver: Driver, fetcher: Fetcher, partition: Partition, uid: int, position: Callable[[], T]) -> None:
-        """Create a hub whose streams end when ``partition`` is no longer live.
+        """Create a hub whose streams end when ``partition`` is deleted or, if it is held in memory, loses its records.
 
-        ``uid`` identifies the partition or topic to ``Wakeups.grown``.
+        ``uid`` is the id of the partition or topic whose new records wake the hub, and ``position`` returns its current end.
         """
         self.partition = partition
         self.uid = uid
@@ -98,11 +101,11 @@ class Hub(Pacer[T], ABC, Generic[T, S]):
 
     @abstractmethod
     def from_memory(self, start: S, limit_bytes: int) -> Unencoded[S] | None:
-        """Return the records from ``start`` up to the frontier, or ``None`` if they are not all in memory."""
+        """Return the records from ``start`` up to the read limit (``frontier``), or ``None`` if some are not in memory."""
 
     @abstractmethod
     async def fetch(self, start: S, limit_bytes: int) -> Unencoded[S]:
-        """Read the records from ``start`` up to the frontier, from memory or disk. Raises ``AyderError`` (storage_damaged)."""
+        """Read the records from ``start`` up to the read limit (``frontier``), from memory or disk. Raises ``AyderError``."""
 
 
 H = TypeVar("H", bound=Hub[Any, Any])
@@ -112,7 +115,7 @@ _BatchKey = tuple[int, str, Hashable, int, bool]
 
 
 class FanOut:
-    """The hubs that have subscribers, and the cache of encoded batches."""
+    """Tracks the partitions and topics that have live subscribers, and caches the batches encoded for them."""
 
     def __init__(self) -> None:
         self.subscribers = 0
@@ -142,7 +145,7 @@ class FanOut:
         self._cache = BatchCache()
 
     async def batch(self, hub: Hub[T, S], start: S, limit_bytes: int, *, b64: bool) -> EventBatch[S]:
-        """Return the encoded records from ``start`` up to the frontier. The batch is empty if retention has deleted them.
+        """Return the events for the records from ``start`` up to ``hub.frontier``, or none if retention has deleted them.
 
         Does not wait if the records are small and in memory. Raises ``AyderError`` (storage_damaged).
         """
