@@ -36,7 +36,7 @@ QUEUE_NAME: Final = re.compile(r"(?=.{1,80}\Z)[A-Za-z0-9_][A-Za-z0-9_-]*(\.fifo)
 MAX_MESSAGE_BYTES: Final = 1 << 20
 DEDUPLICATION_MS: Final = 5 * 60_000
 DEDUPLICATION_ENTRIES: Final = 1_000_003
-"""Enough for five minutes at 3,300 sends per second. The unusual value also marks the topic: see ``created_by_sqs``."""
+"""Idempotency keys remembered per SQS topic: five minutes at 3,300 sends per second. ``created_by_sqs`` tests for this value."""
 _PREFIX: Final = namespace_prefix("_sqs")
 _SEARCHED_KEYS: Final = 50
 _SEARCHED_BYTES: Final = 1 << 20
@@ -141,8 +141,8 @@ def read_key(context: Context, key: bytes) -> bytes | None:
 def created_by_sqs(topic: Topic) -> bool:
     """Return whether ``CreateQueue`` created this topic. SQS operations never reconfigure or delete any other topic.
 
-    The idempotency window serves as the mark because it is set atomically with the topic's creation and never changes. A flag in
-    the metadata would be missing if the leader failed between the two writes.
+    Such a topic is recognised by the unusual size of its idempotency window, which is set atomically with the topic's creation
+    and never changes. A flag in the metadata would be missing if the leader failed between the two writes.
     """
     return (topic.idempotency_window_entries, topic.idempotency_window_ms) == (DEDUPLICATION_ENTRIES, DEDUPLICATION_MS)
 
@@ -162,7 +162,7 @@ async def delete_metadata(context: Context, name: str) -> None:
 def delete_leftover_metadata(context: Context) -> None:
     """Examine the next few metadata keys, and delete those whose topics were deleted through the native API.
 
-    Calling this for every new queue keeps such keys from accumulating. No other queue may be in the middle of being created.
+    Calling this for every new queue keeps such keys from accumulating. It must not run while another queue is being created.
     """
     with suppress(AyderError, KvDamaged):  # leftover metadata is never used, and a later search finds it again
         page = context.kv.store.page(_PREFIX, _searched_to.get(context, b""), _SEARCHED_KEYS, _SEARCHED_BYTES)

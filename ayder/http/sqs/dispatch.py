@@ -165,7 +165,7 @@ def _is_repeatable(name: str, request: Request, body: Any) -> bool:
     """Return whether a follower may send a request to the next leader after the previous one has received it.
 
     Sends are deduplicated by the SDK's invocation id, or by the deduplication id that a FIFO queue requires.
-    A receive ends with no messages instead, because its wait is in the signed body and so cannot be shortened.
+    A receive is not repeated, because its wait is in the signed body and so cannot be shortened. It returns no messages instead.
     """
     if name not in _SENDS:
         return name.startswith(("Get", "List", "DeleteMessage", "ChangeMessageVisibility"))

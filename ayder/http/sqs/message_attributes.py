@@ -74,7 +74,7 @@ def attributes_md5(attributes: Attributes) -> str:
     for name in sorted(attributes):
         attribute = attributes[name]
         md5.update(_with_length(name.encode()) + _with_length(attribute.data_type.encode()))
-        md5.update((b"\2" if attribute.binary_value else b"\1") + _with_length(_value(attribute)))
+        md5.update((b"\2" if attribute.binary_value else b"\1") + _with_length(_value(attribute)))  # 2 is binary, 1 is text
     return md5.hexdigest()
 
 

@@ -4,8 +4,8 @@ An id is not stored, so a retried send gets the same id and records written thro
 the topic's identity, the record's position, and the time at which the record was appended. The time distinguishes a record from
 one that had the same position before a restore.
 
-Release 0.3.0 left out the time. So that its ids stay the same, the time counts only for records that were appended after the
-first use of SQS at feature level 3. One KV key holds that moment, and never changes.
+Release 0.3.0 left out the time. So that its ids stay the same, the time is included only for records that were appended after
+SQS was first used at feature level 3, which requires all nodes to be upgraded. One KV key holds that moment, and never changes.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ def _stored_since_ms(context: Context) -> int | None:
 
 
 def start_timed_ids(context: Context) -> None:
-    """Store the moment from which ids include the time, unless that is already done.
+    """Store the moment from which message ids depend on their record's append time, unless it is already stored.
 
     The caller need not wait for this write, because it precedes every later record in the log.
     """
@@ -61,7 +61,7 @@ class MessageIds:
         return self._since_ms is not None and appended_ms >= self._since_ms
 
     def of(self, partition: int, offset: int, appended_ms: int, identity: str = "") -> str:
-        """Return the id of a record. If it is in a different topic, ``identity`` is that topic's identity."""
+        """Return the SQS message id of a record. For a record of another topic, ``identity`` is that topic's unique id."""
         prefix = _prefix(identity or self._identity, appended_ms if self._is_timed(appended_ms) else 0)
         return f"{prefix}{partition & 0xFFF:03x}-{offset & 0xFFFF_FFFF_FFFF:012x}"
 

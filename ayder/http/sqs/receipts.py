@@ -96,7 +96,10 @@ class _PendingOps(Deferred):
             self.resolve(self.build(outcomes, ()))
 
     async def _build_with_dead_letters(self, outcomes: Sequence[Outcome]) -> Response:
-        """Tell late deletes from repeated ones. The queue does not record how a message left it, but its dead letters do."""
+        """Build the response after finding out which of the rejected messages were dead-lettered.
+
+        Deleting such a message is an error, whereas deleting one again succeeds. Only its dead letter tells the two apart.
+        """
         index, topic, queue = self.call.context.queues.dead_letters, self.queue.topic, self.queue.queue
         rejected = {Position(op.partition, op.first) for op, outcome in zip(self.ops, outcomes, strict=True) if outcome}
         located = {}

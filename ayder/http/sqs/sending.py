@@ -1,7 +1,9 @@
 """``SendMessage`` and ``SendMessageBatch``: each message becomes one record, with its group id as the key.
 
-Deduplication uses the topic's idempotency window. In a FIFO queue each message has its own idempotency key, made from its
+The topic's memory of recent idempotency keys provides deduplication. In a FIFO queue each message has its own key, made from its
 deduplication id. In a standard queue the request has one, made from the invocation id that SDKs repeat when they retry.
+
+A *run* is a batch of records that is stored as a unit in one partition. Its ``producer`` is a digest and its idempotency key.
 """
 
 from __future__ import annotations
@@ -229,7 +231,7 @@ def _grouped(call: Call, queue: SqsQueue, messages: list[_Outgoing]) -> list[tup
 
 
 class _PendingSend(Deferred):
-    """The response to a send, which waits for all of its runs."""
+    """The response to a send, which waits until every batch of its messages is committed."""
 
     call: Call
     queue: SqsQueue
@@ -273,7 +275,7 @@ class _PendingSend(Deferred):
 
 
 class _RunWaiter(msgspec.Struct):
-    """Gives the messages of one run their ids. Implements ``AppendWaiter``."""
+    """Waits for one batch of messages to be committed, and gives them their ids. Implements ``AppendWaiter``."""
 
     pending: _PendingSend
     partition: int
@@ -299,7 +301,7 @@ class _RunWaiter(msgspec.Struct):
                 message.result["SequenceNumber"] = f"{offset:020d}"
 
     def written(self, base_offset: int, count: int, log_index: int) -> None:
-        """Never called, because a send is not acknowledged before it is committed (``early`` is false)."""
+        """Never called, because a send is acknowledged only after it is committed, not when it is on the leader's disk."""
 
     def failed(self, error: AyderError) -> None:
         self.pending.failed(error)

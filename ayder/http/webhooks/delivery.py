@@ -1,7 +1,7 @@
 """Delivers one queue to one URL, on the leader.
 
-A delivery is ``concurrency`` ordinary queue workers, each of which leases one record, sends it, and acknowledges or nacks it.
-Ordering, backoff, attempts and dead letters are therefore those of the queue, and the backlog stays in the log.
+A *delivery* consists of ``concurrency`` ordinary queue workers, each of which leases one record, sends it, and acknowledges or
+nacks it. Ordering, backoff, attempts and dead letters are therefore those of the queue, and the backlog stays in the log.
 Before a delivery leases its first record, it releases the leases that earlier leaders granted.
 
 ``receiver_health.py`` derives the receiver's state from its responses:
@@ -52,7 +52,7 @@ _LEASE_MARGIN_MS: Final = 10_000
 _WAIT_MS: Final = 5_000
 _PROBE_WAIT_MS: Final = 500
 _PROBE_CANDIDATES: Final = 1000
-"""A probe sends the least attempted of this many records, so that a few that always fail cannot keep the hook down."""
+"""A probe picks the record with the fewest attempts among this many, so a few that always fail cannot keep the hook down."""
 _RETRY_S: Final = 1.0
 _STOP_GRACE_S: Final = 2.0
 """Time that requests in progress get to finish when a delivery is stopped."""
@@ -194,7 +194,8 @@ class Delivery:
         partition, offset, _, lease = chosen = min(leased, key=lambda held: _attempts(queue, held))
         uid = partition_uid(topic.topic_id, partition)
         if in_order and uid in queue.in_flight and (floor := queue.in_flight[uid].floor) < offset:
-            # This worker still holds an earlier record, whose result could not be committed. That one must go first.
+            # The partition's first unfinished record (``floor``) is an earlier one, whose result could not be committed.
+            # This worker still holds it, and it must go first.
             await node.queues.release(queue, topic, [(partition, floor, 1, queue.in_flight[uid].lease_of(floor)), chosen])
             return None
         node.queues.release_nowait(queue, topic, coalesced([held for held in leased if held != chosen]))
@@ -233,7 +234,7 @@ class Delivery:
             await submit_and_wait(queues.dispatcher(queue, lease.topic), [QueueOp(QueueOpKind.ACK, *held, 0)])
 
     def _record(self, result: Result, event: Event) -> bool:
-        """Count a result and log a change of state. Return whether the request counts as an attempt."""
+        """Update the receiver's health with a request's result, and return whether it uses one of the record's attempts."""
         health = self.health
         was_down, was_gone = health.is_down, health.is_gone
         self._counts["failed" if result.error else "delivered"] += 1

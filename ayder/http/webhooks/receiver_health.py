@@ -56,7 +56,7 @@ class ReceiverHealth:
         return self._failures >= _OUTAGE_FAILURES
 
     def record(self, result: Result, webhook_id: bytes, now: float) -> bool:
-        """Record a result, and return whether the request counts as one of the record's attempts."""
+        """Note a request's result, and return whether it uses an attempt of the record that ``webhook_id`` identifies."""
         self.last = result
         paused_s = self._paused_for.pop(webhook_id, 0.0)
         if not result.error or result.status in _REJECTED:

@@ -1,8 +1,9 @@
 """A node's webhooks: their current settings, their counters, and the deliveries that run while the node leads.
 
 An *inbound* hook stores the events that are posted to it in a topic. An *outbound* hook posts the records of a queue to a URL,
-and is identified by the queue's topic and group. ``Webhooks.run`` keeps one ``Delivery`` running for each outbound hook, and
-replaces it when the hook's settings or the Raft term change. A new delivery starts only after the old one has finished.
+and is identified by the queue's topic and group. ``Webhooks.run`` keeps one ``Delivery`` (a set of workers) running for each
+outbound hook, and replaces it when the hook's settings or the Raft term change. A new delivery starts only after the old one has
+finished.
 """
 
 from __future__ import annotations
@@ -78,7 +79,7 @@ class Webhooks:
                     await self._changed.wait()
 
     async def stop(self) -> None:
-        """Stop all deliveries and wait until they have settled their leases, which only a leader can do."""
+        """Stop sending webhooks, and wait until the leased records are acknowledged or released, which only a leader can do."""
         self._is_stopping = True
         deliveries = list(self._deliveries.values())
         for delivery in deliveries:

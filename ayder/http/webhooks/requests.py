@@ -46,7 +46,7 @@ class Event:
 
 
 def event_of(cluster_name: str, page: Page, lease: int) -> Event:
-    """Return the event for a page of one record.
+    """Return the only record of ``page``, which is leased under the number ``lease``, with the ``webhook-id`` to send it with.
 
     The timestamp is part of the id because a restored or recreated cluster reuses topic ids and offsets for other records.
     """

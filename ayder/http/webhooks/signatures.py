@@ -187,4 +187,4 @@ SCHEMES: Final[dict[str, Callable[[Sequence[bytes], Message], bytes]]] = {
     "token": _token,
     "slack": _slack,
 }
-"""Each scheme's verifier. It returns the delivery id, or ``b""`` if the request has none, and raises ``Unverified``."""
+"""Each scheme's verifier. It returns the sender's id for the event, or ``b""`` if there is none, and raises ``Unverified``."""
