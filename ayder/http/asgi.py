@@ -80,7 +80,7 @@ class RunningNode(Protocol):
 
     @property
     def poller(self) -> Poller | None:
-        """The node's poller, or ``None`` if the server must create its own."""
+        """The node's socket poller, or ``None`` if the server must create its own."""
 
     def add_server(self, server: ServerState) -> None:
         """Register a server that handles requests for the node."""
@@ -170,7 +170,7 @@ class AsgiLaunch:
     # --- stopping
 
     def drain_on(self, terminated: Any) -> None:
-        """Drain all connections once hypercorn's ``terminated`` event is set. Idempotent."""
+        """Start a task that closes all connections gracefully once hypercorn's ``terminated`` event is set. Idempotent."""
         if not self._stopping and self._tasks is not None:
             self._stopping = True
             self._tasks.start_soon(self._drain_when, terminated)

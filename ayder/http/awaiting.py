@@ -8,7 +8,7 @@ from ayder.http.messages import Deferred, HandlerResult, Response, Work
 
 
 async def response_of(result: HandlerResult) -> Response:
-    """Wait for the response and return it. If the caller is cancelled, a ``Deferred`` is abandoned."""
+    """Wait for a handler's response and return it. If the caller is cancelled, a response that is still pending is dropped."""
     if isinstance(result, Deferred):
         if result.response is None:
             resolved = trio.Event()

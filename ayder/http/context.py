@@ -1,7 +1,8 @@
 """The context through which handlers reach the node, and the leadership checks that precede reads and writes.
 
-A deposed leader may not yet know that it was replaced. It can only be sure after a round of heartbeats to a majority
-(ReadIndex, guarantee R-13). A linearizable read therefore does all its lookups after that round, including existence checks.
+A deposed leader may not yet know that it was replaced. It can be sure that it still leads only after a round of heartbeats to a
+majority (ReadIndex, guarantee R-13). A linearizable read therefore does all its lookups after that round, including existence
+checks.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class Context:
     backups: Backups
     authenticator: Authenticator
     prefix_warnings: tuple[str, ...]
-    """The endpoints that each of ``auth.skip_prefixes`` exposes."""
+    """A warning for each of ``auth.skip_prefixes``, which lists the endpoints that it exposes."""
     rate_limiter: RateLimiter
     metrics: Metrics
     fan_out: FanOut
@@ -127,7 +128,7 @@ def read_with_consistency(context: Context, query: Query, read: Callable[[], Res
 def topic_cursors(context: Context, topic: Topic) -> TopicCursors:
     """Return the object that encodes and decodes a topic's cursors. It also holds the topic's partitions.
 
-    Raises ``AyderError`` (not_leader, no_quorum) for a rocket topic if this node is not the leader.
+    Raises ``AyderError`` (not_leader, no_quorum) for a rocket (memory-only) topic if this node is not the leader.
     """
     live = context.rocket.topic(topic) if topic.storage == ROCKET else topic
     return TopicCursors(topic, context.broker.store.cluster_id, live.partitions)

@@ -47,7 +47,7 @@ _RELOADED: Final = ("auth.tokens", "auth.anonymous_scopes", "sqs.credentials", "
 class Credential(ABC):
     """A credential whose files are reloaded together. ``name`` identifies it in logs and warnings.
 
-    ``source`` replaces the name in reports of a failure, if the files hold more than this credential.
+    If the files hold more than this credential, ``source`` is their name for reports of a failed reload.
     """
 
     def __init__(self, name: str, source: str = "") -> None:

@@ -44,7 +44,7 @@ class LoopBudget:
     """Limits the work that many requests together do in one iteration of the event loop.
 
     Requests that are each quick can still delay Raft heartbeats when they all become ready at once, as after a read barrier.
-    Nothing tracks iterations: a request that finds the budget spent waits for the next one and renews it.
+    The budget is not renewed automatically: a request that finds it spent waits for the next iteration, and then renews it.
     """
 
     def __init__(self) -> None:

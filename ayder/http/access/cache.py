@@ -1,7 +1,8 @@
 """Caches the routes and tokens of accepted requests, so that checking a head takes two dictionary lookups (ADR 0041).
 
-Routes and tokens are cached separately, and every request checks one against the other. The memory needed is therefore the sum
-of the numbers of paths and tokens, not their product, and a token never inherits a decision that was made for another one.
+A request's *head* is its request line and headers. Routes and tokens are cached separately, and every request checks its token's
+scopes against its route. The memory needed is therefore the sum of the numbers of paths and tokens, not their product, and a
+token never inherits a decision that was made for another one.
 
 Only requests with a valid token and the required scope add entries. The cache never rejects a request. On a miss, the
 application runs all its checks.
@@ -43,7 +44,7 @@ class _CachedRoute(msgspec.Struct, frozen=True):
 
 
 class _CachedToken(msgspec.Struct, frozen=True):
-    """The principal of an ``Authorization`` header."""
+    """The client that an ``Authorization`` header authenticates, with its rate limit counters (``usage``)."""
 
     principal: Principal
     unrestricted: frozenset[str]
@@ -74,7 +75,10 @@ class AccessCache:
         """Separate token caches for remote (``True``) and local clients, because the token ``dev`` may be valid only locally."""
 
     def admit(self, request: Request, memo: HeadMemo) -> int:
-        """Accept and count a request whose route and token are cached, and return its body limit. Return -1 on a miss."""
+        """If a request's route and token are cached and it is allowed, accept it and return its body limit. Otherwise return -1.
+
+        An accepted request is counted against its token's rate limits.
+        """
         tables: _Tables | None = memo.access
         if tables is None:
             return -1

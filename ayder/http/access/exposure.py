@@ -1,4 +1,4 @@
-"""Works out from the route table which endpoints each of ``auth.skip_prefixes`` exposes.
+"""Works out from the route table which endpoints each of ``auth.skip_prefixes`` makes available without a token.
 
 A prefix is compared with the raw path, so it opens more than it seems to: every method, every longer name
 (``/broker/topics/gh`` also matches ``gh-private``), and, because the router ignores a trailing slash, the parent of a prefix that
@@ -52,9 +52,10 @@ def exposed_routes(prefix: str, routes: Sequence[Route]) -> dict[Route, str]:
 
 
 def _names(given: list[tuple[str, bool]], template: list[str], templates: list[list[str]]) -> list[str] | None:
-    """Describe how the prefix restricts the template's parameters. Return ``None`` if no path matches both.
+    """Return phrases for the names (of topics, groups and so on) that a path prefix exposes in the route ``template``.
 
-    ``given`` holds the prefix's segments, each with a flag that says whether the segment is complete.
+    ``given`` holds the prefix's segments, each with a flag that says whether the segment is complete. ``templates`` has all
+    routes. Return ``None`` if no path with this prefix reaches the route.
     """
     names: list[str] = []
     for at, (text, is_whole) in enumerate(given):

@@ -35,7 +35,7 @@ _FIELDS: Final = struct.Struct(">Q8s")
 _SIGNATURE_BYTES: Final = 20
 _TICKET: Final = re.compile(rb"[A-Za-z0-9_-]{48}")
 _UNSIGNED: Final = frozenset(b"ticket cursor from offset since start_event forward redirect".split())
-"""Parameters that a ticket's holder may change. The start position is among them, because ``Last-Event-ID`` can set it anyway."""
+"""Parameters that the signature does not cover. They include the start position, which ``Last-Event-ID`` can set anyway."""
 
 
 def signing_key(context: Context) -> bytes | None:
@@ -55,7 +55,7 @@ async def create_signing_key(context: Context) -> None:
     """Store a new signing key, unless there already is one. Raises ``AyderError``."""
     context.kv.check_capacity()
     waiter = CommandWaiter(context.broker.clock_ns() + context.config.http.default_produce_timeout_ms * 1_000_000)
-    context.broker.submit(KV_PUT, encode_put(_KV_KEY, os.urandom(32), 0, 0), waiter)
+    context.broker.submit(KV_PUT, encode_put(_KV_KEY, os.urandom(32), 0, 0), waiter)  # only if absent, and without expiry
     try:
         await waiter.result()
     except AyderError as error:

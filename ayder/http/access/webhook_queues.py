@@ -1,7 +1,7 @@
 """Keeps requests without a token away from the queues of outbound webhooks.
 
 An anonymous ``consume`` scope lets anyone work on a topic under any group name. A webhook's group belongs to the operator,
-whether or not its queue exists yet, and so does the group that records the redrives of its dead letters.
+whether or not its queue exists yet. So does the internal group that tracks which of its dead letters were returned to the queue.
 """
 
 from __future__ import annotations

@@ -92,6 +92,7 @@ class FollowerReads:
                 since_ms = (now_ns - reader.reported_ns) / 1e6
                 if since_ms < self._interval_ms:
                     continue
+                # If the group has been idle since before its last report, that report covered its last read.
                 if self._group_activity.idle_ms(group) > since_ms + 1:
                     self._readers.pop(group, None)
                     continue

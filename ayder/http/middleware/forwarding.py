@@ -176,7 +176,7 @@ class Forwarder:
         url = self.url_for(leader_url)
         if (url, waits) in self._pools:
             return self._pools[url, waits]
-        max_idle_s = self._config.http.idle_timeout_ms / 2000  # the leader is assumed to have the same setting
+        max_idle_s = self._config.http.idle_timeout_ms / 2000  # half the leader's idle timeout, assumed to equal this node's
         pool = ConnectionPool(url, self._tls_context, self._poller, connect_timeout_s=_CONNECT_S, max_idle_s=max_idle_s)
         self._pools[url, waits] = pool
         self._has_pools.set()
@@ -237,9 +237,10 @@ class _Call(Deferred):
     is_pipelined: bool = False
 
     def leave_former_leader(self) -> None:
-        """End the request at once if that loses nothing, and otherwise as soon as the former leader proves to be silent.
+        """Stop waiting for a node that is no longer the leader.
 
-        Only the former leader can tell the outcome of a write, or complete a download.
+        A read, an event stream or an unsent request ends at once. A write or a download ends only if that node stays silent,
+        because no other node can tell the write's outcome or complete the download.
         """
         self.deadline_reason = _LEADER_CHANGED
         is_pending_read = self.response is None and _is_read(self.forwarded)
@@ -337,7 +338,7 @@ class _Call(Deferred):
         return Response(exchange.status, body, content_type, tuple(headers))
 
     def _name_leader(self) -> None:
-        """Add the leader's URL to the response. Routes with ``always_forward`` omit it, since outsiders may call them."""
+        """Add the leader's URL to the response, except on routes that outsiders may call (those with ``always_forward``)."""
         if not self.forwarded.route.route.always_forward:
             self.forwarded.response_lines += b"ayder-leader: %b\r\n" % self.leader_url.encode()
 
@@ -439,7 +440,7 @@ def _is_read(request: Request) -> bool:
 
 def _waits_for_records(request: Request) -> bool:
     """Return whether a request is a long poll or an event stream."""
-    if request.route.route.long_poll and request.route.route.time_limit_ms:  # the wait is in the body
+    if request.route.route.long_poll and request.route.route.time_limit_ms:  # an SQS receive, whose wait time is in the body
         return True
     return b"wait_ms=" in request.query or opens_event_stream(request)
 

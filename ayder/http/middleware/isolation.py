@@ -47,7 +47,7 @@ def waits_for_cluster(request: Request) -> bool:
     except AyderError:
         return False
     if route.long_poll:
-        return bool(route.time_limit_ms) or b"wait_ms" in query  # with a fixed time limit, the wait is in the body
+        return bool(route.time_limit_ms) or b"wait_ms" in query  # an SQS receive has a time limit, and its wait is in the body
     if query.get(b"consistency") == b"local":
         return False
     return b"wait_ms" in query or b"watch" in query or wants_stream(request.header(b"accept") or b"")

@@ -1,8 +1,8 @@
 """Lets a follower's ``/ready`` show the leader's warnings and whether forwarding works, by fetching the leader's ``/ready``.
 
 Queues, webhooks, continuous queries and the archive run only on the leader, so only the leader knows of their problems. The
-probe takes the path of a forwarded request. It is sent only when a client requests this node's ``/ready``, so an idle cluster
-stays idle.
+*probe*, which is the request for the leader's ``/ready``, is sent in the same way as a forwarded request. It is sent only when a
+client requests this node's ``/ready``, so an idle cluster stays idle.
 
 Invariants: at most one probe is in progress; a result is shown only while the node that it describes is still the leader.
 """

@@ -68,9 +68,10 @@ class LeaderWait:
         """Wait until the request can be retried. Return ``False`` if the caller should respond with ``error`` instead.
 
         ``since`` is the value of ``changes`` at the previous attempt, or -1 for the first wait. If leadership has not changed
-        since then, a retry would fail in the same way, unless the leader was unreachable and may soon be replaced. A request
-        whose time limit has already passed is still retried once if another node is known to lead, so that the client learns
-        its address. ``max_wait_s`` limits this wait further.
+        since then, a retry would fail in the same way, so there is no wait unless the leader was unreachable and may be replaced.
+
+        The wait ends at the request's time limit, or after ``max_wait_s``. A request whose time limit has already passed is still
+        retried once if another node is known to lead, so that the client learns its address.
 
         Raises ``AyderError`` (invalid_request) if the request's time limit is invalid.
         """

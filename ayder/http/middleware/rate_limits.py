@@ -1,8 +1,10 @@
-"""Per-token rate limits: a token bucket and a quota per UTC day (RFC 6585 section 4).
+"""Rate limits for each access token: a token bucket, and a quota per UTC day (RFC 6585 section 4).
 
-Invariants: a rejected request consumes neither a bucket token nor quota; a clock that jumps backwards does not refill the
-bucket or renew the quota; there is one entry per configured token, so the state is bounded. The state is not persisted, so a
-restarted node begins with full buckets.
+"Token" means an access token, except in ``Usage._tokens``, which is the number of requests that the bucket still allows.
+
+Invariants: a rejected request counts against neither limit; a clock that jumps backwards does not refill the bucket or renew the
+quota; there is one entry per configured token, so the state is bounded. The state is not persisted, so a restarted node begins
+with full buckets.
 """
 
 from __future__ import annotations
@@ -18,7 +20,7 @@ _HEADER_LINES = b"x-ratelimit-limit: %d\r\nx-ratelimit-remaining: %%d\r\nx-ratel
 
 
 class Usage:
-    """The token bucket and the daily quota of one token."""
+    """The request rate and the daily request count of one access token, with their limits."""
 
     __slots__ = ("_burst", "_daily", "_day", "_filled_at_s", "_lines", "_rate", "_second", "_tokens", "_used_today", "limits")
 
@@ -84,7 +86,8 @@ class Usage:
     def spend(self, requests: int) -> tuple[bytes, int]:
         """Count several requests at once, after ``available`` has allowed them. A negative number is a refund.
 
-        Return the encoded headers, with a ``%d`` for the remaining requests, and that number after the last request.
+        Return the encoded rate limit headers, with a ``%d`` placeholder for the number of remaining requests, and the number that
+        remain after these.
         """
         self._used_today = max(0, self._used_today + requests)
         if self._rate is None:

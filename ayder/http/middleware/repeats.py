@@ -1,7 +1,7 @@
 """Decides which forwarded requests are sent again after their response was lost, and what the second response proves.
 
-The first attempt may have been applied. A request is therefore repeated only if that does no harm, and an error of the repeat
-that would claim "nothing happened" is replaced by the 504 of the first attempt.
+The first attempt may have been applied. A request is therefore repeated only if that does no harm. If the repeat fails with an
+error that means "nothing happened", the client gets the 504 (outcome unknown) of the first attempt instead.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from ayder.model.errors import AyderError, ErrorCode
 _KEYED_ACTIONS: Final = frozenset(("produce", "kv"))
 """The scopes whose writes take an idempotency key from the query or from a header."""
 _CONCLUSIVE_ERRORS: Final = (409, 422)
-"""The statuses of a failed condition and of a reused key. The leader looks up the idempotency key before it reports either."""
+"""The statuses of a failed condition and of a reused key. The leader first checks for an earlier attempt with that key."""
 _WAIT_MS: Final = re.compile(rb"(?:^|(?<=&))wait_ms=([0-9]{1,9})(?=&|$)")
 
 
@@ -64,7 +64,7 @@ def _body_of(request: Request) -> _Body:
 
 
 def is_conclusive(status: int) -> bool:
-    """Return whether the response to a repeat also gives the outcome of the first attempt."""
+    """Return whether the response to a resent request also gives the outcome of the first attempt, whose response was lost."""
     return status < 300 or status in _CONCLUSIVE_ERRORS
 
 

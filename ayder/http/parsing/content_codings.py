@@ -103,7 +103,7 @@ def _decompressor(coding: str, body: bytes) -> Any:
     """Return a decompressor. A deflate body's first two bytes show whether it has a zlib header (RFC 1950 section 2.2)."""
     if coding == "gzip":
         return zlib.decompressobj(_GZIP)
-    has_header = len(body) >= 2 and body[0] & 0x0F == 8 and (body[0] << 8 | body[1]) % 31 == 0
+    has_header = len(body) >= 2 and body[0] & 0x0F == 8 and (body[0] << 8 | body[1]) % 31 == 0  # method 8, valid check bits
     return zlib.decompressobj(_ZLIB if has_header else _RAW)
 
 

@@ -5,10 +5,10 @@ A cursor is these bytes in base64url without padding::
     u8 version = 1 | u8[8] topic id | u8 length of the epoch | epoch
     turn | base | offset - base of each partition | u16 checksum
 
-Numbers without a width are LEB128. The epoch is empty except for rocket topics. ``turn`` is the partition with which the next
-page begins. ``base`` is at most the smallest offset; it keeps cursors short, because a topic's offsets tend to be close
-together. The checksum is the low 16 bits of the CRC-32 of all preceding bytes, little-endian. Without it, a truncated cursor
-would decode to a different position.
+Numbers without a width are LEB128. The epoch is empty except for rocket topics, which are held only in memory; it identifies the
+period in which their offsets are valid. ``turn`` is the partition with which the next page begins. ``base`` is at most the
+smallest offset; it keeps cursors short, because a topic's offsets tend to be close together. The checksum is the low 16 bits of
+the CRC-32 of all preceding bytes, little-endian. Without it, a truncated cursor would decode to a different position.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ _issued: Final[BoundedCache[bytes, tuple[bytes, TopicPosition]]] = BoundedCache(
 
 
 class TopicCursors:
-    """Encodes and decodes the cursors of one topic. For a rocket topic, only cursors of the current epoch are valid."""
+    """Encodes and decodes the cursors of one topic. Those of a memory-only topic become invalid when it loses its records."""
 
     def __init__(self, topic: Topic, cluster_id: str, partitions: Sequence[Partition]) -> None:
-        """Create a cursor codec for ``topic``. For a rocket topic, ``partitions`` must be those of the current epoch."""
+        """Create a cursor codec for ``topic``. For a memory-only topic, ``partitions`` must be its current in-memory ones."""
         self.partitions = partitions
         self._topic = topic
         self._identity = topic.identity(cluster_id)
@@ -123,13 +123,16 @@ _leb128: Final = _Leb128()
 
 
 def _decode(text: bytes, name: str) -> tuple[str, str, list[int]]:
-    """Return a cursor's topic id, epoch and numbers (turn, base, offsets). Raises ``AyderError``."""
+    """Return a cursor's topic id, its epoch, and its numbers: the partition to read first, a base, and each offset minus that.
+
+    Raises ``AyderError``.
+    """
     if not _TEXT.fullmatch(text) or len(text) % 4 == 1:
         raise _malformed(name)
     data = urlsafe_b64decode(text + b"=" * (-len(text) % 4))
     if data[:1] != _VERSION and _checksum_matches(data):
         raise invalid(name, f"uses cursor format {data[0]}, which this release does not support")
-    epoch_at = 1 + _ID_BYTES + 1
+    epoch_at = 1 + _ID_BYTES + 1  # after the version, the topic id and the epoch's length
     if not _checksum_matches(data) or len(data) < epoch_at + 2:
         raise _malformed(name)
     numbers_at = epoch_at + data[epoch_at - 1]

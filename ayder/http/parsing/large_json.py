@@ -21,10 +21,11 @@ from ayder.model.work_meter import WorkMeter
 _MAX_VALUES_PER_CALL: Final = 50_000
 """Maximum number of values decoded in one call (about 10 ms). Valid receipt lists and header objects are far smaller."""
 _AT: Final = " - at `$"
+"""The text with which msgspec introduces the location of an error."""
 
 
 def decode_in_steps(decode: Callable[[bytes], Any], text: bytes, meter: WorkMeter, max_operations: int = 0) -> Any:
-    """Return ``decode(text)``, where ``decode`` is the method of a msgspec decoder for a struct that forbids unknown fields.
+    """Return ``decode(text)``, computed in short steps. ``decode`` must decode a msgspec struct that forbids unknown fields.
 
     Raise the same errors as ``decode``, and ``AyderError`` (payload_too_large) for an array of more than ``max_operations``
     objects. Only transactions have such an array. If it is small enough to decode in one call, the caller must check its
@@ -88,9 +89,9 @@ class _Steps:
 
 
 def _quotes(text: bytes) -> int:
-    """Count the quotes in ``text`` that do not follow a backslash, which gives one or two for each string.
+    """Count the quotes in JSON ``text`` that do not follow a backslash, as an estimate of twice the number of strings.
 
-    An opening quote is always counted, because only a closing quote can follow an escaped backslash.
+    Every opening quote is counted. A closing quote is missed only if its string ends in an escaped backslash.
     """
     return text.count(b'"') - text.count(b'\\"')
 

@@ -36,6 +36,7 @@ _NUMBER = re.compile(rb"-?[0-9]{1,400}")
 """Matches a decimal integer that may exceed 64 bits but is short enough to convert quickly."""
 _WEIGHT = re.compile(rb"\s*[qQ]=([01](?:\.[0-9]{0,3})?)\s*")
 _PAGE = re.compile(rb"\*/\*|application/(\*|octet-stream|x-ndjson)|.*json", re.DOTALL)
+"""Matches the media types in which a page of records can be returned."""
 _INT64_MAX = (1 << 63) - 1
 _FIELD_MESSAGE = re.compile(r"Object (missing required|contains unknown) field `([^`]*)`")
 _PATH_SUFFIX = re.compile(r" - at `(?:key in )?\$\.?([^`]*)`$")
@@ -68,7 +69,7 @@ def parse_query(raw: bytes) -> Mapping[bytes, bytes]:
                 if meant := suggest_parameters(name):
                     parameters = _Misspelt(parameters, name, meant)
             parameters.setdefault(name, decode_value(value, name))
-    if len(raw) <= _CACHED_BYTES and b"key" not in raw:
+    if len(raw) <= _CACHED_BYTES and b"key" not in raw:  # keys rarely repeat, and an erased one must not stay in memory
         _cached_queries.add(raw, parameters)
     return parameters
 

@@ -24,7 +24,7 @@ PARAMETERS: Final = frozenset(
     b" timeout_ms timing topic topic_id ttl_ms until values version wait_ms watch worker Action durable"
     b" linearizable_timeout_ms".split()
 )
-"""All query parameters, followed by those that only the C implementation has. None of them is treated as a typo."""
+"""All query parameters, followed by two that only the earlier C server reads. None of them is treated as a typo."""
 _UNSAFE_TO_IGNORE: Final = frozenset(b"cas idempotency_key key key_field ttl_ms".split())
 """Parameters that are dangerous to ignore: a retry could apply twice, or a key could be overwritten or never expire."""
 OWN_DELAY_PREFIX: Final = b"ayder-del"
@@ -39,7 +39,8 @@ _MAX_TOPICS: Final = 300
 _LONGEST: Final = max(map(len, PARAMETERS)) + 1
 _MAX_SEGMENTS: Final = 8
 _BUDGET: Final = 2
-"""Maximum edit cost between a path and a suggestion: one extra or missing fixed segment, or two misspelt ones."""
+"""Maximum cost of the differences between a path and a suggestion. A typo or a missing parameter costs 1, and an extra segment
+or a missing fixed one costs 2."""
 
 
 def is_typo(given: bytes, right: bytes) -> bool:
