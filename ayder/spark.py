@@ -102,7 +102,10 @@ class _Client:
             status, location, response = self._send(url, method, path, body, kind)
             if status not in (307, 308) or not location:
                 return status, response
-            url = urllib.parse.urlsplit(location)
+            leader = urllib.parse.urlsplit(location)
+            if url.scheme == "https" and leader.scheme != "https":
+                raise AyderError(f"{method} {path}: not following a redirect to {leader.netloc}, which does not use HTTPS")
+            url = leader
         return 503, {"error": "too_many_redirects"}
 
     def _send(

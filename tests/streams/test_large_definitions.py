@@ -25,8 +25,8 @@ def test_at_most_100_cross_field_errors_are_listed():
 
 
 def test_validation_stops_after_more_objects_than_a_valid_request_has(monkeypatch):
-    examined, examine = [], typed_requests._Reader._in_struct
-    monkeypatch.setattr(typed_requests._Reader, "_in_struct", lambda *arguments: examined.append(1) or examine(*arguments))
+    examined, examine = [], typed_requests._Checker._in_struct
+    monkeypatch.setattr(typed_requests._Checker, "_in_struct", lambda *arguments: examined.append(1) or examine(*arguments))
     with pytest.raises(SpecRefused, match=r"filter\[80\]"):
         read_query({"source": {"topic": "t"}, "filter": [{"any": [{}] * 256}] * 80 + [{"x": 1}]})
     assert len(examined) < 500

@@ -149,6 +149,8 @@ def with_topic_suggestion(error: AyderError, topics: Iterable[str], principal: P
         if abs(len(name) - len(given)) > 1 or (name[0].lower() != ends[0] and name[-1].lower() != ends[1]):
             continue  # a single typo leaves the first or the last letter unchanged
         candidate = name.lower().encode()
+        if name == given:
+            return error  # the topic exists, so the error is about its topic_id
         if (candidate == wanted or is_typo(wanted, candidate)) and principal.allows(DESCRIBE, name):
             return AyderError(error.code, f"{error.message}; did you mean {name!r}?", **error.details)
     return error

@@ -138,3 +138,11 @@ async def test_an_unknown_path_error_suggests_a_similar_path(path: str, meant: s
     async with running(http__console=False) as client:
         said = (await client.get(path, ok=404))["message"]
         assert said == f"there is no such path;{f' did you mean {meant}?' if meant else ''} GET /openapi.json lists all paths"
+
+
+async def test_a_wrong_topic_id_does_not_suggest_the_same_topic():
+    async with running() as client:
+        await client.produce("orders", b"x")
+        commit = {"topic": "orders", "group": "g", "partition": 0, "offset": 0, "topic_id": "1"}
+        message = (await client.call("POST", "/broker/commit", commit, ok=404)).json()["message"]
+        assert "topic_id" in message and "did you mean" not in message

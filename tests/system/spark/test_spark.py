@@ -22,7 +22,7 @@ from pyspark.sql import SparkSession  # noqa: E402
 from pyspark.sql import functions as f  # noqa: E402
 from pyspark.sql.streaming.datasource import ReadAllAvailable  # noqa: E402
 
-from ayder.spark import AyderDataSource, AyderError, BatchReader, StreamReader, _partition_offsets, _Topic  # noqa: E402
+from ayder.spark import AyderDataSource, AyderError, BatchReader, StreamReader, _Client, _partition_offsets, _Topic  # noqa: E402
 
 pytestmark = [pytest.mark.spark, pytest.mark.slow, pytest.mark.filterwarnings("ignore")]
 
@@ -296,3 +296,16 @@ def test_the_example_joins_two_topics_as_the_node_does(spark: SparkSession, url:
     exec(compile(path.read_text(encoding="utf-8"), str(path), "exec"), space)
     space["main"](url, "dev")
     assert int(capsys.readouterr().out.split()[0]) > 50
+
+
+def test_the_token_does_not_follow_a_redirect_from_https_to_http(monkeypatch):
+    schemes = []
+
+    def redirect(_client, url, *_request):
+        schemes.append(url.scheme)
+        return 307, "http://leader.invalid/broker/topics/t", {}
+
+    monkeypatch.setattr(_Client, "_send", redirect)
+    with pytest.raises(AyderError, match="HTTPS"):
+        _Client({"url": "https://follower.invalid", "token": "secret"}).call("GET", "/broker/topics/t")
+    assert schemes == ["https"]
