@@ -143,7 +143,7 @@ class History:
         return other.end.log_time_ms > 0 and self.entry_id_at(other.end.index) == other.end
 
     def may_continue(self, other: History) -> bool:
-        """Return whether this history could be a continuation of ``other``, judging by log entries and ignoring write times.
+        """Return whether this history could be a continuation of ``other``, based on log entries and ignoring write times.
 
         The result can also be true for a history that was abandoned when the cluster was restored to an earlier time.
         """

@@ -326,7 +326,7 @@ class LogCleaner:
         while (groups := await self._groups(self._max_merged_bytes())) and groups != previous:
             previous = groups
             if self.packer.is_on:
-                packed = await self.packer.pack(self._unpacked_beside_packed(groups))
+                packed = await self.packer.pack(self._unpacked_next_to_packed(groups))
                 if packed:  # their sizes have changed, so choose the groups again
                     freed, previous = freed + sum(packed), None
                     continue
@@ -338,7 +338,7 @@ class LogCleaner:
                 break
         return freed
 
-    def _unpacked_beside_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
+    def _unpacked_next_to_packed(self, groups: Sequence[Sequence[int]]) -> list[SegmentInfo]:
         """Return the unpacked segments in the groups that also have a packed one.
 
         These are packed before any merge. Unpacked, they seem larger than they are, so their neighbours would be merged with

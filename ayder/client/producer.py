@@ -297,7 +297,7 @@ class _Buffer:
                     untraced = b"\n".join([entry.untraced_line or entry.line for entry in list(self.entries.copy())[:count]])
                     if untraced == request.body or not tracing.exceeds_header_limit(error):
                         raise
-                    request = replace(request, body=untraced)  # this node's limit leaves no room for the trace context
+                    request = replace(request, body=untraced)  # this node's limit leaves no space for the trace context
                     self._batch = request, count
                     yield from self._execute(request, limit_s)
                 if self.failure is None:

@@ -124,7 +124,7 @@ def _execute(policy: RetryPolicy, call: Call[T], span: Any, headers: Mapping[str
         except Invalid as error:
             if not headers or not exceeds_header_limit(error):
                 raise
-            result = yield from policy.execute(call)  # this node's limit leaves no room for the trace context
+            result = yield from policy.execute(call)  # this node's limit leaves no space for the trace context
     except BaseException as error:
         _end(span, error)
         raise
@@ -170,5 +170,5 @@ def _fitting(carrier: dict[str, str], messages: Sequence[Message]) -> dict[str, 
     # A record that has its own ``traceparent`` keeps it, and the other trace headers would then describe the wrong trace.
     if is_large or any("traceparent" in headers for headers in own):
         carrier = {name: value for name, value in carrier.items() if name == "traceparent"}
-    has_room = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # leaves room for a delay header
-    return carrier if has_room else {}
+    has_space = max(map(len, own), default=0) + len(carrier) < _MAX_RECORD_HEADERS  # leaves space for a delay header
+    return carrier if has_space else {}

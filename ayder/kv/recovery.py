@@ -201,7 +201,7 @@ def _move_aside(directory: str) -> None:
     if not os.path.exists(directory):
         return
     numbers = sorted(_numbers_aside(directory))
-    for number in numbers[1 : len(numbers) + 2 - _KEPT_ASIDE]:  # keep the oldest and the newest, and make room for this one
+    for number in numbers[1 : len(numbers) + 2 - _KEPT_ASIDE]:  # keep the oldest and the newest, and make space for this one
         shutil.rmtree(_aside(directory, number), ignore_errors=True)
     os.rename(directory, _aside(directory, numbers[-1] + 1 if numbers else 1))
     REAL_FILES.fsync_dir(os.path.dirname(directory))

@@ -195,14 +195,14 @@ class StreamStep(msgspec.Struct, array_like=True, frozen=True):
 
     A step is one atomic batch of output and progress. It is accepted if the query is running, ``incarnation`` is the query's
     current id, and ``seq`` is its next step number (``fence.py``). ``next_offsets`` holds the offsets that the query has read
-    up to. ``facts`` is the operators' metadata, which is opaque here.
+    up to. ``metadata`` is the operators' metadata, which is opaque here.
     """
 
     name: str
     incarnation: int
     seq: int
     next_offsets: dict[int, int]
-    facts: bytes
+    metadata: bytes
     guarded: Annotated[int, msgspec.Meta(ge=0)]
 
 

@@ -213,7 +213,7 @@ def clock_is_synchronised() -> bool | None:
     adjtimex = getattr(ctypes.CDLL(None), "adjtimex", None)
     if adjtimex is None:
         return None
-    state = int(adjtimex(ctypes.create_string_buffer(512)))  # room for a zeroed ``struct timex``, which only queries
+    state = int(adjtimex(ctypes.create_string_buffer(512)))  # space for a zeroed ``struct timex``, which only queries
     return None if state == -1 else state != _TIME_ERROR  # a system call filter, as in a systemd unit, makes the call fail
 
 

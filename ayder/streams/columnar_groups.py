@@ -118,7 +118,7 @@ class _Column:
         self._accumulators: list[Any] = []
 
     def grow(self) -> None:
-        """Make room for all rows of the table."""
+        """Make space for all rows of the table."""
         if self._uses_cells:
             self._nulls += array("q", (0,)) * (self._cells.rows - len(self._nulls))
         else:

@@ -35,7 +35,7 @@ class Replayer:
         self._decode = msgspec.msgpack.Decoder(list[wire.ToFrontend]).decode
         self._received = b""
         self._version = self._number = 0
-        self._facts: wire.TopicFacts | None = None
+        self._summary: wire.TopicSummary | None = None
         self._due_at: dict[int, float] = {}
         self._latencies_ms: list[float] = []
         self._clients: list[socket.socket] = []
@@ -65,24 +65,24 @@ class Replayer:
             case wire.View():
                 self._version = message.version
             case wire.TopicUpdate():
-                self._facts = message.facts
+                self._summary = message.summary
             case wire.Ping():
                 self._send(message)
 
     def _commands(self, count: int) -> list[wire.Command]:
-        assert self._facts is not None
+        assert self._summary is not None
         runs: dict[int, list[bytes]] = {}
         for _ in range(count):
             key = b"user%d@example.org" % random.randrange(20_000)
             headers = encode_headers((("traceparent", b"00-%032x-%016x-01" % (random.getrandbits(128), random.getrandbits(64))),))
-            uid = self._facts.topic_id << 16 | partition_for_key(key, self._facts.served_partitions)
+            uid = self._summary.topic_id << 16 | partition_for_key(key, self._summary.served_partitions)
             runs.setdefault(uid, []).extend((b"x" * random.randrange(40, 240), key, headers))
         return [wire.Command("values", [uid], fields, 1 << 62) for uid, fields in runs.items()]
 
     def _replay(self, rate: float, seconds: float) -> None:
-        self._facts, self._latencies_ms = None, []
-        self._send(wire.TopicUpdate(wire.TopicFacts(TOPIC)))
-        while self._facts is None:
+        self._summary, self._latencies_ms = None, []
+        self._send(wire.TopicUpdate(wire.TopicSummary(TOPIC)))
+        while self._summary is None:
             self._receive()
         count = min(MAX_BLOCK_RECORDS, max(1, round(rate * INTERVAL_S)))
         blocks, began = itertools.cycle([self._commands(count) for _ in range(200)]), time.monotonic()
@@ -91,7 +91,7 @@ class Replayer:
             while select.select([self._channel], [], [], max(0.0, due_at - time.monotonic()))[0]:
                 self._receive()
             now_ns = time.monotonic_ns()
-            self._send(wire.Block(self._number, self._version, [self._facts], {TOKEN: count}, 400 * count, now_ns, commands))
+            self._send(wire.Block(self._number, self._version, [self._summary], {TOKEN: count}, 400 * count, now_ns, commands))
             self._due_at.update(dict.fromkeys(range(self._number, self._number + len(commands)), due_at))
             self._number += len(commands)
         while self._due_at:

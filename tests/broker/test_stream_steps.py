@@ -87,7 +87,7 @@ def test_a_step_takes_effect_once() -> None:
     assert again == [StreamStepped(False), *[Unguarded()] * 4]
     assert sink.runs == [(65_536, 2)]
     stream = machine.streams.by_name["s"]
-    assert (stream.seq, stream.next_offsets, stream.facts, stream.stepped_at_ms) == (1, {65_536: 1}, b"facts1", 1002)
+    assert (stream.seq, stream.next_offsets, stream.metadata, stream.stepped_at_ms) == (1, {65_536: 1}, b"facts1", 1002)
 
 
 def test_commands_after_a_step_are_not_guarded_by_it() -> None:

@@ -49,7 +49,7 @@ class Stream(msgspec.Struct, array_like=True):
     """Why the query failed."""
     next_offsets: dict[int, int] = {}
     """The next offset to read. A key's low 48 bits are a partition's id, and the rest number the query's input (join side)."""
-    facts: bytes = b""
+    metadata: bytes = b""
     """Operator state, which is opaque to the broker."""
     stepped_at_ms: int = 0
     """Log time of the last accepted step, or 0 if there has been none."""
@@ -82,7 +82,7 @@ class StreamTable:
         is_accepted, _ = check_fence(None if stream is None else stream.fence, command)
         if isinstance(command, StreamStep):
             if is_accepted and stream is not None:
-                stream.seq, stream.facts, stream.stepped_at_ms = command.seq, command.facts, log_time_ms
+                stream.seq, stream.metadata, stream.stepped_at_ms = command.seq, command.metadata, log_time_ms
                 stream.next_offsets = {**stream.next_offsets, **command.next_offsets}
             return StreamStepped(is_accepted)
         return self._changed(command, stream, is_accepted, index)

@@ -31,7 +31,7 @@ EVERYTHING: Final = Selection()
 
 
 def selection_of(parser: Parser, tree: Node, topic: str, parameters: object) -> Selection:
-    """Return the part of ``topic`` that a query needs, judging by its ``LIMIT`` or its conditions on ``_timestamp``.
+    """Return the part of ``topic`` that a query needs, based on its ``LIMIT`` or its conditions on ``_timestamp``.
 
     The result is ``EVERYTHING`` unless the query is a single ``SELECT`` that names the topic once.
     """

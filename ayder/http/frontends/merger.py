@@ -60,15 +60,15 @@ class Merger:
 
     def send_topic(self, name: str) -> None:
         """Send the frontend what it needs to validate produce requests for a topic."""
-        facts, registered = self._describe(name)
+        summary, registered = self._describe(name)
         schema = () if registered is None else (registered.version, encode_content(registered.content))
-        self._channel.send(wire.TopicUpdate(facts, *schema))
+        self._channel.send(wire.TopicUpdate(summary, *schema))
 
-    def _describe(self, name: str) -> tuple[wire.TopicFacts, Registered | None]:
+    def _describe(self, name: str) -> tuple[wire.TopicSummary, Registered | None]:
         broker = self._context.broker
         topic = broker.state.catalogue.by_name.get(name)
         if topic is None:
-            return wire.TopicFacts(name), None
+            return wire.TopicSummary(name), None
         is_served = topic.storage != ROCKET and (topic.write_mode or broker.config.cluster.write_mode) == "sync-majority"
         registered = None
         if topic.schema is not None:
@@ -76,14 +76,14 @@ class Merger:
                 registered = self._context.schemas.find(topic.schema.name, topic.schema.version or None)
             is_served = is_served and registered is not None and len(registered.content.text) <= _MAX_SCHEMA_CHARACTERS
         if not is_served:
-            return wire.TopicFacts(name, topic.topic_id), None
+            return wire.TopicSummary(name, topic.topic_id), None
         has_grown, schema_id = bool(topic.growths) or topic.topic_id in broker.growing, registered.id if registered else 0
-        return wire.TopicFacts(name, topic.topic_id, len(topic.partitions), has_grown, topic.schema, schema_id), registered
+        return wire.TopicSummary(name, topic.topic_id, len(topic.partitions), has_grown, topic.schema, schema_id), registered
 
     def receive(self, block: wire.Block) -> None:
         """Queue all the records of a frontend's batch for the log, or reject them all, and tell the frontend which."""
         self.refresh_view()
-        stale_topics = [facts.name for facts in block.topics if facts != self._describe(facts.name)[0]]
+        stale_topics = [summary.name for summary in block.topics if summary != self._describe(summary.name)[0]]
         for name in stale_topics:
             self.send_topic(name)
         now_s, requests = time.time(), block.requests_by_token

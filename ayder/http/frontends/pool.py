@@ -58,7 +58,7 @@ class _Frontend:
         channel.before_flush = self._before_flush
         channel.handlers = {
             wire.Input: relay.receive, wire.Block: merger.receive, wire.Refund: merger.refund, wire.Ping: self._replied,
-            wire.TopicUpdate: lambda wanted: merger.send_topic(wanted.facts.name),
+            wire.TopicUpdate: lambda wanted: merger.send_topic(wanted.summary.name),
         }  # fmt: skip
 
     def _before_flush(self) -> None:

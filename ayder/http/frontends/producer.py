@@ -50,7 +50,7 @@ class Producer:
         self._topics: dict[bytes, TopicView] = {}
         self._known_partitions = 0
         self._unserved_topics: set[bytes] = set()
-        """Topics whose facts have been requested, or that only the node serves. Cleared at each tick, to request them again."""
+        """Topics whose summaries were requested, or that only the node serves. Cleared at each tick, to request them again."""
         self._throttled_tokens: set[str] = set()
         """Tokens over their limits. Until the next tick their requests are relayed, or the node would reject more blocks."""
         self._next_number = 0
@@ -67,14 +67,14 @@ class Producer:
 
     def use_topic(self, update: wire.TopicUpdate) -> None:
         self._send_block()
-        facts, name = update.facts, update.facts.name.encode()
+        summary, name = update.summary, update.summary.name.encode()
         self._topics.pop(name, None)
-        if facts.served_partitions:
+        if summary.served_partitions:
             if self._known_partitions > _MAX_PARTITIONS:
                 self._topics, self._known_partitions = {}, 0
-            self._known_partitions += facts.served_partitions
+            self._known_partitions += summary.served_partitions
             self._topics[name] = TopicView(self._shared, update)
-        elif not facts.topic_id:
+        elif not summary.topic_id:
             self._unserved_topics.discard(name)  # the relayed request may be creating it
 
     def tick(self) -> None:
@@ -129,7 +129,7 @@ class Producer:
             return request, topic
         if name not in self._unserved_topics:
             self._unserved_topics.add(name)
-            self._channel.send(wire.TopicUpdate(wire.TopicFacts(name.decode("utf-8", "replace"))))
+            self._channel.send(wire.TopicUpdate(wire.TopicSummary(name.decode("utf-8", "replace"))))
         return None
 
     def take(self, request: Request, topic: TopicView) -> Deferred | None:
@@ -144,7 +144,7 @@ class Producer:
         if not block.requests:
             self._poller.end_iteration()
         block.requests.append(request)
-        block.topics[topic.facts.name] = topic.facts
+        block.topics[topic.summary.name] = topic.summary
         result.request = request
         return result
 

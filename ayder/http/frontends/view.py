@@ -45,7 +45,7 @@ class OpenBlock:
     commands: list[wire.Command] = attrs.field(factory=list)
     waiters: list[list[Any]] = attrs.field(factory=list)  # the waiters of each result
     requests: list[Request] = attrs.field(factory=list)
-    topics: dict[str, wire.TopicFacts] = attrs.field(factory=dict)
+    topics: dict[str, wire.TopicSummary] = attrs.field(factory=dict)
     size_bytes: int = 0
     open_runs: dict[int, tuple[wire.Command, list[Any]]] = attrs.field(factory=dict)
     """For each partition, the command that takes the next record without an idempotency key, and its waiters."""
@@ -71,11 +71,11 @@ class TopicView:
     partition = _needs_node
 
     def __init__(self, shared: Shared, update: wire.TopicUpdate) -> None:
-        self.facts = facts = update.facts
+        self.summary = summary = update.summary
         self.state, self._shared = self, shared
-        self.catalogue = TopicCatalogue(next_topic_id=facts.topic_id)
-        creation = CreateTopic(facts.name, facts.served_partitions, "sealed", Retention(), "sync-majority", 1, 1)
-        self.catalogue.create(creation, 0).schema = facts.schema
+        self.catalogue = TopicCatalogue(next_topic_id=summary.topic_id)
+        creation = CreateTopic(summary.name, summary.served_partitions, "sealed", Retention(), "sync-majority", 1, 1)
+        self.catalogue.create(creation, 0).schema = summary.schema
         context = SimpleNamespace(config=shared.config, claims=shared.claims, broker=self, schema_check=_schema_check(update))
         context.node = SimpleNamespace(levels=SimpleNamespace(members_below=_needs_node))
         self.context = cast("Context", context)
@@ -112,7 +112,7 @@ class TopicView:
         self._add(command, waiters[0].batch, waiters, is_idempotent=bool(producer))
 
     def _add(self, command: wire.Command, ack: WriteAck, waiters: list[Any], *, is_idempotent: bool) -> None:
-        if not ack.ack.plain or (is_idempotent and self.facts.has_grown):
+        if not ack.ack.plain or (is_idempotent and self.summary.has_grown):
             raise NeedsNode
         block = self._shared.block
         block.commands.append(command)
@@ -124,7 +124,7 @@ class TopicView:
 
 def _schema_check(update: wire.TopicUpdate) -> SchemaCheck | None:
     """Return a validator that knows only the version that the topic requires, or its latest version."""
-    schema, schema_id = update.facts.schema, update.facts.schema_id
+    schema, schema_id = update.summary.schema, update.summary.schema_id
     if schema is None:
         return None
     registered = Registered(schema.name, update.schema_version, schema_id, decode_content(update.schema_content))

@@ -43,7 +43,7 @@ class Ping(_Message):
     held_bytes: int = 0
 
 
-class TopicFacts(_Message):
+class TopicSummary(_Message):
     """Everything about a topic that decides the outcome of a produce request. ``topic_id`` is 0 if it does not exist."""
 
     name: str
@@ -55,9 +55,9 @@ class TopicFacts(_Message):
 
 
 class TopicUpdate(_Message):
-    """A topic's facts and schema, from the node. A frontend requests them by sending one with only the topic's name."""
+    """A topic's summary and schema, from the node. A frontend requests them by sending one with only the topic's name."""
 
-    facts: TopicFacts
+    summary: TopicSummary
     schema_version: int = 0
     schema_content: bytes = b""
 
@@ -101,7 +101,7 @@ class Block(_Message):
 
     number: int
     view_version: int
-    topics: list[TopicFacts]
+    topics: list[TopicSummary]
     requests_by_token: dict[str, int]
     size_bytes: int
     received_ns: int

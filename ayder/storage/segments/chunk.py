@@ -13,7 +13,7 @@ Times are stored as the difference from the previous record's. Each column is tr
 numbers come first, which leaves long stretches of zeros to compress.
 
 ``uid`` identifies the partition. ``span`` is the number of offsets that the chunk covers. It always equals ``count``, but
-leaves room for offsets with gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
+leaves space for offsets with gaps. An *erased* record has lost its key, value and headers, but its original size is stored.
 """
 
 from __future__ import annotations

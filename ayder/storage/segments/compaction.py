@@ -50,7 +50,7 @@ from ayder.storage.segments.footer import (
     Trailer,
 )
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
-from ayder.storage.segments.packing import PackedBody, pack_records
+from ayder.storage.segments.packing import ChunkWriter, pack_records
 from ayder.storage.segments.retained import Retained, count_retained
 from ayder.storage.segments.run_index import BASE_OFFSET, COUNT, LENGTH, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import PartitionEnd, SealedSegment
@@ -291,7 +291,7 @@ def rewrite_into(
             files.fallocate(fd, 0, preallocate)
         write(header.encode(), 0)
         if is_packed:
-            packed = PackedBody(write, header.seed, segments)
+            packed = ChunkWriter(write, header.seed, segments)
             pack_records(packed, segments, [end.uid for end in ends], log_starts, {mask, packing.mask}, packing.pause)
             body = _Body(packed.position, packed.chain, lambda uid: bytes(packed.entries.get(uid, b"")))
         else:

@@ -46,7 +46,7 @@ _TOPIC_CHUNKS_BYTES: Final = 3 << 20
 """Target size of one chunk from every partition of a topic, in total. That much fits in one reader's share of the read cache."""
 
 
-class PackedBody:
+class ChunkWriter:
     """Writes a segment's compressed chunks of records one after another, and builds the offset index that locates them."""
 
     def __init__(self, write: Callable[[bytes, int], None], seed: int, sources: Sequence[SealedSegment]) -> None:
@@ -76,7 +76,7 @@ def _oldest_entry(sources: Sequence[SealedSegment]) -> tuple[int, int, int]:
 
 
 def pack_records(
-    body: PackedBody, sources: Sequence[SealedSegment], uids: Sequence[int], log_starts: Mapping[int, int],
+    body: ChunkWriter, sources: Sequence[SealedSegment], uids: Sequence[int], log_starts: Mapping[int, int],
     masks: Collection[Mask], pause: Callable[[], None],
 ) -> None:  # fmt: skip
     """Add the retained records of the partitions ``uids`` to ``body``, erasing those that match any of the masks.
@@ -99,7 +99,7 @@ def pack_records(
 class _PartitionPacker:
     """Regroups one partition's records, given in offset order, into compressed chunks of about ``chunk_bytes`` of data each."""
 
-    def __init__(self, body: PackedBody, uid: int, log_start: int, chunk_bytes: int, masks: Collection[Mask]) -> None:
+    def __init__(self, body: ChunkWriter, uid: int, log_start: int, chunk_bytes: int, masks: Collection[Mask]) -> None:
         self._body = body
         self._uid = uid
         self._log_start = log_start

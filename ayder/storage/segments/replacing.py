@@ -25,7 +25,7 @@ from ayder.storage.files import Files, open_file, write_exactly
 from ayder.storage.segments.chunk import Chunk
 from ayder.storage.segments.footer import BLOCKS, DIRECTORY, ELEMENT_BYTES, RUNS, TERMS, FooterWriter
 from ayder.storage.segments.frame import FRAME_HEADER_BYTES, Frame, encode_header
-from ayder.storage.segments.packing import PackedBody
+from ayder.storage.segments.packing import ChunkWriter
 from ayder.storage.segments.run_index import BYTES_BEFORE, LENGTH, LOG_TIME_MS, POSITION, RUN_ENTRY_WORDS
 from ayder.storage.segments.sealed import SealedSegment
 from ayder.storage.segments.segment import SEGMENT_HEADER_BYTES, SegmentHeader
@@ -76,7 +76,7 @@ def replace_chunks(files: Files, path: str, segment: SealedSegment, change: Call
     with open_file(files, path, create=True) as fd:
         write = partial(write_exactly, files, fd)
         write(header, 0)
-        body = PackedBody(write, int.from_bytes(header[-4:], "little"), [segment])
+        body = ChunkWriter(write, int.from_bytes(header[-4:], "little"), [segment])
         for chunk, (bytes_before, last_time_ms) in zip(segment.chunks(), places, strict=True):
             body.add(change(chunk), bytes_before, last_time_ms)
         indexes = (b"", b"", b"".join(body.entries.values()), segment.part(DIRECTORY).tobytes())

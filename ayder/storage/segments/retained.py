@@ -173,7 +173,7 @@ class RetainedCounts:
         self._bits.release(removed)
 
     def _undoes_changes(self, added: set[int], removed: set[int], old: Mapping[int, int]) -> bool:
-        """Return whether the new log start offsets seem older than ``old``, judging by the added and removed partitions.
+        """Return whether the new log start offsets seem older than ``old``, based on the added and removed partitions.
 
         Partitions are removed only with their whole topic, and a deleted topic's uids are never used again.
         """

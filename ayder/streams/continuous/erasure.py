@@ -121,7 +121,7 @@ class StateEraser:
     _seq: int = 0
     """Sequence number of the query's last step (atomic update)."""
     _metadata: bytes = b""
-    """The counters and watermark that each step stores, which ``Stream`` calls ``facts``."""
+    """The counters and watermark that each step stores."""
     _commands: list[tuple[int, bytes]] = attrs.field(factory=list)
     """Commands buffered for the next step."""
 
@@ -131,8 +131,8 @@ class StateEraser:
         erasures = pending_erasures(self.state, stream, self.erased.done_index)
         if not erasures:
             return
-        self._seq, self._metadata = stream.seq, stream.facts
-        if stream.facts:  # otherwise the query has no state yet
+        self._seq, self._metadata = stream.seq, stream.metadata
+        if stream.metadata:  # otherwise the query has no state yet
             topic_ids = {topic_id for erasure in erasures for topic_id in erasure.topic_ids}
             await self._search(decode_spec(stream.spec), _ErasedKeys(erasures), topic_ids)
         self._commands.append(kv_command(mark_key(stream.incarnation), erasures[-1].index.to_bytes(8, "big")))
@@ -208,7 +208,7 @@ class StateEraser:
         return kv_command(state_prefix(self.stream.incarnation) + number.to_bytes(STATE_KEY_BYTES, "big"), state)
 
     async def _add(self, command: tuple[int, bytes]) -> None:
-        """Buffer a command. If the buffer has no room for it, first commit the buffered commands as one atomic update."""
+        """Buffer a command. If the buffer has no space for it, first commit the buffered commands as one atomic update."""
         is_full = len(self._commands) >= MAX_STEP_CHANGES or encoded_size([*self._commands, command]) > _BYTES_AT_ONCE
         if is_full and self._commands:
             await self._step()

@@ -29,9 +29,9 @@ class Progress:
 
 def progress_of(stream: Stream) -> Progress:
     """Return a query's progress from the replicated state, which is the same on every node."""
-    if not stream.facts:
+    if not stream.metadata:
         return Progress(Counters(), None)
-    counters, (_, _, watermark_ms), *_ = unpack(stream.facts)  # see ``ContinuousMachine.step_metadata``
+    counters, (_, _, watermark_ms), *_ = unpack(stream.metadata)  # see ``ContinuousMachine.step_metadata``
     return Progress(Counters(*counters), watermark_ms)
 
 

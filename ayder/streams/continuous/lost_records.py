@@ -71,5 +71,5 @@ async def _skip(state: StateMachine, proposer: Proposer, name: str) -> bool:
     if stream is None or not (inputs := _inputs_with_lost_records(state, stream)):
         return True
     offsets = {input_.offset_key: input_.partition.log_start_offset for input_ in inputs}
-    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.facts, 0)
+    step = StreamStep(name, stream.incarnation, stream.seq + 1, offsets, stream.metadata, 0)
     return await proposer.step(step, [])

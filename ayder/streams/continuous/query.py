@@ -10,7 +10,7 @@ A query writes its rows to a topic, to a *table* (a KV namespace), or to both. W
 
 A group in a window is *open* while it is in the ``Grouping`` and accepts records. It is *closed* once the watermark (the
 event time up to which the input is assumed to be complete) reaches the window's end, and then waits in ``_closed``. It is
-*emitted* by the first step that has room for it, and is then forgotten.
+*emitted* by the first step that has space for it, and is then forgotten.
 
 Each step stores the groups that it changed (``group_state.py``). Invariants: a closed group is deleted from the state in the
 step that emits it, and a step has at most ``max_changes`` changes of each kind, plus those of its last record.

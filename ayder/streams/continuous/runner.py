@@ -1,7 +1,7 @@
 """The task that runs one continuous query on the leader: read records, compute a step, commit it, repeat.
 
 A *step* is a group of commands that is applied atomically (``broker/state/streams.py``). It holds the rows for the output topic
-and KV table, the changed operator state, the next source offsets, and metadata (``Stream.facts``, empty before the first step).
+and KV table, the changed operator state, the next source offsets, and metadata (which is empty before the first step).
 The *operator* (``machine``) is the synchronous object that turns records into rows.
 
 The task is in one of these states:
@@ -242,7 +242,7 @@ class StreamRunner:
         machine = self._machine = await build_machine(spec, self.schemas, limits)
         self._seq = seq = stream.seq
         parts = _Parts(spec, machine, stored_inputs(self.state, stream), output_of(self.state, spec), table_of(spec))
-        if stream.facts:
+        if stream.metadata:
             self._require_same_topics(parts.inputs)
             await self._load(machine)
             self._records_before = machine.counters.records_in
@@ -287,7 +287,7 @@ class StreamRunner:
 
     async def _load(self, machine: ContinuousMachine) -> None:
         """Load the operator's saved state from the KV store, in time slices."""
-        incarnation, metadata = self.stream.incarnation, self.stream.facts
+        incarnation, metadata = self.stream.incarnation, self.stream.metadata
 
         def load_entries() -> Iterator[None]:
             for page in operator_state(self.kv.store, incarnation):
@@ -310,7 +310,7 @@ class StreamRunner:
         began = trio.current_time()
         machine, stored = parts.machine, self.stream.next_offsets
         done = await read_round(machine, self.fetcher, parts.inputs, self.now_ms, records=STEP_RECORDS, seconds=STEP_S)
-        is_first_step = not self.stream.facts
+        is_first_step = not self.stream.metadata
         moved = [input_ for input_ in parts.inputs if is_first_step or input_.next_offset != stored.get(input_.offset_key, 0)]
         next_offsets = {input_.offset_key: input_.next_offset for input_ in moved}
         if not next_offsets and not machine.has_effects:
@@ -372,7 +372,7 @@ class StreamRunner:
         self._records_before = records_in
 
     async def _propose(self, step: StreamStep, commands: list[tuple[int, bytes]], output: Topic | None, effects: Effects) -> bool:
-        """Propose an atomic update of the query, retrying while the node has no room for it. Return whether it was accepted."""
+        """Propose an atomic update of the query, retrying while the node has no space for it. Return whether it was accepted."""
         while True:
             if output is not None:
                 await self.row_check.check_rows(output.name, [row.value for row in effects.rows])

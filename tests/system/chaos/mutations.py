@@ -215,7 +215,7 @@ FORGETS = """
 from ayder.streams.continuous.runner import StreamRunner, unpack
 
 async def forgetful(self, machine):
-    machine.resume(unpack(self.stream.facts))
+    machine.resume(unpack(self.stream.metadata))
 
 StreamRunner._load = forgetful
 """

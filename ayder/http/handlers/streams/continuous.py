@@ -288,7 +288,7 @@ async def _dry_run(context: Context, spec: StreamQuery | StreamJoin) -> Response
     records_left = min(source.limit or DRY_RECORDS for source in sources_of(spec))
     output, done = _DryRunOutput.limited_by(spec), False
     async with node_scheduler().admitted(deadline):
-        while not done and records_left > 0 and trio.current_time() < deadline and output.has_room:
+        while not done and records_left > 0 and trio.current_time() < deadline and output.has_space:
             for reader in inputs:  # a round stops at records that retention has deleted
                 reader.next_offset = max(reader.next_offset, reader.partition.log_start_offset)
             before = machine.counters.records_in
@@ -341,7 +341,7 @@ class _DryRunOutput:
         return max(len(self.rows), len(self.table))
 
     @property
-    def has_room(self) -> bool:
+    def has_space(self) -> bool:
         return self.count < self.max_rows and sum(map(len, (*self.rows, *self.table.values()))) < self.max_bytes
 
     def add(self, effects: Effects) -> None:
